@@ -125,6 +125,21 @@ def test_EL_5_split_votes_end(batch: int) -> None:
     assert late == 0
 
 
+@pytest.mark.parametrize("is_down", [True, False])
+def test_EL_5_a_split_vote_waits_for_no_voter_that_is_down(is_down: bool) -> None:
+    raft = make_raft(liveness={2: NEVER, 3: 0 if is_down else NEVER})
+    turns = Turns(raft)
+    for event in (
+        Campaign(),
+        PreVoteReply(N2, N1, 1, granted=True),
+        RequestVoteReply(N2, N1, 1, granted=False),
+    ):
+        raft.step(event, E)
+        turns.settle(E)
+    assert raft.role is Role.CANDIDATE, "a vote of node 3 would still count"
+    assert (E < raft.deadline < 2 * E) is is_down
+
+
 def test_EL_5_the_timeout_is_drawn_anew() -> None:
     raft = make_raft()
     drawn = set()
