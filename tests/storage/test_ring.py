@@ -112,7 +112,7 @@ async def test_only_a_write_may_find_no_space(
     disk.close(full)
     syncs = 0
 
-    async def fail(self: Ring, descriptor: int, *paths: str) -> None:
+    async def fail(self: Ring, descriptor: int) -> None:
         nonlocal syncs
         syncs += 1
         raise OSError(errno.ENOSPC, "simulated")
@@ -176,7 +176,9 @@ async def test_a_batch_that_hangs_is_given_up_in_the_end(
     config = StorageConfig(base_dir=tmp_path / "data", shutdown_write_timeout=0.05)
     storage, write = kind(config), Ring.write
 
-    async def hang(self: Ring, descriptor: int, data: memoryview, offset: int) -> int:
+    async def hang(
+        self: Ring, descriptor: int, data: memoryview, offset: int, *paths: str
+    ) -> object:
         return await write(self, hanging.descriptor, data, 0)
 
     with trio.fail_after(10):
@@ -240,11 +242,15 @@ async def test_where_a_ring_does_not_work_a_thread_writes(
 ) -> None:
     write = Ring.write
 
-    async def hang(self: Ring, descriptor: int, data: memoryview, offset: int) -> int:
+    async def hang(
+        self: Ring, descriptor: int, data: memoryview, offset: int, *paths: str
+    ) -> object:
         return await write(self, hanging.descriptor, data, 0)
 
-    async def lie(self: Ring, descriptor: int, data: memoryview, offset: int) -> int:
-        return len(data)
+    async def lie(
+        self: Ring, descriptor: int, data: memoryview, offset: int, *paths: str
+    ) -> object:
+        return len(data), []
 
     def refuse(max_requests: int) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")
