@@ -84,3 +84,15 @@ async def test_a_pause_that_took_long_does_not_put_off_the_next_one(
     with trio.fail_after(10), giving_way():
         await compute(clock, 300)
     assert len(clock.pauses) >= 3
+
+
+async def test_the_instrument_is_there_only_while_threads_are_used(clock: Clock) -> None:
+    with trio.fail_after(10):
+        for _ in range(2):
+            clock.pauses.clear()
+            with giving_way():
+                await compute(clock, 300)
+            assert len(clock.pauses) > 25
+            await compute(clock, 300)
+            with pytest.raises(KeyError):
+                trio.lowlevel.remove_instrument(giving_way())

@@ -141,6 +141,9 @@ _WORK_PER_PAUSE: Final = 9.0
 # Seconds of a pause that count for the time until the next one. A pause may take far longer where
 # the machine has no time for this process, and that must not put off the next pause for seconds.
 _PAUSE_MAX: Final = 0.01
+# An instrument costs each pass of the loop some calls. So it is removed after so many polls without
+# a thread.
+_IDLE_POLLS: Final = 100
 
 
 class _GivingWay(trio.abc.Instrument):
@@ -151,11 +154,22 @@ class _GivingWay(trio.abc.Instrument):
     def __init__(self) -> None:
         self._threads = 0
         self._next_pause = 0.0
-        self.end = 0.0
-        """Until when the loop gives way although no thread is known to be at work."""
+        self._end = 0.0  # until then the loop gives way although no thread is known to be at work
+        self._polls_left = 0  # until Trio calls this no longer; 0: it does not
+
+    def _attach(self) -> None:
+        if not self._polls_left:
+            trio.lowlevel.add_instrument(self)
+        self._polls_left = _IDLE_POLLS
+
+    def go_on_for(self, seconds: float) -> None:
+        """See `give_way_for`."""
+        self._attach()
+        self._end = max(self._end, time.perf_counter() + seconds)
 
     def __enter__(self) -> None:
         if not self._threads:
+            self._attach()
             self._next_pause = max(self._next_pause, time.perf_counter() + _GRACE)
         self._threads += 1
 
@@ -168,12 +182,13 @@ class _GivingWay(trio.abc.Instrument):
         self._threads -= 1
 
     def before_io_wait(self, timeout: float) -> None:
-        if timeout > 0 or not (self._threads or self.end):
-            return
         start = time.perf_counter()
-        if start > self.end:
-            self.end = 0.0
-        if start < self._next_pause or not (self._threads or self.end):
+        if not self._threads and start > self._end:
+            self._polls_left -= 1
+            if not self._polls_left:
+                trio.lowlevel.remove_instrument(self)
+            return
+        if timeout > 0 or start < self._next_pause:
             return
         time.sleep(_PAUSE)
         end = time.perf_counter()
@@ -196,7 +211,6 @@ def giving_way() -> _GivingWay:
         return _giving_way.get()
     except LookupError:
         instrument = _GivingWay()
-        trio.lowlevel.add_instrument(instrument)
         _giving_way.set(instrument)
         return instrument
 
@@ -205,5 +219,4 @@ def give_way_for(seconds: float) -> None:
     """Let the loop give way for so many seconds from now on. For a wait in which a thread is only
     one part.
     """
-    instrument = giving_way()
-    instrument.end = max(instrument.end, time.perf_counter() + seconds)
+    giving_way().go_on_for(seconds)
