@@ -7,11 +7,11 @@ import statistics
 import subprocess
 import sys
 
-import attrs
 import pytest
 
+from trioraft.core import _steady
 from trioraft.testing import FAULT_WEIGHTS, Schedule, Simulator, Trace, run_seed
-from trioraft.testing.sim._command import main
+from trioraft.testing.sim._command import compare_ways, main
 from trioraft.testing.sim._faults import FAULTS
 
 
@@ -68,12 +68,17 @@ def test_equal_seeds_give_equal_traces_and_others_other_ones() -> None:
 def test_the_short_way_through_the_core_comes_to_the_same() -> None:
     """The same messages, writes and answers at the same time, whichever way each turn takes."""
     for seed in range(12):
-        schedule, digests = Schedule.draw(seed, operations=60, duration=6000), set[str]()
-        for short_way in (0, 500, 1000):
-            trace = Trace(keep=None)
-            Simulator(attrs.evolve(schedule, short_way=short_way), trace=trace).run()
-            digests.add(trace.digest())
-        assert len(digests) == 1, f"seed {seed}"
+        compare_ways(seed, operations=60, duration=6000)
+
+
+def test_the_command_tells_where_the_short_way_differs(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(_steady, "count_own_write", lambda *_: None)  # only slower
+    assert main(["--seeds", "3", "--jobs", "1", "--operations", "60", "--compare"]) == 1
+    printed = capsys.readouterr().out
+    assert "VIOLATED equal ways: the long way leads to" in printed
+    assert main(printed.splitlines()[-1].split()[3:]) == 1
 
 
 def test_every_fault_has_a_weight_and_a_function_and_is_drawn() -> None:

@@ -13,6 +13,7 @@ import statistics
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import attrs
@@ -42,6 +43,7 @@ class Job(NamedTuple):
     sizes: dict[str, Any]
     plant: str | None
     keep_going: bool
+    compares: bool
 
 
 @attrs.frozen
@@ -72,9 +74,32 @@ def run_seed(
     ).run()
 
 
+def compare_ways(seed: int, **sizes: Any) -> Statistics:
+    """Run one seed three times: the short way through the core is forbidden, switched at random,
+    and allowed.
+
+    Raises:
+        PropertyViolation: as `run_seed`; or the runs differ in an event.
+    """
+    schedule = Schedule.draw(seed, **sizes)
+
+    def run(short_way: int) -> tuple[Statistics, list[str]]:
+        trace = Trace(keep=None)
+        return Simulator(attrs.evolve(schedule, short_way=short_way), trace=trace).run(), [*trace]
+
+    done, expected = run(0)
+    for _, lines in map(run, (500, 1000)):
+        for place, (long, short) in enumerate(zip_longest(expected, lines)):
+            if long != short:
+                detail = f"the long way leads to\n{long}\nand the short way to\n{short}"
+                raise PropertyViolation("equal ways", detail, seed, tuple(lines[:place][-120:]))
+    return done
+
+
 def _run_chunk(job: Job) -> list[Outcome]:
     """Run some seeds, up to and including the first that fails unless told to keep going."""
     outcomes: list[Outcome] = []
+    run = compare_ways if job.compares else run_seed
     # A run leaves many reference cycles behind. They are collected once per chunk, because the
     # collector would otherwise search for them all the time.
     gc.disable()
@@ -83,7 +108,7 @@ def _run_chunk(job: Job) -> list[Outcome]:
             for seed in job.seeds:
                 begin = time.perf_counter()
                 try:
-                    done, violation = run_seed(seed, **job.sizes), None
+                    done, violation = run(seed, **job.sizes), None
                 except PropertyViolation as error:
                     done, violation = None, error
                 outcomes.append(Outcome(done, violation, time.perf_counter() - begin))
@@ -119,6 +144,11 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--plant", choices=sorted(PLANTS), help="break the core on purpose, to see it found"
     )
+    parser.add_argument(
+        "--compare",
+        action="store_true",
+        help="run each seed with and without the short way through the core, and compare",
+    )
     for name, (default, text) in _SIZES.items():
         parser.add_argument(
             f"--{name}", type=int, default=default, help=f"{text} (default: {default})"
@@ -134,7 +164,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 def replay_command(options: argparse.Namespace, seed: int) -> str:
     """Return the command that shows a seed's failure again."""
-    command = f"{PROGRAM} --seed {seed} --trace"
+    command = f"{PROGRAM} --seed {seed} --trace{' --compare' * options.compare}"
     for name, value in _sizes_of(options).items():
         if value != _SIZES[name][0]:
             command += f" --{name} {value}"
@@ -158,6 +188,8 @@ def _run_one(options: argparse.Namespace) -> int:
     trace = Trace(keep=None)
     with planted(options.plant) if options.plant else contextlib.nullcontext():
         try:
+            if options.compare:
+                compare_ways(options.seed, **_sizes_of(options))
             done = run_seed(options.seed, **_sizes_of(options), trace=trace)
         except PropertyViolation as violation:
             if options.digest:
@@ -177,7 +209,10 @@ def _run_many(options: argparse.Namespace) -> int:
     workers = options.jobs or os.cpu_count() or 1
     seeds = range(options.first, options.first + options.seeds)
     chunks = [seeds[at : at + _CHUNK] for at in range(0, len(seeds), _CHUNK)]
-    jobs = [Job(chunk, _sizes_of(options), options.plant, options.keep_going) for chunk in chunks]
+    jobs = [
+        Job(chunk, _sizes_of(options), options.plant, options.keep_going, options.compare)
+        for chunk in chunks
+    ]
     runs: list[Statistics] = []
     walls: list[float] = []
     failed: list[PropertyViolation] = []
