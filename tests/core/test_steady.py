@@ -24,6 +24,7 @@ from trioraft.core import (
     Event,
     GroupConfig,
     Heartbeat,
+    PeerDown,
     Persisted,
     PreVoteReply,
     Propose,
@@ -350,3 +351,21 @@ def test_a_write_that_commits_is_told_although_the_machine_takes_no_more() -> No
     assert turn.persisted(noted.sequence, 4000)
     assert raft.commit_index == 3
     assert [told.index for told in raft.tell_commits(4000)] == [3]
+
+
+def test_a_member_that_is_down_does_not_close_the_short_way(taken: list[bool]) -> None:
+    outcomes = []
+    for is_short in (True, False):
+        driven = leader(is_short=is_short)
+        driven.raft.liveness[3] = 4 * E  # type: ignore[index]  # the node's part
+        driven.take(PeerDown(3), now=5 * E)
+        driven.noted.take()
+        taken.clear()
+        driven.take(Propose("a", b"a"), now=5 * E)
+        driven.take(Persisted(driven.noted.sequence), acknowledge(N2, 2), now=5 * E)
+        assert [message.target for message in driven.noted.messages] == [N2]
+        assert driven.raft.commit_index == 2
+        driven.take(acknowledge(N3, 1), now=5 * E)
+        assert taken == ([True, True, False] if is_short else [])
+        outcomes.append(outcome(driven))
+    assert outcomes[0] == outcomes[1]

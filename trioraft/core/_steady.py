@@ -10,6 +10,7 @@ known:
 - An event of another kind closes it, and so does anything unusual about an event. That event then
   takes the long way, and has changed nothing before.
 - A leader looks at the clock and at its own disk each time (`is_open`).
+- A member that is down does not close it: nothing is sent to that member until it answers.
 
 Both ways work on the same state, by the same functions where one of them does more than a few
 lines. For the same events they leave the same state, messages and writes: the simulator compares
@@ -19,7 +20,7 @@ them.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from .._types import NEVER, NOTHING, EntryId, Index, Millis
 from ._events import Applied, Persisted, Propose
@@ -32,7 +33,7 @@ from ._messages import (
     Entry,
     Message,
 )
-from ._progress import ProgressState
+from ._progress import Progress, ProgressState
 from ._replica import Replica
 from ._replication import (
     acknowledged,
@@ -73,13 +74,7 @@ def is_steady(replica: Replica) -> bool:
             and state.round is None
             and not state.reads
             and log.commit_index > state.begins_behind
-            and all(
-                progress.state is ProgressState.REPLICATE
-                and progress.has_answered
-                and not progress.is_detached
-                and progress.next > log.evicted_index
-                for progress in state.members.values()
-            )
+            and all(_is_settled(progress, log.evicted_index) for progress in state.members.values())
         )
     return (
         type(state) is Follower
@@ -88,6 +83,16 @@ def is_steady(replica: Replica) -> bool:
         and not state.is_woken
         and not replica.refused_rounds
         and not replica.has_stood_back
+    )
+
+
+def _is_settled(progress: Progress, evicted: Index) -> bool:
+    """Whether a member gets each new entry from memory, or gets none until it answers a probe."""
+    return progress.waiting or (
+        progress.state is ProgressState.REPLICATE
+        and progress.has_answered
+        and not progress.is_detached
+        and progress.next > evicted
     )
 
 
@@ -157,7 +162,7 @@ def follows(replica: Replica, message: AppendEntries) -> bool:
         or not message.entries
     ):
         return False
-    index = message.previous.index
+    index = log.last_index
     for entry in message.entries:
         index += 1
         if entry.index != index or entry.term != term or entry.kind is CONFIGURATION:
@@ -174,7 +179,8 @@ def append(
     Args:
         sequence: numbers their write; 0: they are handed out later.
     """
-    state, log, commit = cast(Follower, replica.state), replica.log, message.commit
+    state: Follower = replica.state  # type: ignore[assignment]  # `follows` has seen to that
+    log, commit = replica.log, message.commit
     replica.now = state.last_heard = now
     state.election_deadline = now + replica.draw_timeout()
     log.extend(message.entries, sequence)
@@ -198,6 +204,7 @@ def acknowledge(replica: Replica, message: AppendEntriesReply, now: Millis) -> b
     if (
         progress is None
         or progress.member != source
+        or progress.waiting
         or message.target != replica.me
         or message.term != replica.ballot.term
         or message.rejected
@@ -264,12 +271,14 @@ def _send_new(replica: Replica, state: Leader, entries: tuple[Entry, ...]) -> bo
         return False
     members = state.members.values()
     for progress in members:
-        if progress.next != first or progress.window.is_full:
+        if (progress.next != first or progress.window.is_full) and not progress.waiting:
             return False
     # The entry before is of this term too: a leader is steady only when it has committed one.
     term, commit, last = replica.ballot.term, log.commit_index, log.last_index
     previous = _new(EntryId, (term, first - 1))
     for progress in members:
+        if progress.waiting:
+            continue
         replica.messages.append(
             AppendEntries(replica.me, progress.member, term, previous, commit, entries)
         )
