@@ -11,14 +11,16 @@ The scenarios are:
   node that catches up (bench_years.py);
 - ``groups``: thousands of groups when the log begins a new file, and at a restart
   (bench_groups.py);
+- ``scale``: thousands of groups on three nodes: their elections, what they cost when they are idle,
+  and how they share a node when they are busy (bench_scale.py);
 - ``snapshot``: a large state on its way to a fresh node: speed, memory, and the delays of other
   work (bench_snapshot.py);
 - ``tls``: proposals a second with TLS between the nodes, beside those without (bench_tls.py);
 - ``clients``: writes of programs that are no members, beside those of the leader's process, and
   beside etcd (bench_clients.py).
 
-The defaults take about a minute each. ``--peers`` runs no scenario: it measures other systems
-beside this library, in about four minutes (bench_peers.py).
+The defaults take about a minute each, and five for ``scale``. ``--peers`` measures other systems
+beside this library, in about four minutes (bench_peers.py), and then runs ``scale``.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from typing import Any
 
 import bench_peers
 import bench_reads
+import bench_scale
 import bench_throughput
 from bench_clients import run_clients
 from bench_groups import run_groups
@@ -44,7 +47,7 @@ from bench_years import run_years
 from rich.console import Console
 from rich.table import Table
 
-SCENARIOS = ("throughput", "years", "groups", "snapshot", "tls", "clients")
+SCENARIOS = ("throughput", "years", "groups", "scale", "snapshot", "tls", "clients")
 LIMITS = {
     "seconds": (1, 600),
     "proposals": (1_000, 1_000_000_000),
@@ -79,7 +82,7 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
         "--proposals", type=int, default=200_000, help="years: how many (default %(default)s)"
     )
     parser.add_argument(
-        "--groups", type=int, default=10_000, help="groups: how many (default %(default)s)"
+        "--groups", type=int, default=10_000, help="groups, scale: how many (default %(default)s)"
     )
     parser.add_argument(
         "--bytes",
@@ -106,12 +109,16 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
 def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
     """Run one scenario, or the peers; returns the figures, ``targets`` among them."""
     if given.peers is not None:
-        return run_peers(given.seconds, data_dir, Path(given.peers) if given.peers else None)
+        return run_peers(
+            given.seconds, given.groups, data_dir, Path(given.peers) if given.peers else None
+        )
     match given.scenario:
         case "years":
             return run_years(given.proposals, data_dir)
         case "groups":
             return run_groups(given.groups, data_dir)
+        case "scale":
+            return bench_scale.run_scale(given.groups, given.seconds, data_dir)
         case "snapshot":
             return run_snapshot(given.bytes, data_dir)
         case "tls":
@@ -156,7 +163,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     else:
         console = Console(highlight=False)
         if given.peers is not None:
-            console.print(bench_peers.draw(result))
+            console.print(bench_peers.draw(result), bench_scale.draw(result["scale"]))
+        elif given.scenario == "scale":
+            console.print(bench_scale.draw(result))
         elif given.scenario == "throughput":
             console.print(
                 bench_throughput.draw(result["scenarios"]), bench_reads.draw(result["reads"])

@@ -27,7 +27,7 @@ class Measurement:
         self._manager, self._request = manager, request
         self._begin = time.perf_counter() + request["warm_up"]
         self._end = self._begin + request["seconds"]
-        self._latencies = array("l")
+        self._latencies = array("d")
         self._errors = 0
 
     async def run(self) -> dict[str, Any]:
@@ -44,7 +44,8 @@ class Measurement:
             for client in range(self._request.get("readers", 0)):
                 group = self._manager.get_group(groups[client % len(groups)])
                 nursery.start_soon(self._run_client, self._reader(group, "linearizable"), False)
-        return {"latencies": self._latencies.tolist(), "errors": self._errors}
+        latencies = [round(seconds * 1e6) for seconds in self._latencies]
+        return {"latencies": latencies, "errors": self._errors}
 
     def _writer(self, group: RaftGroup, client: int) -> Callable[[], Awaitable[Any]]:
         command = os.urandom(self._request["bytes"])
@@ -65,7 +66,7 @@ class Measurement:
                 continue
             now = time.perf_counter()
             if is_measured and self._begin <= now < self._end:
-                self._latencies.append(round((now - started) * 1e6))
+                self._latencies.append(now - started)
 
 
 class SteadyLoad:

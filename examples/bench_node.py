@@ -21,7 +21,7 @@ import attrs
 import trio
 from bench_load import Measurement, SteadyLoad
 from bench_machines import CountingMachine, GeneratedMachine, RingMachine, Store
-from bench_probe import Probe
+from bench_probe import Probe, measure_lateness
 from log_limits import LogLimits, add_limits, read_limits
 from parent import die_with_parent
 
@@ -30,6 +30,7 @@ from trioraft import (
     Instrument,
     MultiRaftConfig,
     MultiRaftManager,
+    Role,
     RpcServerConfig,
     StateMachine,
     TcpTransport,
@@ -38,7 +39,7 @@ from trioraft import (
     WalStorage,
     open_manager,
 )
-from trioraft.observe import SnapshotFailed, SnapshotSaved
+from trioraft.observe import RoleChanged, SnapshotFailed, SnapshotSaved
 
 MACHINES: dict[str, Callable[[int], StateMachine]] = {
     "counting": lambda _: CountingMachine(),
@@ -53,14 +54,17 @@ _RECEIVE_BYTES = 64 * 1024
 _ADDED_AT_ONCE = 256
 
 
-class SnapshotEvents(Instrument):
-    """When snapshots were taken, and which errors there were."""
+class Events(Instrument):
+    """Which groups the node leads, when snapshots were taken, and which errors they had."""
 
     def __init__(self) -> None:
         self.noted: list[dict[str, Any]] = []
+        self.led: set[int] = set()
 
     def on_event(self, event: Event) -> None:
-        if isinstance(event, SnapshotSaved):
+        if isinstance(event, RoleChanged):
+            (self.led.add if event.role is Role.LEADER else self.led.discard)(event.group_id)
+        elif isinstance(event, SnapshotSaved):
             self.noted.append(
                 {"at": time.monotonic(), "received": event.received, "size": event.size}
             )
@@ -72,9 +76,10 @@ class BenchNode:
     """Answers requests: each public method is one."""
 
     def __init__(
-        self, manager: MultiRaftManager, nursery: trio.Nursery, events: SnapshotEvents
+        self, manager: MultiRaftManager, nursery: trio.Nursery, events: Events, members: set[int]
     ) -> None:
         self._manager, self._nursery, self._events = manager, nursery, events
+        self._members = members
         self._load: SteadyLoad | None = None
         self._probe: Probe | None = None
 
@@ -88,6 +93,22 @@ class BenchNode:
     async def leads(self, groups: list[int]) -> list[int]:
         """Return which of these groups this node leads."""
         return [group_id for group_id in groups if self._manager.get_group(group_id).is_leader]
+
+    async def count_led(self) -> int:
+        """Return how many groups this node leads."""
+        return len(self._events.led)
+
+    async def open_groups(self, count: int) -> None:
+        """Create the groups from 1 to `count`, or open them if they are on the disk."""
+        await _add_groups(self._manager, list(range(1, count + 1)), self._members)
+
+    async def processor_time(self) -> float:
+        """Return the seconds for which this process has used a processor."""
+        return time.process_time()
+
+    async def lateness(self, seconds: float, *, computes: bool) -> list[int]:
+        """See `measure_lateness`."""
+        return await measure_lateness(seconds, computes=computes)
 
     async def measure(self, **request: Any) -> dict[str, Any]:
         """Run clients for a time; return their latencies in microseconds."""
@@ -166,7 +187,7 @@ async def run(given: argparse.Namespace, limits: LogLimits) -> None:
     """Open the node and answer requests until stdin is closed."""
     addresses = {number: f"127.0.0.1:{port}" for number, port in enumerate(given.port, start=1)}
     make_machine = partial(MACHINES[given.machine], given.machine_size)
-    events = SnapshotEvents()
+    events = Events()
     async with open_manager(
         node_id=given.node_id,
         cluster_id="bench",
@@ -187,9 +208,8 @@ async def run(given: argparse.Namespace, limits: LogLimits) -> None:
             set(addresses),
         )
         gc.freeze()
-        gc.set_threshold(*GC_THRESHOLDS)
         async with trio.open_nursery() as nursery:
-            node = BenchNode(manager, nursery, events)
+            node = BenchNode(manager, nursery, events, set(addresses))
             async for request in _requests():
                 print(json.dumps(await node.answer(request)), flush=True)
             nursery.cancel_scope.cancel()
@@ -208,6 +228,7 @@ async def _add_groups(manager: MultiRaftManager, group_ids: list[int], members: 
         async with trio.open_nursery() as nursery:
             for group_id in group_ids[start : start + _ADDED_AT_ONCE]:
                 nursery.start_soon(partial(manager.add_group, group_id, members=members))
+        gc.freeze()
 
 
 async def _requests() -> AsyncIterator[dict[str, Any]]:
@@ -240,6 +261,7 @@ def main() -> None:
     given = parser.parse_args()
     die_with_parent()
     logging.basicConfig(level=logging.ERROR)
+    gc.set_threshold(*GC_THRESHOLDS)
     trio.run(run, given, read_limits(parser, given))
 
 

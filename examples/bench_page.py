@@ -17,7 +17,7 @@ from typing import Any
 
 import attrs
 
-PARTS = ("systems", "steps")
+PARTS = ("systems", "scale", "steps")
 _WIDTH, _LABEL, _BARS = 720, 160, 380
 """Pixels: of a plot, of the names at its left, and of the longest bar."""
 _ROW, _BAR, _TITLE = 24, 14, 34

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 import attrs
+import bench_scale
 from bench_child import Child, NodeDirectory, killed_after
 from bench_page import Page, markdown
 from bench_servers import find_program
@@ -316,7 +317,6 @@ class Comparison:
                 {**peer, "loads": self._loads(str(peer["name"]))} for peer in (*peers, floor)
             ],
             "left_out": self.left_out,
-            "targets": {},
         }
 
     def _loads(self, name: str) -> dict[str, dict[str, float]]:
@@ -334,16 +334,24 @@ class Comparison:
         return found
 
 
-def run_peers(seconds: float, folder: Path, page: Path | None) -> dict[str, Any]:
-    """Measure everything; write the page as well if there is one."""
+def run_peers(seconds: float, groups: int, folder: Path, page: Path | None) -> dict[str, Any]:
+    """Measure all systems, then this library alone with so many `groups` (bench_scale.py). Write
+    the page as well if there is one.
+    """
     written = None if page is None else Page(page)
     with ExitStack() as ending:
         comparison = Comparison(folder, start_floor(ending, folder), seconds / ROUNDS)
         comparison.run()
-    result = comparison.result()
+    scale = bench_scale.run_scale(groups, seconds, folder)
+    result = {**comparison.result(), "targets": scale.pop("targets"), "scale": scale}
     if written is not None:
         table = [markdown(cells(result)), *notes(result)]
-        written.write(result, systems="\n\n".join(table), steps=_trace())
+        written.write(
+            result,
+            systems="\n\n".join(table),
+            scale=markdown(bench_scale.cells(scale)),
+            steps=_trace(),
+        )
     return result
 
 

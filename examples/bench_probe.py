@@ -21,6 +21,29 @@ _NOTED_SECONDS = 0.002
 _NOTED_MAX = 100_000
 
 
+async def measure_lateness(seconds: float, *, computes: bool) -> list[int]:
+    """Sleep for 10 ms again and again; return by how many microseconds each sleep was too long.
+
+    Args:
+        computes: another task computes meanwhile, in pieces of 1 ms.
+    """
+    late, end = [], time.monotonic() + seconds
+
+    async def compute() -> None:
+        while (begun := time.monotonic()) < end:
+            while time.monotonic() < begun + 0.001:
+                pass
+            await trio.lowlevel.checkpoint()
+
+    async with trio.open_nursery() as nursery:
+        if computes:
+            nursery.start_soon(compute)
+        while (due := time.monotonic() + 0.01) < end:
+            await trio.sleep(0.01)
+            late.append(round((time.monotonic() - due) * 1e6))
+    return late
+
+
 class Probe:
     """Watches a node from inside, while it runs."""
 

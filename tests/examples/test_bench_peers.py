@@ -13,6 +13,7 @@ from xml.etree import ElementTree as ET
 import attrs
 import bench
 import bench_peers
+import bench_scale
 import bench_throughput
 import pytest
 from bench_page import PARTS, Page
@@ -149,7 +150,7 @@ def test_a_page_gets_its_parts_and_plots_and_keeps_the_rest(tmp_path: Path) -> N
     for _ in range(2):
         Page(path).write(RESULT, **dict.fromkeys(PARTS, "new"))
     text = path.read_text()
-    assert (text.count("new"), text.count("kept"), text.count("old")) == (2, 2, 0)
+    assert (text.count("new"), text.count("kept"), text.count("old")) == (3, 3, 0)
     plots = sorted(tmp_path.glob("*.svg"))
     assert [plot.name for plot in plots] == ["page_latency.svg", "page_writes.svg"]
     for plot in plots:
@@ -161,7 +162,7 @@ def test_a_page_without_a_place_is_refused_before_anything_is_measured(tmp_path:
     path = tmp_path / "page.md"
     path.write_text("<!-- systems -->")
     with pytest.raises(SystemExit, match="has no place for"):
-        bench_peers.run_peers(1, tmp_path, path)
+        bench_peers.run_peers(1, 10, tmp_path, path)
 
 
 def test_the_page_of_the_documentation_has_all_places() -> None:
@@ -204,8 +205,12 @@ def test_a_short_round(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFi
     monkeypatch.setattr(bench_peers, "ROUNDS", 1)
     monkeypatch.setattr(bench_peers, "LOADS", bench_throughput.LOADS[1:2])
     monkeypatch.setattr(bench_throughput, "WARM_UP_SECONDS", 0.1)
-    assert bench.main(["--peers", "--seconds", "1"]) == 0
+    monkeypatch.setattr(bench_scale, "ROUNDS", 1)
+    monkeypatch.setattr(bench_scale, "SETTLE_SECONDS", 0)
+    assert bench.main(["--peers", "--seconds", "1", "--groups", "10"]) == 0
     output = capsys.readouterr()
     assert re.search(r"trioraft .* yes ", output.out)
     assert "PySyncObj" in output.out  # left out with a word if its leader falls on a busy machine
     assert "broken is left out" in output.err
+    [seconds] = re.findall(r"one node is killed: \D*([\d.]+)", output.out)
+    assert float(seconds) > 0.5, "no group has a new leader before the old one counts as dead"
