@@ -51,7 +51,7 @@ class Bench:
         host = SimpleNamespace(
             node_id=1,
             counters=Counters(),
-            has_room=has_room,
+            has_room=lambda: has_room,
             why_no_room=lambda: "the disk is full",
             knows_address=lambda node_id: node_id < 9,
             forward=lambda peer, key, kind, payload, token: self.forwarded.append(

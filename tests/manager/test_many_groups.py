@@ -22,6 +22,7 @@ from trioraft.group import _turn
 from trioraft.group._driver import KEPT_SECONDS
 from trioraft.manager._hosting import Openings
 from trioraft.manager._ticker import Elections
+from trioraft.storage._committer import Mark
 from trioraft.storage._row import Row
 from trioraft.wire import Envelope
 
@@ -329,3 +330,21 @@ async def test_a_group_at_rest_is_a_few_objects(autojump_clock: trio.testing.Moc
 
     few = await count(20)
     assert await count(120) - few < 75 * 100 * 3
+
+
+async def test_a_new_group_leaves_no_mark_to_the_garbage_collector(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    """The guide advises `gc.freeze`, which would keep all of them for ever."""
+
+    def count() -> int:
+        return sum(type(each) is Mark for each in gc.get_objects())
+
+    gc.disable()
+    try:
+        before = count()
+        with trio.fail_after(600):
+            async with running_cluster(groups=20):
+                assert count() - before < 20
+    finally:
+        gc.enable()

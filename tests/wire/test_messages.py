@@ -386,6 +386,20 @@ def test_a_forward_is_bounded_like_a_command() -> None:
     )
 
 
+@pytest.mark.parametrize(("kind", "size"), [(5, 4), (6, 7)], ids=["append", "answer"])
+@pytest.mark.parametrize("value", [0, 2**63 - 1, 2**63])
+def test_appends_and_answers_are_read_as_the_table_says(kind: int, size: int, value: int) -> None:
+    """Only messages with replica numbers are read by the table."""
+    for place in range(size + 1):
+        group, *values = (value if at == place else at + 1 for at in range(size + 1))
+        for fields in (numbers(*values), numbers(*values)[:-1], numbers(*values, 0)):
+            plain = message(kind, fields, group=group, genesis=9)
+            written_out = message(kind + 128, fields + bytes(32), group=group, genesis=9)
+            found = decode(body_of(HEARTBEAT, plain))
+            assert found == decode(body_of(HEARTBEAT, written_out))
+            assert found.bad == (value == 2**63 or len(fields) != 8 * size)
+
+
 def test_replica_numbers_may_be_written_out_though_both_are_zero() -> None:
     written_out = message(7 + 128, numbers(3, 6, 11, 0, 0, 0, 0))
     assert decode(body_of(written_out)) == decode(body_of(HEARTBEAT))

@@ -635,9 +635,11 @@ class Replica:
         A replica whose state machine went astray draws from [4E, 8E), so that others campaign
         first.
         """
-        base = self.timing.election_timeout << (
-            _BACK_OFF_MAX if self.is_astray else min(self.refused_rounds, _BACK_OFF_MAX)
-        )
+        base = self.timing.election_timeout
+        if self.is_astray:
+            base <<= _BACK_OFF_MAX
+        elif self.refused_rounds:
+            base <<= min(self.refused_rounds, _BACK_OFF_MAX)
         # NB: this is `_draw_part`, written out for the whole order: each append draws anew.
         return base + int((self._place + self._random.random()) / len(self._order) * base)
 

@@ -49,6 +49,8 @@ Cut: TypeAlias = tuple[EntryId, tuple[Entry, ...], int]
 _new: Final = tuple.__new__
 """Makes a named tuple in half the time that its class takes."""
 
+_PROBE: Final = ProgressState.PROBE  # NB: needed for each answer; a look-up takes longer
+
 # Proposals
 
 
@@ -60,26 +62,19 @@ def on_propose(replica: Replica, state: Leader, event: Propose, now: Millis) -> 
     if size > state.entry_bytes_max and (text := _why_too_large(replica, state, size)) is not None:
         replica.refused.append((event.token, EntryTooLargeError(text)))
         return
-    if log.last_index > log.commit_index and (text := _why_no_room(replica, size)) is not None:
-        replica.refused.append((event.token, BusyError(text)))
-        return
+    if uncommitted := log.last_index - log.commit_index:
+        config, waiting = replica.config, log.uncommitted_bytes
+        is_too_much = waiting and waiting + size > config.uncommitted_bytes_max
+        if is_too_much or uncommitted >= config.uncommitted_entries_max:
+            what = f"{waiting} bytes" if is_too_much else f"{uncommitted} entries"
+            error = BusyError(f"{what} of this group are waiting to be committed")
+            replica.refused.append((event.token, error))
+            return
     term = replica.ballot.term
     index = log.last_index + 1
     log.append(Entry(index, term, event.kind, event.payload, now + state.time_offset))
     replica.accepted.append((event.token, _new(EntryId, (term, index))))
     state.wants_append = True
-
-
-def _why_no_room(replica: Replica, size: int) -> str | None:
-    """Say why a command of `size` bytes must wait until others are committed; None: it need not."""
-    log, config = replica.log, replica.config
-    waiting = log.uncommitted_bytes
-    if waiting and waiting + size > config.uncommitted_bytes_max:
-        return f"{waiting} bytes of this group are waiting to be committed"
-    uncommitted = log.last_index - log.commit_index
-    if uncommitted >= config.uncommitted_entries_max:
-        return f"{uncommitted} entries of this group are waiting to be committed"
-    return None
 
 
 def _why_too_large(replica: Replica, state: Leader, size: int) -> str | None:
@@ -219,7 +214,7 @@ def acknowledged(
     log, match = replica.log, message.match
     if progress.acknowledged(match, message.commit, message.applied):
         state.match[message.source.node_id] = match
-        if progress.next <= log.last_index or progress.state is ProgressState.PROBE:
+        if progress.next <= log.last_index or progress.state is _PROBE:
             state.wants_append = True
         if state.transfer is not None:
             call_if_level(replica, state, progress, now)
@@ -292,7 +287,8 @@ def tell_commits(replica: Replica, now: Millis) -> list[Committed]:
     `has_commit_to_tell` stays true.
     """
     replica.has_commit_to_tell = False
-    state, commit, told = replica.state, replica.log.commit_index, list[Committed]()
+    state, commit = replica.state, replica.log.commit_index
+    told: list[Committed] = []
     if type(state) is not Leader:
         return told
     for progress in state.members.values():

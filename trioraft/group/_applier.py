@@ -71,6 +71,9 @@ _PACE_UNKNOWN: Final = 0.001
 
 _COMMAND: Final = EntryKind.COMMAND  # NB: needed for each entry; a look-up takes longer
 
+_new: Final = tuple.__new__
+"""Makes a named tuple in half the time that its class takes."""
+
 # NB: a node holds very many idle groups. They share these until they have some of their own.
 _NO_QUESTIONS: Final = Questions()
 _NO_WAITERS: Final = IndexWaiters()
@@ -323,7 +326,8 @@ class Applier:
     def _apply_slice(self, entries: Sequence[Entry]) -> None:
         """Apply entries that stand before the queue. What there is no time for goes back there."""
         begun = since = now = perf_counter()
-        for count, entry in enumerate(entries, 1):
+        end = begun + SLICE_SECONDS
+        for entry in entries:
             result, error = (
                 self._run_command(entry, entry.payload)
                 if entry.kind is _COMMAND
@@ -331,11 +335,11 @@ class Applier:
             )
             now = perf_counter()
             self._applied(entry, result, error)
-            if now >= begun + SLICE_SECONDS:
+            if now >= end:
                 # NB: callers that waited for the entry before may have asked the machine since
                 # then.
                 self._note_slow(now - max(since, self._told_slow), "apply", entry)
-                self.queue[:0] = entries[count:]
+                self.queue[:0] = entries[entry.index - entries[0].index + 1 :]
                 break
             since = now
         if self._commands:  # as `_note_pace`
@@ -512,7 +516,7 @@ class Applier:
     def _run_command(self, entry: Entry, payload: bytes) -> Result:
         self._commands += 1
         self.uses += 1
-        group_id = self._key[0]
+        group_id = self._key.group_id
         try:
             command = self._codec.decode(payload)
         except (KeyboardInterrupt, trio.Cancelled):
@@ -522,8 +526,7 @@ class Applier:
                 group_id, entry.index, f"{type(self._codec).__name__}.decode()", error
             ) from error
         try:
-            # NB: this takes half the time of a call of the class.
-            context = tuple.__new__(
+            context = _new(
                 ApplyContext,
                 (group_id, entry.index, entry.term, self._node_id, entry.time / 1000),
             )
@@ -894,7 +897,7 @@ class ValueCodec:
         return _BYTES + command if type(command) is bytes else encode_value(command)
 
     def decode(self, payload: bytes) -> Any:
-        return payload[1:] if payload[:1] == _BYTES else decode_value(payload)
+        return payload[1:] if payload and payload[0] == _BYTES[0] else decode_value(payload)
 
 
 _VALUES: Final = ValueCodec()

@@ -116,7 +116,6 @@ class Host(Protocol):
     def engine(self) -> Engine:
         """What gives the groups their turns."""
 
-    @property
     def has_room(self) -> bool:
         """False while the log cannot take proposals."""
 
@@ -153,6 +152,9 @@ class Host(Protocol):
         """Have the node look whether this group is in trouble: callers wait, and nothing moves."""
 
     def now(self) -> Millis: ...
+
+    def current_time(self) -> float:
+        """Return the time on Trio's clock."""
 
     def next_sequence(self) -> int:
         """Return the number of this group's next write."""

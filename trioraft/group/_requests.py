@@ -53,6 +53,10 @@ from ._leadership import Leadership, Patience
 from ._session_table import check_entry
 from ._waiter import Question, Token, Waiter
 
+# NB: these are needed for each command, and a look-up in the enum takes longer.
+COMMAND: Final = RequestKind.COMMAND
+_ENTRY_KINDS: Final = {COMMAND: EntryKind.COMMAND, RequestKind.SESSION: EntryKind.SESSION}
+
 ELECTION_PATIENCE: Final = 2
 """How long a request waits for a leader, in election timeouts."""
 
@@ -97,7 +101,7 @@ class Requests:
         """
         leadership = self._leadership
         if begun is None:
-            begun = trio.current_time()
+            begun = self._host.current_time()
         refusal: str | None = None
         while True:  # noqa: ASYNC913  # each way through the loop has waited
             if leadership.leader != self._host.node_id and leadership.believed is None:
@@ -196,14 +200,25 @@ class Requests:
         """Hand a request to the core of this replica, which leads."""
         if self._patience.next_look == NEVER:
             self._patience.expect()
+        if kind not in _ENTRY_KINDS:
+            self._put_other(kind, payload, token)
+            return
+        if kind is not COMMAND:
+            check_entry(payload)
+        host = self._host
+        host.counters.proposals += 1
+        if self._applier.halted is not None:
+            token.fail(self._applier.halted)
+        elif not host.has_room():
+            token.fail(BusyError(host.why_no_room()))
+        elif not self._inbox.put_request(Propose(token, payload, _ENTRY_KINDS[kind])):
+            token.fail(self._no_room())
+
+    def _put_other(self, kind: RequestKind, payload: bytes, token: Token) -> None:
+        """Hand a request to the core that is no proposal."""
         match kind:
-            case RequestKind.COMMAND:
-                self._put_request(Propose(token, payload))
             case RequestKind.READ_INDEX:
                 self._put_read(token)
-            case RequestKind.SESSION:
-                check_entry(payload)
-                self._put_request(Propose(token, payload, EntryKind.SESSION))
             case RequestKind.QUERY:
                 self._put_read(Question(decode_value(payload), token, self._applier.ask))
             case RequestKind.CHANGE_MEMBERS:
@@ -216,14 +231,6 @@ class Requests:
             token.fail(self._no_room())
 
     def _put_request(self, request: Request) -> None:
-        if type(request) is Propose:
-            self._host.counters.proposals += 1
-            if self._applier.halted is not None:
-                request.token.fail(self._applier.halted)
-                return
-            if not self._host.has_room:
-                request.token.fail(BusyError(self._host.why_no_room()))
-                return
         if not self._inbox.put_request(request):
             request.token.fail(self._no_room())
 

@@ -21,13 +21,13 @@ import math
 import sys
 import threading
 from bisect import bisect_left
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from operator import itemgetter
-from typing import Any, Final, Protocol, TypeAlias, cast
+from typing import Any, Protocol, TypeAlias
 
 import outcome
 import trio
-from trio.lowlevel import in_trio_task
+from trio.lowlevel import current_task, in_trio_task, reschedule, wait_task_rescheduled
 
 from .._errors import OutcomeUnknownError, ProposalDroppedError
 from .._types import EntryId, Index, Term
@@ -47,18 +47,6 @@ class Token(Protocol):
     def succeed(self, result: Any) -> None: ...
 
     def fail(self, error: Exception) -> None: ...
-
-
-class _Woken:
-    """What Trio hands to a parked caller when it wakes: nothing, since the answer is in the waiter.
-    All callers share one object; an `outcome.Outcome` could be used only once.
-    """
-
-    def unwrap(self) -> None:
-        """Do nothing. Trio calls no other method."""
-
-
-_WOKEN: Final = cast("outcome.Outcome[object]", _Woken())
 
 
 class Home:
@@ -110,33 +98,36 @@ class Waiter:
 
     def succeed(self, result: Any) -> None:
         if not self._is_answered:
-            self._result = result
-            self._wake()
+            self._is_answered, self._result = True, result
+            if self._task is not None:
+                reschedule(self._task, self)  # type: ignore[arg-type]  # Trio only calls `unwrap`
+                self._task = None
 
     def fail(self, error: Exception) -> None:
         if not self._is_answered:
             self._error = error
-            self._wake()
+            self.succeed(None)
 
-    def _wake(self) -> None:
-        self._is_answered = True
-        if self._task is not None:
-            trio.lowlevel.reschedule(self._task, _WOKEN)
-            self._task = None
-
-    async def wait(self) -> Any:
-        """Park until there is an answer; return it, or raise it if it is an error.
+    def wait(self) -> Awaitable[Any]:
+        """Park until there is an answer; return it, or raise it if it is an error. NB: await this
+        at once. It is no coroutine, because each of them costs each request its time.
 
         *Cancellation:* the request stays where it is; only the answer is lost.
         """
         if self._is_answered:
-            await trio.lowlevel.checkpoint()
-        else:
-            self._task = trio.lowlevel.current_task()
-            await trio.lowlevel.wait_task_rescheduled(self._leave)
-        error, self._error = self._error, None
-        if error is None:
+            return self._take_answer()
+        self._task = current_task()
+        return wait_task_rescheduled(self._leave)  # noqa: ASYNC105  # the caller awaits it
+
+    async def _take_answer(self) -> Any:
+        await trio.lowlevel.checkpoint()
+        return self.unwrap()
+
+    def unwrap(self) -> Any:
+        """Return the answer, or raise it. So the waiter is the outcome that wakes its task."""
+        if self._error is None:
             return self._result
+        error, self._error = self._error, None
         try:
             raise error
         finally:
@@ -176,7 +167,8 @@ class Proposals:
         """Let `token` wait for the entry `at`. Entries of other terms at that index may have tokens
         of their own.
         """
-        self._waiting[at.index] = (at.term, token, self._waiting.get(at.index))
+        index = at.index
+        self._waiting[index] = (at.term, token, self._waiting.get(index))
 
     def newest(self) -> tuple[Index, float] | None:
         """Return the index of the entry that was added last, and when its caller began to wait."""
@@ -224,7 +216,11 @@ class Proposals:
         A caller whose `Token.begun` is inf has waited for something else until now. Its wait for
         the entry begins at `now`.
         """
-        overdue = list[tuple[EntryId, Token]]()
+        overdue: list[tuple[EntryId, Token]] = []
+        if all(
+            not more and limit < token.begun < math.inf for _, token, more in self._waiting.values()
+        ):
+            return overdue  # nearly always
         waiting, self._waiting = self._waiting, {}
         for index, first in waiting.items():
             link: _Link | None = first

@@ -157,6 +157,7 @@ class Node:
         self._deadlines, self._peers, self._forwards = deadlines, peers, forwards
         self._storage, self._transport = storage, transport
         self.now, self.wall_clock = clock.now, clock.wall
+        self.current_time = clock.current_time
         self.next_sequence = storage.next_sequence
         self.set_deadline = deadlines.set
         self.watch = peers.watch
@@ -179,7 +180,6 @@ class Node:
     def log_memory(self) -> int:
         return self._log_memory.total
 
-    @property
     def has_room(self) -> bool:
         return self._storage.has_room
 
@@ -298,7 +298,9 @@ class NodeClock:
     """
 
     def __init__(self) -> None:
-        self._start = trio.current_time()
+        self.current_time: Final = trio.lowlevel.current_clock().current_time
+        """Returns what `trio.current_time` does, in a third of its time."""
+        self._start = self.current_time()
         self._offset = min(_offset_at_least() for _ in range(_TRIES))
         self._slept = 0.0
         self._began = time.perf_counter()
@@ -314,7 +316,7 @@ class NodeClock:
         slept = ahead - time.clock_gettime(time.CLOCK_MONOTONIC) - self._offset
         if slept > self._slept:
             self._slept = slept
-        return int((trio.current_time() - self._start + self._slept) * 1000) + 1
+        return int((self.current_time() - self._start + self._slept) * 1000) + 1
 
     def follow_wall_clock(self) -> None:
         """Notice that the wall clock was set; called once an interval."""
@@ -624,7 +626,8 @@ class Router:
     def _route(self, peer: NodeId, envelopes: Sequence[Envelope], now: Millis, end: float) -> None:
         counters = self._counters
         counters.messages_in += len(envelopes)
-        for key, message in envelopes:
+        for envelope in envelopes:
+            key, message = envelope.group, envelope.message  # NB: to unpack it takes longer
             # NB: nearly all messages are of the core, and one look-up tells them from the others.
             if type(message) not in DELIVERY:
                 self._take(peer, key, message)

@@ -47,6 +47,7 @@ import trio
 
 from .._errors import StorageError
 from .._fairness import FairQueue
+from .._tasks import Wakeup
 from .._types import GroupId
 from ._contract import GroupRecord, StorageConfig, WriteListener
 from ._disk import HungError, NoSpaceError, Shutdown
@@ -178,7 +179,8 @@ class Committer:
         self._queue = FairQueue[GroupId, _Item]()
         self._batch: list[_Item] = []
         self._batch_bytes = 0
-        self._wake: trio.Event | None = None
+        self._news = Wakeup()
+        self._is_idle = False  # the task waits for `_news`
         self._scope: trio.CancelScope  # since `serve`
 
     # -- what groups call: nothing here waits ------------------------------------------------------
@@ -211,9 +213,9 @@ class Committer:
         size = len(data)
         self._queue.put(group_id, (group_id, data, sequence, mark), size)
         common.queued_bytes += size
-        if self._wake is not None:
-            self._wake.set()
-            self._wake = None
+        if self._is_idle:
+            self._is_idle = False
+            self._news.set()
 
     @property
     def failure(self) -> StorageError | None:
@@ -248,8 +250,8 @@ class Committer:
     async def _work(self) -> None:
         while True:
             if not self._queue.count or self._common.failure is not None:
-                self._wake = wake = trio.Event()
-                await wake.wait()
+                self._is_idle = True
+                await self._news.wait()
                 continue
             queue = self._queue
             self._batch_bytes = queue.size
@@ -271,7 +273,7 @@ class Committer:
         batch is confirmed or the log has failed.
         """
         group_ids, segments, _, all_marks = zip(*self._batch, strict=True)
-        groups, marks = set[GroupId](group_ids), [*filter(None, all_marks)]
+        groups, marks = set(group_ids), [*filter(None, all_marks)]
         while (written := await self._write(groups, segments, sync=bool(marks))) is None:
             self._scope.shield = False
             if self.failure is not None:
@@ -449,15 +451,16 @@ class GroupMarks:
         if under_way is not None and under_way[0] == subject:
             mark = under_way[1]
         else:
-            mark = Mark(lambda: self._settle(group_id, subject, mark))
+            # NB: the mark must not refer to itself. `gc.freeze` would keep such a cycle for ever.
+            mark = Mark(lambda: self._settle(group_id, subject))
             self._under_way[group_id] = (subject, mark)
             committer.submit(group_id, data, mark=mark)
         await mark.wait()
 
-    def _settle(self, group_id: GroupId, subject: Subject, mark: Mark) -> None:
+    def _settle(self, group_id: GroupId, subject: Subject) -> None:
         if isinstance(subject, Tombstone):
             self._on_removed(group_id)
-        if self._under_way.get(group_id, (None, None))[1] is mark:
+        if self._under_way.get(group_id, (None, None))[0] is subject:
             del self._under_way[group_id]
 
 

@@ -380,7 +380,8 @@ class GroupLog(LogStorage):
 
     def _plan(self, first: Index, last: Index, bytes_max: int) -> list[Extent | AtRest]:
         """Where the next entries are, as many as may fit: several extents, or one file at rest."""
-        row, plan, size = self._row(), list[Extent | AtRest](), 0
+        row, size = self._row(), 0
+        plan: list[Extent | AtRest] = []
         if first <= row.outline.start.index:
             return plan
         for place in row.places(first):

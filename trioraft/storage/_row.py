@@ -16,6 +16,7 @@ The parts: `Extents`, the places in log files; `Tombstone` and `AtRest`; `Row`; 
 
 from __future__ import annotations
 
+import struct
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
@@ -63,6 +64,7 @@ class Extent(NamedTuple):
 
 
 _WIDTH: Final = len(Extent._fields)
+_EXTENT: Final = struct.Struct(f"{_WIDTH}Q")  # NB: an array takes bytes faster than numbers
 
 
 class Extents:
@@ -89,7 +91,7 @@ class Extents:
 
     def append(self, first: Index, last: Index, file: int, offset: int, length: int) -> None:
         """Add an extent behind all others."""
-        self._numbers.extend((first, last, file, offset, length))
+        self._numbers.frombytes(_EXTENT.pack(first, last, file, offset, length))
 
     def insert(self, extent: Extent) -> None:
         """Add an extent whose entries have no other place here. Call `vacate` first."""

@@ -180,6 +180,9 @@ _CRC: Final = struct.Struct("<I")
 
 RECORD_HEADER_SIZE: Final = _RECORD_HEADER.size
 
+_SEALED_PART: Final = slice(_CRC.size, None)
+_PAYLOAD_PART: Final = slice(RECORD_HEADER_SIZE, None)
+
 # A look-up here is several times quicker than EntryKind(n). CONFIGURATION is missing: it is rare,
 # and `_check_configuration` also checks its payload.
 _ENTRY_KINDS: Final[dict[int, EntryKind]] = {
@@ -194,9 +197,15 @@ def seal(group: GroupKey, entry: Entry) -> bytes:
     if not entry.record:
         payload = entry.payload
         head = _SEALED.pack(
-            len(payload), group[0], group[1], entry.index, entry.term, entry.time, entry.kind
+            len(payload),
+            group.group_id,
+            group.incarnation,
+            entry.index,
+            entry.term,
+            entry.time,
+            entry.kind,
         )
-        entry.record = _CRC.pack(crc32(payload, crc32(head))) + head + payload
+        entry.record = b"".join((_CRC.pack(crc32(payload, crc32(head))), head, payload))
     return entry.record
 
 
@@ -234,14 +243,14 @@ def open_records(
     Raises:
         WireError: as `open_record`; or a record belongs to another group.
     """
-    unpack, kinds = _RECORD_HEADER.unpack_from, _ENTRY_KINDS
+    own_id, own_incarnation = group
     entries: list[Entry] = []
     while offset < end:
         start = offset + RECORD_HEADER_SIZE
         if start > end:
             raise WireError("the bytes end inside the header of a record")
-        checksum, length, group_id, incarnation, index, term, time, kind_number = unpack(
-            data, offset
+        checksum, length, group_id, incarnation, index, term, time, kind_number = (
+            _RECORD_HEADER.unpack_from(data, offset)
         )
         if length > payload_bytes_max:
             raise WireError(
@@ -250,17 +259,19 @@ def open_records(
         following = start + length
         if following > end:
             raise WireError("the bytes end inside the payload of a record")
-        record = bytes(data[offset:following])
-        payload = record[RECORD_HEADER_SIZE:]
-        # NB: these are two calls on two slices. For small records that is quicker than one call on
-        # a memoryview.
-        if crc32(payload, crc32(record[_CRC.size : RECORD_HEADER_SIZE])) != checksum:
+        record = data[offset:following]
+        if type(record) is not bytes:
+            record = bytes(record)
+        payload = record[_PAYLOAD_PART]
+        # NB: to copy a small record takes less time than to make a view of it.
+        whole = record if length < _LARGE_PART else memoryview(record)
+        if crc32(whole[_SEALED_PART]) != checksum:
             raise WireError("wrong checksum of a record")
-        if group_id != group[0] or incarnation != group[1]:
+        if group_id != own_id or incarnation != own_incarnation:
             raise WireError(
                 f"record of group {GroupKey(group_id, incarnation)} in a message of group {group}"
             )
-        kind = kinds.get(kind_number)
+        kind = _ENTRY_KINDS.get(kind_number)
         if kind is None:
             kind = _check_configuration(kind_number, payload)
         if index <= 0 or term <= 0 or time < 0:

@@ -536,14 +536,14 @@ _KINDS: Final[dict[type[GroupMessage], _Kind]] = {
     AppendEntries: _Kind(
         5,
         4,
-        attrgetter("term", "previous.term", "previous.index", "commit"),
+        lambda m: (m.term, m.previous.term, m.previous.index, m.commit),
         _put_append_entries,
         tail=_Tail(_encode_entries, open_records),
     ),
     AppendEntriesReply: _Kind(
         6,
         7,
-        attrgetter("term", "match", "rejected", "hint.term", "hint.index", "commit", "applied"),
+        lambda m: (m.term, m.match, m.rejected, m.hint.term, m.hint.index, m.commit, m.applied),
         _put_append_entries_reply,
     ),
     Heartbeat: _Kind(7, 3, attrgetter("term", "commit", "round"), Heartbeat),
@@ -619,6 +619,9 @@ _KINDS: Final[dict[type[GroupMessage], _Kind]] = {
     ),
 }
 
+_APPEND: Final = _KINDS[AppendEntries]
+_REPLY: Final = _KINDS[AppendEntriesReply]
+
 _REPLICAS: Final = struct.Struct("<4q")
 _WITH_REPLICAS: Final = 128
 """Added to the number of a kind if replica numbers follow."""
@@ -649,9 +652,8 @@ def encode_message(envelope: Envelope, source: NodeId, target: NodeId) -> tuple[
             one of this connection's nodes. Or it is of a class that is never sent as a message, or
             has a number that is out of range.
     """
-    group: GroupKey
-    message: Any  # what it has depends on its class
-    group, message = envelope
+    group = envelope.group
+    message: Any = envelope.message  # what it has depends on its class
     kind = _KINDS.get(type(message))
     if kind is None:
         raise InvariantError(f"{type(message).__name__} never travels as a message")
@@ -670,7 +672,8 @@ def encode_message(envelope: Envelope, source: NodeId, target: NodeId) -> tuple[
                 replicas = _REPLICAS.pack(*source_replica, *target_replica)
         tail = b"" if kind.tail is None else kind.tail.encode(group, message)
         size = kind.size + len(replicas) + len(tail)
-        return kind.pack(number, size, *group, genesis, *kind.take(message)) + replicas, tail
+        head = number, size, group.group_id, group.incarnation, genesis
+        return kind.pack(*head + kind.take(message)) + replicas, tail
     except struct.error as error:
         raise InvariantError(f"{type(message).__name__} with a bad number: {error}") from None
 
@@ -699,43 +702,89 @@ def decode_messages(
         raise WireError("not a message body")
     envelopes: list[Envelope] = []
     offset, end, bad = len(MESSAGES_START), len(body), 0
+    known, (sender, receiver) = 0, _founders(source, target, 0)  # a genesis, and the ends with it
+    unpack_head, head_size = _HEAD.unpack_from, _HEAD.size
+    message: GroupMessage
     while offset < end:
-        start = offset + _HEAD.size
+        start = offset + head_size
         if start > end:
             raise WireError("a message body that ends inside the head of a message")
-        number, size, group_id, incarnation, genesis = _HEAD.unpack_from(body, offset)
+        number, size, group_id, incarnation, genesis = unpack_head(body, offset)
         offset = start + size
         if offset > end or (offset < end and end > BATCH_BYTES_MAX):
             raise WireError(f"a message of {size} bytes in a body of {end}")
+        if genesis != known:
+            known, (sender, receiver) = genesis, _founders(source, target, genesis)
+        group = _new(GroupKey, (group_id, incarnation))
         try:
-            kind = _BY_NUMBER.get(number)
-            if kind is None:
-                raise WireError(f"message of an unknown kind {number}")
-            tail = start + kind.size
-            if tail > offset:
-                raise WireError(f"message of kind {number} that ends inside its numbers")
-            fields = kind.unpack(body, start)
-            if group_id < 0 or min(fields) < 0:
+            # NB: nearly all messages are appends and their answers. These two cases are what
+            # `_decode_message` does for them, in half of its time.
+            if number == _REPLY.number and size == _REPLY.size:
+                term, match, rejected, hint_term, hint_index, commit, applied = _REPLY.unpack(
+                    body, start
+                )
+                bits = term | match | rejected | hint_term | hint_index | commit | applied
+                hint = EntryId(hint_term, hint_index) if hint_term or hint_index else NOTHING
+                message = AppendEntriesReply(
+                    sender, receiver, term, match, rejected, hint, commit, applied
+                )
+            elif number == _APPEND.number and size >= _APPEND.size:
+                term, previous_term, previous_index, commit = _APPEND.unpack(body, start)
+                bits = term | previous_term | previous_index | commit
+                previous = _new(EntryId, (previous_term, previous_index))
+                entries = open_records(body, start + _APPEND.size, offset, group, payload_bytes_max)
+                message = AppendEntries(sender, receiver, term, previous, commit, entries)
+            else:
+                bits, ends = 0, (sender, receiver)
+                message = _decode_message(
+                    number, body, start, offset, group, ends, payload_bytes_max
+                )
+            if bits < 0 or group_id < 0:
                 raise WireError("a number of a message is out of range")
-            group = _new(GroupKey, (group_id, incarnation))
-            ends = _founders(source, target, genesis) if kind.is_between_members else ()
-            if number >= _WITH_REPLICAS:
-                ends = _decode_members(body, tail, offset, source, target, genesis)
-                tail += _REPLICAS.size
-            arguments = [*ends, *fields]
-            if kind.codes:
-                code = fields[-1]
-                if code not in kind.codes:
-                    raise WireError(f"message of kind {number} with an unknown code {code}")
-                arguments[-1] = kind.codes[code]
-            if kind.tail is not None:
-                arguments.append(kind.tail.decode(body, tail, offset, group, payload_bytes_max))
-            elif tail != offset:
-                raise WireError(f"message of kind {number} with a tail")
-            envelopes.append(_new(Envelope, (group, kind.put(*arguments))))
         except WireError:
             bad += 1
+        else:
+            envelopes.append(_new(Envelope, (group, message)))
     return DecodedFrame(envelopes, bad)
+
+
+def _decode_message(
+    number: int,
+    body: bytes,
+    start: int,
+    end: int,
+    group: GroupKey,
+    ends: tuple[Member, Member],
+    payload_bytes_max: int,
+) -> GroupMessage:
+    """Decode what follows the head of a message, ``body[start:end]``, by the table of kinds.
+
+    Args:
+        ends: source and target, but for their replica numbers.
+    """
+    kind = _BY_NUMBER.get(number)
+    if kind is None:
+        raise WireError(f"message of an unknown kind {number}")
+    tail = start + kind.size
+    if tail > end:
+        raise WireError(f"message of kind {number} that ends inside its numbers")
+    fields = kind.unpack(body, start)
+    if min(fields) < 0:
+        raise WireError("a number of a message is out of range")
+    if number >= _WITH_REPLICAS:
+        ends = _decode_members(body, tail, end, *ends)
+        tail += _REPLICAS.size
+    arguments = [*ends, *fields] if kind.is_between_members else [*fields]
+    if kind.codes:
+        code = fields[-1]
+        if code not in kind.codes:
+            raise WireError(f"message of kind {number} with an unknown code {code}")
+        arguments[-1] = kind.codes[code]
+    if kind.tail is not None:
+        arguments.append(kind.tail.decode(body, tail, end, group, payload_bytes_max))
+    elif tail != end:
+        raise WireError(f"message of kind {number} with a tail")
+    return kind.put(*arguments)
 
 
 # NB: nearly all messages have two such ends, and a node has few of them.
@@ -745,7 +794,7 @@ def _founders(source: NodeId, target: NodeId, genesis: int) -> tuple[Member, Mem
 
 
 def _decode_members(
-    body: bytes, start: int, end: int, source: NodeId, target: NodeId, genesis: int
+    body: bytes, start: int, end: int, source: Member, target: Member
 ) -> tuple[Member, Member]:
     if start + _REPLICAS.size > end:
         raise WireError("a message that ends inside its replica numbers")
@@ -753,8 +802,8 @@ def _decode_members(
     if min(numbers) < 0:
         raise WireError("a replica number is out of range")
     return (
-        Member(source, EntryId(*numbers[:2]), genesis),
-        Member(target, EntryId(*numbers[2:]), genesis),
+        Member(source.node_id, EntryId(*numbers[:2]), source.genesis),
+        Member(target.node_id, EntryId(*numbers[2:]), target.genesis),
     )
 
 
