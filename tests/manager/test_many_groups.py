@@ -17,9 +17,9 @@ import trio.testing
 
 from trioraft import MemoryTransport, MultiRaftManager, PeerLiveness, RaftGroup
 from trioraft._types import GroupId, NodeId
-from trioraft.core import Durable, Heartbeat, HeartbeatReply
+from trioraft.core import Durable, Heartbeat, HeartbeatReply, PreVote
 from trioraft.group import _turn
-from trioraft.group._driver import KEPT_SECONDS
+from trioraft.group._driver import KEPT_SECONDS, Driver
 from trioraft.manager._hosting import Openings
 from trioraft.manager._ticker import Elections
 from trioraft.storage._committer import Mark
@@ -348,3 +348,23 @@ async def test_a_new_group_leaves_no_mark_to_the_garbage_collector(
                 assert count() - before < 20
     finally:
         gc.enable()
+
+
+async def test_a_leader_steps_down_at_once_when_its_silent_members_campaign(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The short way is open before and after that turn, and yet a deadline has come."""
+    async with running_cluster(groups=1) as cluster:
+        with trio.fail_after(60):
+            await wait_for_all_leaders(cluster)
+            await trio.sleep(5 * E)
+            [group] = [g for n in cluster.running() for g in n.up.groups.values() if g.is_leader]
+            monkeypatch.setattr(Driver, "send", lambda *_: None)  # only the pulse goes on
+            with trio.move_on_after(1.25 * E):
+                await group.propose("x")
+            core = group.driver.core
+            assert core.is_steady
+            for voter in core.other_voters():
+                group.inbox.put_message(PreVote(voter, core.me, core.term + 1, core.log.last))
+            await trio.sleep(0.01 * E)
+            assert not group.is_leader

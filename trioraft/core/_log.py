@@ -359,8 +359,7 @@ class Log:
         """Payload that waits to be committed. Entries that a start found on the disk and did not
         load do not count.
         """
-        place = self.commit_index - self.evicted_index  # as `_total_to`: each proposal asks
-        return self._totals[-1] - (self._totals[place] if place > 0 else self._totals[0])
+        return self._totals[-1] - self._total_to(self.commit_index)
 
     # How it grows
 

@@ -404,8 +404,7 @@ class Driver:
         """Take a turn, which may fail."""
         core, applier = self.core, self.applier
         self._host.counters.turns += 1
-        if self.inbox.wakes_parts or not core.is_steady:
-            self._due_at = 0
+        wakes_parts = self.inbox.wakes_parts
         events = self.inbox.take()
         behind = core.log.last_index - applier.applied_index
         if self._is_holding or len(events) + behind > ROOM_MIN:
@@ -414,6 +413,8 @@ class Driver:
         self._taken = events
         self._turn.step(events, now)
         self._taken = ()  # the core has the tokens of all requests now
+        if wakes_parts or not core.is_steady:  # NB: the long way may have brought a deadline nearer
+            self._due_at = 0
         self._turn.finish()
         if applier.queue or not self._due_at:
             applier.work(self)

@@ -38,7 +38,6 @@ from typing import Any, Final, Protocol
 
 import trio
 
-from .._tasks import wake
 from .._types import EntryId, Index, Member, Millis
 from ..core import (
     AppendEntries,
@@ -171,7 +170,7 @@ class Engine:
 
     def _unpark(self, task: trio.lowlevel.Task) -> None:
         self._parked = None
-        wake(task)
+        trio.lowlevel.reschedule(task)
 
     def _abort(self, _raise_cancel: object) -> trio.lowlevel.Abort:
         self._parked = None

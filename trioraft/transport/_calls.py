@@ -38,7 +38,6 @@ from .._errors import (
     WireError,
     explain,
 )
-from .._tasks import Wakeup
 from .._types import NodeId
 from ..observe import Repeats
 from ..wire import (
@@ -57,7 +56,7 @@ from ..wire import (
     encode_call,
 )
 from ._config import RpcServerConfig
-from ._connection import logger
+from ._connection import Wakeup, logger
 from ._contract import Caller, Service
 from ._tls import TlsError
 

@@ -33,9 +33,9 @@ one task empties it.
   node notices that the peer is gone. If the answer does not come within `read_timeout` of the ping,
   the connection ends.
 
-The parts, in this order: the queue (`Overflow`, `SendRound`, `Outbox`), the connection
-(`OutgoingConnection`), and the handshake (`greet` and `introduce` for the dialling side; `judge`,
-`judge_client` and `answer` for the accepting side).
+The parts, in this order: the flag on which the writer waits (`Wakeup`), the queue (`Overflow`,
+`SendRound`, `Outbox`), the connection (`OutgoingConnection`), and the handshake (`greet` and
+`introduce` for the dialling side; `judge`, `judge_client` and `answer` for the accepting side).
 """
 
 from __future__ import annotations
@@ -54,7 +54,6 @@ import trio
 
 from .._errors import RaftError, TransportError, WireError
 from .._fairness import FairQueue
-from .._tasks import Wakeup
 from .._types import GroupKey, NodeId
 from ..core import AppendEntries
 from ..observe import Repeats
@@ -83,6 +82,45 @@ from ._contract import Identity, LaneCounters, Receiver
 from ._tls import PeerName, TlsError, TlsStream, distrust
 
 
+class Wakeup:
+    """A flag that one task waits for. Setting it twice wakes the task once. A wake-up that comes
+    while no task waits is kept.
+
+    `trio.Event` can be set only once, and wakes many tasks. This flag has one waiter that waits
+    again and again, without a new object each time.
+    """
+
+    __slots__ = ("_is_set", "_task")
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._task: trio.lowlevel.Task | None = None
+
+    def set(self) -> None:
+        self._is_set = True
+        if self._task is not None:
+            task, self._task = self._task, None
+            trio.lowlevel.reschedule(task)
+
+    async def wait(self) -> None:
+        """Wait until the flag is set, then clear it.
+
+        Cancellation: the flag stays as it was.
+        """
+        if self._is_set:
+            await trio.lowlevel.checkpoint()
+        elif self._task is not None:
+            raise trio.BusyResourceError("another task waits already")
+        else:
+            self._task = trio.lowlevel.current_task()
+            await trio.lowlevel.wait_task_rescheduled(self._abort)
+        self._is_set = False
+
+    def _abort(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+        self._task = None
+        return trio.lowlevel.Abort.SUCCEEDED
+
+
 class Overflow(Enum):
     """Which message is dropped when there is no room."""
 
@@ -108,8 +146,11 @@ class SendRound:
 
     def __init__(self) -> None:
         self.is_under_way = False
-        self.lanes: dict[Outbox, None] = {}
-        """The lanes, in the order of their first messages. Each puts itself in."""
+        self._lanes: dict[Outbox, None] = {}
+
+    def note(self, outbox: Outbox) -> None:
+        """Remember a lane that has got a message in this round."""
+        self._lanes[outbox] = None
 
     def end(self, *, at_once: bool) -> None:
         """End the round.
@@ -118,7 +159,7 @@ class SendRound:
             at_once: write without the writers' tasks, where that is possible.
         """
         self.is_under_way = False
-        lanes, self.lanes = self.lanes, {}
+        lanes, self._lanes = self._lanes, {}
         for outbox in lanes:
             if not (at_once and outbox.write_now()):
                 outbox.news.set()
@@ -205,7 +246,7 @@ class Outbox:
                 # oldest one has no turns: all its messages count as those of one group.
                 queue.put(envelope.group if self._drops_newest else None, message, size)
         if self._round.is_under_way:
-            self._round.lanes[self] = None
+            self._round.note(self)
         else:
             self.news.set()
 
