@@ -215,6 +215,25 @@ async def test_a_forked_child_does_not_take_the_outcome(disk: Disk, hanging: Han
             hanging.go_on()
 
 
+async def test_a_log_that_is_removed_while_a_write_hangs_is_missed(
+    disk: Disk, hanging: HangingDisk, tmp_path: Path
+) -> None:
+    file, link = hanging.file, tmp_path / "log"
+    link.symlink_to(file.path)
+    file.path = str(link)
+
+    async def remove() -> None:
+        await trio.testing.wait_all_tasks_blocked(2 * _disk_thread._STALE_SECONDS)
+        link.unlink()
+        hanging.go_on()
+
+    with trio.fail_after(10):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(remove)
+            with pytest.raises(OSError, match="removed or renamed"):
+                await disk.append(file, 0, b"x", sync=False)
+
+
 async def test_descriptors_are_given_back(tmp_path: Path) -> None:
     def rings() -> int:
         return sum(

@@ -160,6 +160,8 @@ _PIECE_BYTES: Final = 16 << 20
 _EMPTY_PATH: Final = 0x1000
 # After how many seconds a write that the kernel has put off is tried again.
 _RETRY_SECONDS: Final = 0.01
+# After a write that took so many seconds, its paths are looked at once more.
+_STALE_SECONDS: Final = 0.05
 
 
 class Ring:
@@ -213,18 +215,19 @@ class Ring:
         Returns: how many bytes were written, and the status of `paths`. NB: the looks end about
             when the write does. Beside a sync, they would wake the event loop once more.
         """
-        piece, operation = bytes(data[:_PIECE_BYTES]), linux_uring.Operation
+        piece, statx = bytes(data[:_PIECE_BYTES]), linux_uring.Operation.statx
         while True:
-            write, looks = (
-                operation.write(piece, descriptor, offset),
-                [*map(operation.statx, paths)],
-            )
+            write = linux_uring.Operation.write(piece, descriptor, offset)
+            looks, begun = [statx(path) for path in paths], time.monotonic()
             try:
                 await self._run(write, *looks)
+                if looks and time.monotonic() > begun + _STALE_SECONDS:
+                    looks = [statx(path) for path in paths]
+                    await self._run(*looks)
             except (InterruptedError, BlockingIOError):
                 await trio.sleep(_RETRY_SECONDS)
             else:
-                return write.result, [*map(operation.get_value, looks)]
+                return write.result, [look.get_value() for look in looks]
 
     async def sync(self, descriptor: int, *, metadata: bool = False) -> None:
         """Sync as `os.fdatasync` does; with `metadata`, as `os.fsync` does. NB: sync only once,
