@@ -595,6 +595,21 @@ MUTANTS: Final = (
         is_safety=False,
     ),
     Mutant(
+        "short-way-beyond-the-limit",
+        "a leader takes one command more than may wait to be committed",
+        "core/_steady.py",
+        "len(sizes) > config.uncommitted_entries_max",
+        "len(sizes) - 1 > config.uncommitted_entries_max",
+        is_safety=False,
+    ),
+    Mutant(
+        "short-way-lets-time-fall",
+        "commands get an earlier time than the entry before them",
+        "core/_steady.py",
+        "max(replica.now + state.time_offset, log.outline.time)",
+        "replica.now + state.time_offset",
+    ),
+    Mutant(
         "short-way-without-the-clock",
         "a leader that reaches no majority goes on to lead while its clients keep it busy",
         "core/_steady.py",

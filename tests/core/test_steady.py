@@ -369,3 +369,24 @@ def test_a_member_that_is_down_does_not_close_the_short_way(taken: list[bool]) -
         assert taken == ([True, True, False] if is_short else [])
         outcomes.append(outcome(driven))
     assert outcomes[0] == outcomes[1]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_many_commands_of_a_turn_meet_the_same_limits_either_way(seed: int) -> None:
+    config = GroupConfig(entry_bytes_max=8, uncommitted_bytes_max=24, uncommitted_entries_max=6)
+    draw, kinds = random.Random(seed), [EntryKind.COMMAND, EntryKind.SESSION]
+    both = [leader(is_short=is_short, config=config) for is_short in (True, False)]
+    for now in range(4 * E, 4 * E + 20):
+        sizes = draw.choices(range(10), k=draw.randint(2, 5))
+        events: list[Event] = [Propose(object(), bytes(size), draw.choice(kinds)) for size in sizes]
+        if draw.random() < 0.5:
+            events = [*events[2:], acknowledge(N2, both[0].raft.log.last_index)]
+        offset = draw.randrange(9)
+        for driven in both:
+            driven.raft.state.time_offset = offset  # type: ignore[union-attr]  # it leads
+            driven.take(*events, now=now)
+            driven.settle(now)
+        short, long = (
+            (outcome(each), each.noted.accepted_at, each.raft.last_time) for each in both
+        )
+        assert short == long

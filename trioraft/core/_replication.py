@@ -62,19 +62,26 @@ def on_propose(replica: Replica, state: Leader, event: Propose, now: Millis) -> 
     if size > state.entry_bytes_max and (text := _why_too_large(replica, state, size)) is not None:
         replica.refused.append((event.token, EntryTooLargeError(text)))
         return
-    if uncommitted := log.last_index - log.commit_index:
-        config, waiting = replica.config, log.uncommitted_bytes
-        is_too_much = waiting and waiting + size > config.uncommitted_bytes_max
-        if is_too_much or uncommitted >= config.uncommitted_entries_max:
-            what = f"{waiting} bytes" if is_too_much else f"{uncommitted} entries"
-            error = BusyError(f"{what} of this group are waiting to be committed")
-            replica.refused.append((event.token, error))
-            return
+    if log.last_index > log.commit_index and (text := _why_no_room(replica, size)) is not None:
+        replica.refused.append((event.token, BusyError(text)))
+        return
     term = replica.ballot.term
     index = log.last_index + 1
     log.append(Entry(index, term, event.kind, event.payload, now + state.time_offset))
     replica.accepted.append((event.token, _new(EntryId, (term, index))))
     state.wants_append = True
+
+
+def _why_no_room(replica: Replica, size: int) -> str | None:
+    """Say why a command of `size` bytes must wait until others are committed; None: it need not."""
+    log, config = replica.log, replica.config
+    waiting = log.uncommitted_bytes
+    if waiting and waiting + size > config.uncommitted_bytes_max:
+        return f"{waiting} bytes of this group are waiting to be committed"
+    uncommitted = log.last_index - log.commit_index
+    if uncommitted >= config.uncommitted_entries_max:
+        return f"{uncommitted} entries of this group are waiting to be committed"
+    return None
 
 
 def _why_too_large(replica: Replica, state: Leader, size: int) -> str | None:

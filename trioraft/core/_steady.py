@@ -107,6 +107,8 @@ def take(replica: Replica, events: Sequence[Any], now: Millis) -> int:
     if not is_open(replica, now):
         return 0
     replica.now = now
+    if len(events) > 1 and type(state) is Leader and _propose_all(replica, state, events):
+        return len(events)
     for event in events:
         kind = type(event)
         if kind is Propose and type(state) is Leader:
@@ -129,6 +131,28 @@ def take(replica: Replica, events: Sequence[Any], now: Millis) -> int:
             return taken
         taken += 1
     return taken
+
+
+def _propose_all(replica: Replica, state: Leader, events: Sequence[Any]) -> bool:
+    """Append many commands, as `on_propose` does, with one look at the limits. False: there are
+    other events among them, or a limit is reached. Then nothing has changed.
+    """
+    log, config, term = replica.log, replica.config, replica.ballot.term
+    sizes = [len(event.payload) for event in events if type(event) is Propose]
+    if (
+        len(sizes) < len(events)
+        or max(sizes) > state.entry_bytes_max
+        or log.uncommitted_bytes + sum(sizes) > config.uncommitted_bytes_max
+        or log.last_index - log.commit_index + len(sizes) > config.uncommitted_entries_max
+    ):
+        return False
+    time, entries = max(replica.now + state.time_offset, log.outline.time), []
+    for index, event in enumerate(events, log.last_index + 1):
+        entries.append(Entry(index, term, event.kind, event.payload, time))
+        replica.accepted.append((event.token, _new(EntryId, (term, index))))
+    log.extend(entries)
+    state.wants_append = True
+    return True
 
 
 def is_open(replica: Replica, now: Millis) -> bool:
