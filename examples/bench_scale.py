@@ -29,22 +29,22 @@ from rich.table import Table
 ROUNDS = 5
 FLOOD_GROUPS, FLOOD_CLIENTS = 100, 500
 LIMIT_SECONDS = 600.0
-"""A part that takes longer than this has failed."""
+"""A part that takes longer than this, beside its loads, has failed."""
 SETTLE_SECONDS = 3.0
 """For so long after their elections, a node still looks whether its groups are well."""
 _QUIET_CORES = 0.1
 _LOOK_SECONDS = 0.05
 
 FIGURES = {
-    "opened_s": "first start: all groups are created on all nodes, seconds",
+    "opened_s": "first start: {groups:,} groups are created on all nodes, seconds",
     "led_after_opened_s": "... and led, seconds later",
     "idle_percent": "all groups are idle: per cent of a core, for a node",
     "idle_kilobytes": "... and kilobytes of resident memory for a group",
     "restart_s": "all nodes are killed and started: all groups are led, seconds",
     "failover_s": "one node is killed: all groups are led, seconds",
-    "late_beside_load_ms": "a task beside a full load is late, p99 in ms",
+    "late_beside_load_ms": "a task beside {busy} busy groups is late, p99 in ms",
     "late_beside_task_ms": "... and beside a task that computes",
-    "beside_flood_ms": "a write beside a group that floods, p99 in ms",
+    "beside_flood_ms": "one of {flooded} groups floods: a write to another one, p99 in ms",
     "without_flood_ms": "... and without the flood",
 }
 
@@ -64,7 +64,7 @@ def run_scale(groups: int, seconds: float, data_dir: Path) -> dict[str, Any]:
             ("a flood", min(groups, FLOOD_GROUPS), _measure_flood),
         ):
             tell(f"round {number} of {ROUNDS}: {name}, with {count:,} groups")
-            with _cluster(data_dir) as nodes:
+            with _cluster(data_dir, 2 * seconds) as nodes:
                 figures |= measure(nodes, count, seconds)
         rounds.append(figures)
     found = {name: round(statistics.median(each[name] for each in rounds), 2) for name in FIGURES}
@@ -85,8 +85,14 @@ def _targets(found: dict[str, float]) -> dict[str, bool]:
 
 def cells(result: dict[str, Any]) -> list[list[str]]:
     """Return the table: its head, and a row for each figure."""
-    rows = [[text, f"{result[name]:.1f}"] for name, text in FIGURES.items()]
-    return [[f"three nodes, up to {result['groups']:,} groups", "median"], *rows]
+    groups = result["groups"]
+    counts = {
+        "groups": groups,
+        "busy": min(groups, MANY_GROUPS),
+        "flooded": min(groups, FLOOD_GROUPS),
+    }
+    rows = [[text.format(**counts), f"{result[name]:.1f}"] for name, text in FIGURES.items()]
+    return [["three nodes", "median"], *rows]
 
 
 def draw(result: dict[str, Any]) -> Table:
@@ -105,7 +111,6 @@ def _measure_elections(nodes: BenchNodes, groups: int, seconds: float) -> dict[s
     opened = time.monotonic()
     figures = {"opened_s": opened - begun, "led_after_opened_s": _wait_led(nodes, groups) - opened}
     _wait_quiet(nodes)
-    time.sleep(SETTLE_SECONDS)
     figures["idle_percent"] = 100 * _measure_cores(nodes, seconds)
     figures["idle_kilobytes"] = (_memory(nodes) - empty) / groups / 1000
 
@@ -128,9 +133,11 @@ def _measure_elections(nodes: BenchNodes, groups: int, seconds: float) -> dict[s
 def _measure_lateness(nodes: BenchNodes, groups: int, seconds: float) -> dict[str, float]:
     _call_all(nodes, "open_groups", count=groups)
     _wait_led(nodes, groups)
+    _wait_quiet(nodes)
     beside_task = _call_all(nodes, "lateness", seconds=seconds, computes=True)
     _start_load(nodes, range(1, groups + 1), clients=1)
     beside_load = _call_all(nodes, "lateness", seconds=seconds, computes=False)
+    _stop_load(nodes)
     return {"late_beside_task_ms": _p99(beside_task), "late_beside_load_ms": _p99(beside_load)}
 
 
@@ -140,23 +147,28 @@ def _measure_flood(nodes: BenchNodes, groups: int, seconds: float) -> dict[str, 
         leads = _call_all(nodes, "leads", groups=list(range(2, groups + 1)))
         for node, led in zip(nodes.running.values(), leads, strict=True):
             node.ask({**request, "groups": led, "clients": len(led)})
-        return _p99([node.answer()["latencies"] for node in nodes.running.values()])
+        answers = [node.answer() for node in nodes.running.values()]
+        _check_errors(answers)
+        return _p99([answer["latencies"] for answer in answers])
 
     _call_all(nodes, "open_groups", count=groups)
     _wait_led(nodes, groups)
+    _wait_quiet(nodes)
     without = measure_others()
     _start_load(nodes, [1], clients=FLOOD_CLIENTS)
-    return {"without_flood_ms": without, "beside_flood_ms": measure_others()}
+    beside = measure_others()
+    _stop_load(nodes)
+    return {"without_flood_ms": without, "beside_flood_ms": beside}
 
 
 @contextmanager
-def _cluster(data_dir: Path) -> Iterator[BenchNodes]:
-    """Run three nodes that serve, and have no groups yet."""
+def _cluster(data_dir: Path, seconds: float) -> Iterator[BenchNodes]:
+    """Run three nodes that serve, and have no groups yet, for loads of so many seconds."""
     ports = free_ports(3)
     with (
         tempfile.TemporaryDirectory(dir=data_dir) as path,
         BenchNodes([NodeDirectory(n, ports, Path(path), groups=0) for n in (1, 2, 3)]) as nodes,
-        killed_after(LIMIT_SECONDS, nodes.running.values()),
+        killed_after(LIMIT_SECONDS + seconds, nodes.running.values()),
     ):
         for number in nodes.directories:
             nodes.start(number)
@@ -181,6 +193,16 @@ def _start_load(nodes: BenchNodes, groups: Sequence[int], *, clients: int) -> No
         node.call("start_load", groups=led, clients=clients * len(led), **load)
 
 
+def _stop_load(nodes: BenchNodes) -> None:
+    _check_errors(_call_all(nodes, "load", stop=True))
+
+
+def _check_errors(answers: list[dict[str, Any]]) -> None:
+    """End the program if writes have failed: a load that fails would give the best figures."""
+    if errors := sum(answer["errors"] for answer in answers):
+        raise SystemExit(f"error: {errors} writes have failed: measure on a quiet machine")
+
+
 def _wait_led(nodes: BenchNodes, groups: int) -> float:
     """Wait until all groups have leaders; return the time."""
     while sum(_call_all(nodes, "count_led")) < groups:
@@ -192,6 +214,7 @@ def _wait_quiet(nodes: BenchNodes) -> None:
     """Wait until the nodes have done what follows from the elections."""
     while _measure_cores(nodes, 0.3) > _QUIET_CORES:
         pass
+    time.sleep(SETTLE_SECONDS)
 
 
 def _measure_cores(nodes: BenchNodes, seconds: float) -> float:
