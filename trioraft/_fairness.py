@@ -155,7 +155,7 @@ class _GivingWay(trio.abc.Instrument):
         self._threads = 0
         self._next_pause = 0.0
         self._end = 0.0  # until then the loop gives way although no thread is known to be at work
-        self._polls_left = 0  # until Trio calls this no longer; 0: it does not
+        self._polls_left = 0  # idle polls until this instrument is removed; 0: it is removed
 
     def _attach(self) -> None:
         if not self._polls_left:

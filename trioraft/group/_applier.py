@@ -897,7 +897,7 @@ class ValueCodec:
         return _BYTES + command if type(command) is bytes else encode_value(command)
 
     def decode(self, payload: bytes) -> Any:
-        return payload[1:] if payload and payload[0] == _BYTES[0] else decode_value(payload)
+        return payload[1:] if payload[:1] == _BYTES else decode_value(payload)
 
 
 _VALUES: Final = ValueCodec()

@@ -215,7 +215,7 @@ class Requests:
             token.fail(self._no_room())
 
     def _put_other(self, kind: RequestKind, payload: bytes, token: Token) -> None:
-        """Hand a request to the core that is no proposal."""
+        """Hand any request but a proposal to the core."""
         match kind:
             case RequestKind.READ_INDEX:
                 self._put_read(token)

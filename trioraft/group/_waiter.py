@@ -106,11 +106,11 @@ class Waiter:
     def fail(self, error: Exception) -> None:
         if not self._is_answered:
             self._error = error
-            self.succeed(None)
+            self.succeed(None)  # wakes the task, and `unwrap` raises the error
 
     def wait(self) -> Awaitable[Any]:
         """Park until there is an answer; return it, or raise it if it is an error. NB: await this
-        at once. It is no coroutine, because each of them costs each request its time.
+        at once. It is a plain method, which saves a coroutine for each request.
 
         *Cancellation:* the request stays where it is; only the answer is lost.
         """
@@ -217,10 +217,6 @@ class Proposals:
         the entry begins at `now`.
         """
         overdue: list[tuple[EntryId, Token]] = []
-        if all(
-            not more and limit < token.begun < math.inf for _, token, more in self._waiting.values()
-        ):
-            return overdue  # nearly always
         waiting, self._waiting = self._waiting, {}
         for index, first in waiting.items():
             link: _Link | None = first

@@ -47,7 +47,6 @@ import trio
 
 from .._errors import StorageError
 from .._fairness import FairQueue
-from .._tasks import Wakeup
 from .._types import GroupId
 from ._contract import GroupRecord, StorageConfig, WriteListener
 from ._disk import HungError, NoSpaceError, Shutdown
@@ -179,8 +178,7 @@ class Committer:
         self._queue = FairQueue[GroupId, _Item]()
         self._batch: list[_Item] = []
         self._batch_bytes = 0
-        self._news = Wakeup()
-        self._is_idle = False  # the task waits for `_news`
+        self._wake: trio.Event | None = None
         self._scope: trio.CancelScope  # since `serve`
 
     # -- what groups call: nothing here waits ------------------------------------------------------
@@ -213,9 +211,9 @@ class Committer:
         size = len(data)
         self._queue.put(group_id, (group_id, data, sequence, mark), size)
         common.queued_bytes += size
-        if self._is_idle:
-            self._is_idle = False
-            self._news.set()
+        if self._wake is not None:
+            self._wake.set()
+            self._wake = None
 
     @property
     def failure(self) -> StorageError | None:
@@ -250,8 +248,8 @@ class Committer:
     async def _work(self) -> None:
         while True:
             if not self._queue.count or self._common.failure is not None:
-                self._is_idle = True
-                await self._news.wait()
+                self._wake = wake = trio.Event()
+                await wake.wait()
                 continue
             queue = self._queue
             self._batch_bytes = queue.size

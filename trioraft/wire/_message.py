@@ -23,7 +23,8 @@ body kind, 1, and then the messages, one behind the other.
   be from another node.
 - Kind numbers are part of the wire format and never reused.
 - Each class is one row of the table `_KINDS`: its number, how many numbers it has, how to take them
-  out of a message and put them back, the codes, and the tail.
+  out of a message and put them back, the codes, and the tail. Only appends and their answers are
+  also written out, in `decode_messages`.
 
 **The body of a piece of a snapshot**, which `send_install_snapshot` carries:
 
@@ -702,7 +703,7 @@ def decode_messages(
         raise WireError("not a message body")
     envelopes: list[Envelope] = []
     offset, end, bad = len(MESSAGES_START), len(body), 0
-    known, (sender, receiver) = 0, _founders(source, target, 0)  # a genesis, and the ends with it
+    sender, receiver = _founders(source, target, 0)
     unpack_head, head_size = _HEAD.unpack_from, _HEAD.size
     message: GroupMessage
     while offset < end:
@@ -713,12 +714,12 @@ def decode_messages(
         offset = start + size
         if offset > end or (offset < end and end > BATCH_BYTES_MAX):
             raise WireError(f"a message of {size} bytes in a body of {end}")
-        if genesis != known:
-            known, (sender, receiver) = genesis, _founders(source, target, genesis)
+        if genesis != sender.genesis:
+            sender, receiver = _founders(source, target, genesis)
         group = _new(GroupKey, (group_id, incarnation))
         try:
             # NB: nearly all messages are appends and their answers. These two cases are what
-            # `_decode_message` does for them, in half of its time.
+            # `_decode_message` does for them, in less time. `bits` is negative if any number is.
             if number == _REPLY.number and size == _REPLY.size:
                 term, match, rejected, hint_term, hint_index, commit, applied = _REPLY.unpack(
                     body, start
