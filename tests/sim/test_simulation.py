@@ -71,6 +71,12 @@ def test_the_short_way_through_the_core_comes_to_the_same() -> None:
         compare_ways(seed, operations=60, duration=6000)
 
 
+@pytest.mark.parametrize("seed", [376, 530])
+def test_entries_leave_memory_in_the_same_turn_either_way(seed: int) -> None:
+    """In these seeds, entries can leave memory in a turn that hands out nothing."""
+    compare_ways(seed)
+
+
 def test_the_command_tells_where_the_short_way_differs(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

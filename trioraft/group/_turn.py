@@ -325,6 +325,8 @@ class Turn:
             while self._has_loaded:
                 self._has_loaded = False
                 self._carry_out(core.take_ready(self._ports.next_sequence()))
+        elif core.log.memory_bytes > core.memory_bytes_max:
+            core.trim_memory()  # entries may have become durable or committed
         core.is_steady = is_steady(core)
 
     def _carry_out_steadily(self) -> None:
