@@ -154,6 +154,10 @@ FOLLOWING: dict[str, tuple[bool, Sequence[Event]]] = {
     "a commit index of another term": (False, [Committed(N2, N1, 2, 3)]),
     "no entries": (False, [append(4, 3, 3)]),
     "entries behind a gap": (False, [append(6, 7, 3)]),
+    "the next entry behind a wrong position": (
+        False,
+        [AppendEntries(N2, N1, 1, EntryId(1, 5), 3, (command(4),))],
+    ),
     "entries that it has": (False, [append(2, 4, 3)]),
     "a newer term": (False, [append(4, 5, 3, term=2)]),
     "an older term": (False, [by(N2, command(4), term=0)]),
