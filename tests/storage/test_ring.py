@@ -112,7 +112,7 @@ async def test_only_a_write_may_find_no_space(
     disk.close(full)
     syncs = 0
 
-    async def fail(self: Ring, descriptor: int) -> None:
+    async def fail(self: Ring, descriptor: int, *paths: str) -> None:
         nonlocal syncs
         syncs += 1
         raise OSError(errno.ENOSPC, "simulated")
@@ -176,9 +176,7 @@ async def test_a_batch_that_hangs_is_given_up_in_the_end(
     config = StorageConfig(base_dir=tmp_path / "data", shutdown_write_timeout=0.05)
     storage, write = kind(config), Ring.write
 
-    async def hang(
-        self: Ring, descriptor: int, data: memoryview, offset: int, *paths: str
-    ) -> object:
+    async def hang(self: Ring, descriptor: int, data: memoryview, offset: int) -> int:
         return await write(self, hanging.descriptor, data, 0)
 
     with trio.fail_after(10):
@@ -215,7 +213,7 @@ async def test_a_forked_child_does_not_take_the_outcome(disk: Disk, hanging: Han
             hanging.go_on()
 
 
-async def test_a_log_that_is_removed_while_a_write_hangs_is_missed(
+async def test_a_log_that_is_removed_while_a_write_hangs_is_noticed(
     disk: Disk, hanging: HangingDisk, tmp_path: Path
 ) -> None:
     file, link = hanging.file, tmp_path / "log"
@@ -223,7 +221,7 @@ async def test_a_log_that_is_removed_while_a_write_hangs_is_missed(
     file.path = str(link)
 
     async def remove() -> None:
-        await trio.testing.wait_all_tasks_blocked(2 * _disk_thread._STALE_SECONDS)
+        await trio.testing.wait_all_tasks_blocked(0.01)
         link.unlink()
         hanging.go_on()
 
@@ -261,15 +259,11 @@ async def test_where_a_ring_does_not_work_a_thread_writes(
 ) -> None:
     write = Ring.write
 
-    async def hang(
-        self: Ring, descriptor: int, data: memoryview, offset: int, *paths: str
-    ) -> object:
+    async def hang(self: Ring, descriptor: int, data: memoryview, offset: int) -> int:
         return await write(self, hanging.descriptor, data, 0)
 
-    async def lie(
-        self: Ring, descriptor: int, data: memoryview, offset: int, *paths: str
-    ) -> object:
-        return len(data), []
+    async def lie(self: Ring, descriptor: int, data: memoryview, offset: int) -> int:
+        return len(data)
 
     def refuse(max_requests: int) -> None:
         raise PermissionError(errno.EPERM, "Operation not permitted")

@@ -413,7 +413,7 @@ class _RingDisk(RealDisk):
     async def open(self, path: str, *, create: bool = False) -> DiskFile:
         file = _opened(path, await _finding_space(self._ring.open(path, _open_flags(create))))
         try:
-            file.status = await self._ring.stat(file.handle)
+            [file.status] = await self._ring.stat(file.handle)
         except BaseException:
             self.close(file)
             raise
@@ -422,20 +422,21 @@ class _RingDisk(RealDisk):
     async def append(
         self, file: DiskFile, offset: int, data: bytes | bytearray, *, sync: bool
     ) -> None:
-        rest, paths = memoryview(data), (file.path, self._directory) if self._directory else ()
+        rest = memoryview(data)
         while rest:
-            try:
-                written, found = await self._ring.write(file.handle, rest, offset, *paths)
-            except _NO_SUCH_PATH as error:
-                raise _moved_away(error) from None
-            except OSError as error:
-                raise _no_space(error) from None
+            written = await _finding_space(self._ring.write(file.handle, rest, offset))
             if written == 0:
                 raise NoSpaceError(errno.ENOSPC, "short write")
-            if found:
-                _check_place(file.status, *found)
             rest, offset = rest[written:], offset + written
-        if sync:
+        if self._directory:
+            paths = file.path, self._directory
+            looks = self._ring.sync(file.handle, *paths) if sync else self._ring.stat(*paths)
+            try:
+                found = await looks
+            except _NO_SUCH_PATH as error:
+                raise _moved_away(error) from None
+            _check_place(file.status, *found)
+        elif sync:
             await self._ring.sync(file.handle)
 
     async def sync(self, file: DiskFile) -> None:

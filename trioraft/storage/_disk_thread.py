@@ -152,7 +152,7 @@ try:
 except ImportError:  # another system, or a kernel that refuses
     linux_uring = None  # type: ignore[assignment]  # a module otherwise
 
-# The ring has places for so many operations: a write, and looks at two paths meanwhile.
+# The ring has places for so many operations: a sync, and looks at two paths meanwhile.
 _PLACES: Final = 4
 # The most bytes of one write: they are copied before the kernel gets them.
 _PIECE_BYTES: Final = 16 << 20
@@ -160,8 +160,6 @@ _PIECE_BYTES: Final = 16 << 20
 _EMPTY_PATH: Final = 0x1000
 # After how many seconds a write that the kernel has put off is tried again.
 _RETRY_SECONDS: Final = 0.01
-# After a write that took so many seconds, its paths are looked at once more.
-_STALE_SECONDS: Final = 0.05
 
 
 class Ring:
@@ -197,65 +195,68 @@ class Ring:
 
     async def open(self, path: str, flags: int, mode: int = 0o600) -> int:
         """Open a file and return its descriptor, as `os.open` does."""
+        opening = linux_uring.Operation.openat
         while True:
-            operation = linux_uring.Operation.openat(path, flags | os.O_CLOEXEC, mode)
             try:
-                await self._run(operation)
+                operation = await self._run(opening(path, flags | os.O_CLOEXEC, mode))
             except OSError as error:
                 await wait_for_descriptor(error)
             else:
                 descriptor: int = operation.get_value()  # NB: from here on the caller closes it
                 return descriptor
 
-    async def write(
-        self, descriptor: int, data: memoryview, offset: int, *paths: str
-    ) -> tuple[int, list[os.stat_result]]:
-        """Write the beginning of `data`, as `os.pwrite` does.
-
-        Returns: how many bytes were written, and the status of `paths`. NB: the looks end about
-            when the write does. Beside a sync, they would wake the event loop once more.
+    async def write(self, descriptor: int, data: memoryview, offset: int) -> int:
+        """Write the beginning of `data` and return how many bytes were written, as `os.pwrite`
+        does.
         """
-        piece, statx = bytes(data[:_PIECE_BYTES]), linux_uring.Operation.statx
+        piece = bytes(data[:_PIECE_BYTES])
         while True:
-            write = linux_uring.Operation.write(piece, descriptor, offset)
-            looks, begun = [statx(path) for path in paths], time.monotonic()
             try:
-                await self._run(write, *looks)
-                if looks and time.monotonic() > begun + _STALE_SECONDS:
-                    looks = [statx(path) for path in paths]
-                    await self._run(*looks)
+                operation = await self._run(linux_uring.Operation.write(piece, descriptor, offset))
             except (InterruptedError, BlockingIOError):
                 await trio.sleep(_RETRY_SECONDS)
             else:
-                return write.result, [look.get_value() for look in looks]
+                written: int = operation.result
+                return written
 
-    async def sync(self, descriptor: int, *, metadata: bool = False) -> None:
+    async def sync(
+        self, descriptor: int, *paths: str, metadata: bool = False
+    ) -> list[os.stat_result]:
         """Sync as `os.fdatasync` does; with `metadata`, as `os.fsync` does. NB: sync only once,
         also after an error: a second sync could succeed and prove nothing.
+
+        Returns: the status of `paths`. The kernel looks at them while the disk syncs, so this takes
+            no time of its own.
         """
         sync = linux_uring.Operation.fsync if metadata else linux_uring.Operation.fdsync
-        await self._run(sync(descriptor))
+        looks = [linux_uring.Operation.statx(path) for path in paths]
+        await self._run(sync(descriptor), *looks)
+        return [look.get_value() for look in looks]
 
     async def rename(self, source: str, target: str) -> None:
         """Rename as `os.replace` does."""
         await self._run(linux_uring.Operation.renameat(source, target))
 
-    async def stat(self, descriptor: int) -> os.stat_result:
-        """Return the status of an open file, as `os.fstat` does."""
-        look = linux_uring.Operation.statx(b"", dir_fd=descriptor, flags=_EMPTY_PATH)
-        await self._run(look)
-        status: os.stat_result = look.get_value()
-        return status
+    async def stat(self, *places: str | int) -> list[os.stat_result]:
+        """Return the status of paths and of descriptors, as `os.stat` does."""
+        looks = [
+            linux_uring.Operation.statx(b"", dir_fd=place, flags=_EMPTY_PATH)
+            if isinstance(place, int)
+            else linux_uring.Operation.statx(place)
+            for place in places
+        ]
+        await self._run(*looks)
+        return [look.get_value() for look in looks]
 
-    async def _run(self, *operations: Any) -> None:
-        """Carry out operations at the same time."""
+    async def _run(self, operation: Any, *others: Any) -> Any:
+        """Carry out operations at the same time, and return the first one."""
         if self._is_at_work:
             raise OSError(errno.EIO, "the outcome of an earlier operation is unknown")
         self._is_at_work, context = True, self._context
         try:
-            context.submit(*operations)
+            context.submit(operation, *others)
             context.flush()
-            while not _have_ended(context, operations):
+            while not _have_ended(context, operation, *others):
                 await trio.lowlevel.wait_readable(context.fileno)
             self._is_at_work = False
         except (RuntimeError, OverflowError, SystemError) as error:
@@ -263,9 +264,10 @@ class Ring:
         finally:
             if self._is_at_work:
                 _keep(self)
-        for each in operations:
+        for each in (operation, *others):
             if each.error:
                 raise OSError(each.error, os.strerror(each.error))
+        return operation
 
     def close(self) -> None:
         """Close the descriptors of the ring, unless an operation may still be under way.
@@ -275,7 +277,7 @@ class Ring:
             self._context.close()
 
 
-def _have_ended(context: Any, operations: tuple[Any, ...]) -> bool:
+def _have_ended(context: Any, *operations: Any) -> bool:
     try:
         context.poll()
     except BlockingIOError:
