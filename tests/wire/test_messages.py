@@ -388,8 +388,7 @@ def test_a_forward_is_bounded_like_a_command() -> None:
 
 @pytest.mark.parametrize(("kind", "size"), [(5, 4), (6, 7)], ids=["append", "answer"])
 @pytest.mark.parametrize("value", [0, 2**63 - 1, 2**63])
-def test_appends_and_answers_are_read_as_the_table_says(kind: int, size: int, value: int) -> None:
-    """These two kinds are read by the table only if they have replica numbers."""
+def test_each_number_of_appends_and_answers_is_checked(kind: int, size: int, value: int) -> None:
     for place in range(size + 1):
         group, *values = (value if at == place else at + 1 for at in range(size + 1))
         for fields in (numbers(*values), numbers(*values)[:-1], numbers(*values, 0)):

@@ -23,8 +23,7 @@ body kind, 1, and then the messages, one behind the other.
   be from another node.
 - Kind numbers are part of the wire format and never reused.
 - Each class is one row of the table `_KINDS`: its number, how many numbers it has, how to take them
-  out of a message and put them back, the codes, and the tail. Only appends and their answers are
-  also written out, in `decode_messages`.
+  out of a message and put them back, the codes, and the tail.
 
 **The body of a piece of a snapshot**, which `send_install_snapshot` carries:
 
@@ -537,14 +536,14 @@ _KINDS: Final[dict[type[GroupMessage], _Kind]] = {
     AppendEntries: _Kind(
         5,
         4,
-        lambda m: (m.term, m.previous.term, m.previous.index, m.commit),
+        attrgetter("term", "previous.term", "previous.index", "commit"),
         _put_append_entries,
         tail=_Tail(_encode_entries, open_records),
     ),
     AppendEntriesReply: _Kind(
         6,
         7,
-        lambda m: (m.term, m.match, m.rejected, m.hint.term, m.hint.index, m.commit, m.applied),
+        attrgetter("term", "match", "rejected", "hint.term", "hint.index", "commit", "applied"),
         _put_append_entries_reply,
     ),
     Heartbeat: _Kind(7, 3, attrgetter("term", "commit", "round"), Heartbeat),
@@ -620,9 +619,6 @@ _KINDS: Final[dict[type[GroupMessage], _Kind]] = {
     ),
 }
 
-_APPEND: Final = _KINDS[AppendEntries]
-_REPLY: Final = _KINDS[AppendEntriesReply]
-
 _REPLICAS: Final = struct.Struct("<4q")
 _WITH_REPLICAS: Final = 128
 """Added to the number of a kind if replica numbers follow."""
@@ -653,8 +649,9 @@ def encode_message(envelope: Envelope, source: NodeId, target: NodeId) -> tuple[
             one of this connection's nodes. Or it is of a class that is never sent as a message, or
             has a number that is out of range.
     """
-    group = envelope.group
-    message: Any = envelope.message  # what it has depends on its class
+    group: GroupKey
+    message: Any  # what it has depends on its class
+    group, message = envelope
     kind = _KINDS.get(type(message))
     if kind is None:
         raise InvariantError(f"{type(message).__name__} never travels as a message")
@@ -673,8 +670,7 @@ def encode_message(envelope: Envelope, source: NodeId, target: NodeId) -> tuple[
                 replicas = _REPLICAS.pack(*source_replica, *target_replica)
         tail = b"" if kind.tail is None else kind.tail.encode(group, message)
         size = kind.size + len(replicas) + len(tail)
-        head = number, size, group.group_id, group.incarnation, genesis
-        return kind.pack(*head + kind.take(message)) + replicas, tail
+        return kind.pack(number, size, *group, genesis, *kind.take(message)) + replicas, tail
     except struct.error as error:
         raise InvariantError(f"{type(message).__name__} with a bad number: {error}") from None
 
@@ -703,89 +699,43 @@ def decode_messages(
         raise WireError("not a message body")
     envelopes: list[Envelope] = []
     offset, end, bad = len(MESSAGES_START), len(body), 0
-    sender, receiver = _founders(source, target, 0)
-    unpack_head, head_size = _HEAD.unpack_from, _HEAD.size
-    message: GroupMessage
     while offset < end:
-        start = offset + head_size
+        start = offset + _HEAD.size
         if start > end:
             raise WireError("a message body that ends inside the head of a message")
-        number, size, group_id, incarnation, genesis = unpack_head(body, offset)
+        number, size, group_id, incarnation, genesis = _HEAD.unpack_from(body, offset)
         offset = start + size
         if offset > end or (offset < end and end > BATCH_BYTES_MAX):
             raise WireError(f"a message of {size} bytes in a body of {end}")
-        if genesis != sender.genesis:
-            sender, receiver = _founders(source, target, genesis)
-        group = _new(GroupKey, (group_id, incarnation))
         try:
-            # NB: nearly all messages are appends and their answers. These two cases are what
-            # `_decode_message` does for them, in less time. `bits` is negative if any number is.
-            if number == _REPLY.number and size == _REPLY.size:
-                term, match, rejected, hint_term, hint_index, commit, applied = _REPLY.unpack(
-                    body, start
-                )
-                bits = term | match | rejected | hint_term | hint_index | commit | applied
-                hint = EntryId(hint_term, hint_index) if hint_term or hint_index else NOTHING
-                message = AppendEntriesReply(
-                    sender, receiver, term, match, rejected, hint, commit, applied
-                )
-            elif number == _APPEND.number and size >= _APPEND.size:
-                term, previous_term, previous_index, commit = _APPEND.unpack(body, start)
-                bits = term | previous_term | previous_index | commit
-                previous = _new(EntryId, (previous_term, previous_index))
-                entries = open_records(body, start + _APPEND.size, offset, group, payload_bytes_max)
-                message = AppendEntries(sender, receiver, term, previous, commit, entries)
-            else:
-                bits, ends = 0, (sender, receiver)
-                message = _decode_message(
-                    number, body, start, offset, group, ends, payload_bytes_max
-                )
-            if bits < 0 or group_id < 0:
+            kind = _BY_NUMBER.get(number)
+            if kind is None:
+                raise WireError(f"message of an unknown kind {number}")
+            tail = start + kind.size
+            if tail > offset:
+                raise WireError(f"message of kind {number} that ends inside its numbers")
+            fields = kind.unpack(body, start)
+            if group_id < 0 or min(fields) < 0:
                 raise WireError("a number of a message is out of range")
+            group = _new(GroupKey, (group_id, incarnation))
+            ends = _founders(source, target, genesis) if kind.is_between_members else ()
+            if number >= _WITH_REPLICAS:
+                ends = _decode_members(body, tail, offset, source, target, genesis)
+                tail += _REPLICAS.size
+            arguments = [*ends, *fields]
+            if kind.codes:
+                code = fields[-1]
+                if code not in kind.codes:
+                    raise WireError(f"message of kind {number} with an unknown code {code}")
+                arguments[-1] = kind.codes[code]
+            if kind.tail is not None:
+                arguments.append(kind.tail.decode(body, tail, offset, group, payload_bytes_max))
+            elif tail != offset:
+                raise WireError(f"message of kind {number} with a tail")
+            envelopes.append(_new(Envelope, (group, kind.put(*arguments))))
         except WireError:
             bad += 1
-        else:
-            envelopes.append(_new(Envelope, (group, message)))
     return DecodedFrame(envelopes, bad)
-
-
-def _decode_message(
-    number: int,
-    body: bytes,
-    start: int,
-    end: int,
-    group: GroupKey,
-    ends: tuple[Member, Member],
-    payload_bytes_max: int,
-) -> GroupMessage:
-    """Decode what follows the head of a message, ``body[start:end]``, by the table of kinds.
-
-    Args:
-        ends: source and target, but for their replica numbers.
-    """
-    kind = _BY_NUMBER.get(number)
-    if kind is None:
-        raise WireError(f"message of an unknown kind {number}")
-    tail = start + kind.size
-    if tail > end:
-        raise WireError(f"message of kind {number} that ends inside its numbers")
-    fields = kind.unpack(body, start)
-    if min(fields) < 0:
-        raise WireError("a number of a message is out of range")
-    if number >= _WITH_REPLICAS:
-        ends = _decode_members(body, tail, end, *ends)
-        tail += _REPLICAS.size
-    arguments = [*ends, *fields] if kind.is_between_members else [*fields]
-    if kind.codes:
-        code = fields[-1]
-        if code not in kind.codes:
-            raise WireError(f"message of kind {number} with an unknown code {code}")
-        arguments[-1] = kind.codes[code]
-    if kind.tail is not None:
-        arguments.append(kind.tail.decode(body, tail, end, group, payload_bytes_max))
-    elif tail != end:
-        raise WireError(f"message of kind {number} with a tail")
-    return kind.put(*arguments)
 
 
 # NB: nearly all messages have two such ends, and a node has few of them.
@@ -795,7 +745,7 @@ def _founders(source: NodeId, target: NodeId, genesis: int) -> tuple[Member, Mem
 
 
 def _decode_members(
-    body: bytes, start: int, end: int, source: Member, target: Member
+    body: bytes, start: int, end: int, source: NodeId, target: NodeId, genesis: int
 ) -> tuple[Member, Member]:
     if start + _REPLICAS.size > end:
         raise WireError("a message that ends inside its replica numbers")
@@ -803,8 +753,8 @@ def _decode_members(
     if min(numbers) < 0:
         raise WireError("a replica number is out of range")
     return (
-        Member(source.node_id, EntryId(*numbers[:2]), source.genesis),
-        Member(target.node_id, EntryId(*numbers[2:]), target.genesis),
+        Member(source, EntryId(*numbers[:2]), genesis),
+        Member(target, EntryId(*numbers[2:]), genesis),
     )
 
 
