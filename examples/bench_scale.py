@@ -206,7 +206,7 @@ def _check_errors(answers: list[dict[str, Any]]) -> None:
 def _wait_led(nodes: BenchNodes, groups: int) -> float:
     """Wait until all groups have leaders; return the time."""
     while sum(_call_all(nodes, "count_led")) < groups:
-        time.sleep(_LOOK_SECONDS)
+        time.sleep(_LOOK_SECONDS)  # each question takes time from the elections
     return time.monotonic()
 
 
@@ -214,13 +214,13 @@ def _wait_quiet(nodes: BenchNodes) -> None:
     """Wait until the nodes have done what follows from the elections."""
     while _measure_cores(nodes, 0.3) > _QUIET_CORES:
         pass
-    time.sleep(SETTLE_SECONDS)
+    time.sleep(SETTLE_SECONDS)  # that work is too light to be seen above
 
 
 def _measure_cores(nodes: BenchNodes, seconds: float) -> float:
     """Return how much of a core a node takes in the next seconds."""
     before = statistics.mean(_call_all(nodes, "processor_time"))
-    time.sleep(seconds)
+    time.sleep(seconds)  # no request may disturb the nodes meanwhile
     return (statistics.mean(_call_all(nodes, "processor_time")) - before) / seconds
 
 

@@ -10,17 +10,17 @@ known:
 - An event of another kind closes it, and so does anything unusual about an event. That event then
   takes the long way, and has changed nothing before.
 - A leader looks at the clock and at its own disk each time (`is_open`).
-- A member that is down does not close it: nothing is sent to that member until it answers.
+- A member that is down does not close it: the short way sends nothing to that member.
 
 Both ways work on the same state, by the same functions where one of them does more than a few
 lines. For the same events they leave the same state, messages and writes: the simulator compares
-them.
+them. It steps one event at a time, so `_propose_all` is compared by a test of its own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from .._types import NEVER, NOTHING, EntryId, Index, Millis
 from ._events import Applied, Persisted, Propose
@@ -203,8 +203,7 @@ def append(
     Args:
         sequence: numbers their write; 0: they are handed out later.
     """
-    state: Follower = replica.state  # type: ignore[assignment]  # `follows` has seen to that
-    log, commit = replica.log, message.commit
+    state, log, commit = cast(Follower, replica.state), replica.log, message.commit
     replica.now = state.last_heard = now
     state.election_deadline = now + replica.draw_timeout()
     log.extend(message.entries, sequence)

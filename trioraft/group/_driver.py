@@ -312,9 +312,7 @@ class Driver:
             if self._turn.persisted(sequence, engine.now) and not self.inbox.is_filled:
                 if core.is_steady and perf_counter() < engine.end:
                     self._turn.finish()
-                    if self.applier.queue:
-                        self.inbox.go_on()
-                    self._end_turn(engine.now)
+                    self._end_without_turn(engine.now)
                 else:
                     self.inbox.go_on()
         except Exception as error:  # noqa: BLE001  # any error stops this group and no other
@@ -383,12 +381,16 @@ class Driver:
             if not self._turn.take(message, now):
                 # NB: a leader has looked at the clock. If it leads no longer, a turn must tell.
                 return False
-            if self.applier.queue:
-                self.inbox.go_on()
-            self._end_turn(now)
+            self._end_without_turn(now)
         except Exception as error:  # noqa: BLE001  # any error stops this group and no other
             self._stop(error)
         return True
+
+    def _end_without_turn(self, now: Millis) -> None:
+        """Do what follows from news that was taken without a turn."""
+        if self.applier.queue:
+            self.inbox.go_on()
+        self._end_turn(now)
 
     def turn(self, now: Millis) -> None:
         """Take all events of the inbox, and carry out what follows from them. The engine calls

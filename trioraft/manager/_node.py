@@ -299,7 +299,7 @@ class NodeClock:
 
     def __init__(self) -> None:
         self.current_time: Final = trio.lowlevel.current_clock().current_time
-        """Returns what `trio.current_time` does, in a third of its time."""
+        """Returns what `trio.current_time` does, with two calls less."""
         self._start = self.current_time()
         self._offset = min(_offset_at_least() for _ in range(_TRIES))
         self._slept = 0.0
