@@ -14,7 +14,7 @@ import trio.testing
 from trioraft._errors import ConfigError, TransportError
 from trioraft._types import EntryId, GroupKey, Member
 from trioraft.manager import MultiRaftConfig
-from trioraft.manager._node import NodeSnapshotTraffic
+from trioraft.manager._snapshot_traffic import NodeSnapshotTraffic
 from trioraft.observe import Counters
 from trioraft.transport import MultiplexedTransport, RpcServerConfig, SendPiece
 from trioraft.wire import SnapshotPiece, decode_piece, encode_piece
