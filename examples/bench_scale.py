@@ -200,7 +200,7 @@ def _stop_load(nodes: BenchNodes) -> None:
 def _check_errors(answers: list[dict[str, Any]]) -> None:
     """End the program if writes have failed: a load that fails would give the best figures."""
     if errors := sum(answer["errors"] for answer in answers):
-        raise SystemExit(f"error: {errors} writes have failed: measure on a quiet machine")
+        raise SystemExit(f"error: {errors} writes have failed, so the figures do not count")
 
 
 def _wait_led(nodes: BenchNodes, groups: int) -> float:
