@@ -4,6 +4,7 @@ time (`Measurement`) or until told to stop (`SteadyLoad`).
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from array import array
@@ -18,6 +19,13 @@ from latency import Histogram
 from trioraft import MultiRaftManager, RaftError, RaftGroup, ReadLevel
 
 _RETRY_SECONDS = 0.01
+_log = logging.getLogger("bench")
+
+
+def _tell_first(error: RaftError, errors_before: int) -> None:
+    """Say why the first request of a load has failed. The others are only counted."""
+    if not errors_before:
+        _log.error("a request has failed: %s: %s", type(error).__name__, error)
 
 
 class Measurement:
@@ -60,7 +68,8 @@ class Measurement:
         while (started := time.perf_counter()) < self._end:
             try:
                 await ask()
-            except RaftError:
+            except RaftError as error:
+                _tell_first(error, self._errors)
                 self._errors += 1
                 await trio.sleep(_RETRY_SECONDS)
                 continue
@@ -115,7 +124,8 @@ class SteadyLoad:
             started = trio.current_time()
             try:
                 await group.propose(command)
-            except RaftError:
+            except RaftError as error:
+                _tell_first(error, self._errors)
                 # NB: the outcome may be unknown. Then there is one proposal more than counted,
                 # which does not matter to a benchmark.
                 self._errors += 1

@@ -208,10 +208,12 @@ async def run(given: argparse.Namespace, limits: LogLimits) -> None:
             set(addresses),
         )
         gc.freeze()
-        async with trio.open_nursery() as nursery:
+        # NB: `print` would stop the node until a long answer is read. If two nodes stood still
+        # like that, the writes of the third one would fail.
+        async with trio.lowlevel.FdStream(os.dup(1)) as stdout, trio.open_nursery() as nursery:
             node = BenchNode(manager, nursery, events, set(addresses))
             async for request in _requests():
-                print(json.dumps(await node.answer(request)), flush=True)
+                await stdout.send_all(json.dumps(await node.answer(request)).encode() + b"\n")
             nursery.cancel_scope.cancel()
 
 

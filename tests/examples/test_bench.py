@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
+import select
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
@@ -15,13 +17,15 @@ import bench_groups
 import bench_tls
 import bench_years
 import pytest
-from bench_child import Child
+from bench_child import Child, NodeDirectory, killed_after
 from bench_load import SteadyLoad
 from bench_machines import RECORD_BYTES, CountingMachine, GeneratedMachine, RingMachine
+from bench_nodes import BenchNodes
 from bench_peers import Missing
 from bench_probe import Gap
 from bench_remote import put_request
 from log_limits import LogLimits
+from ports import free_ports
 
 from trioraft import ApplyContext, BusyError, StateMachine
 from trioraft._types import GroupKey
@@ -190,6 +194,29 @@ def test_a_process_tells_what_it_has_in_memory() -> None:
         memory = child.memory()
         assert 1_000_000 < memory.now <= memory.peak
         child.process.kill()
+
+
+@pytest.mark.processes
+def test_a_node_goes_on_while_its_answer_is_not_read(tmp_path: Path) -> None:
+    """Answers are read from one node after the other. A node that stood still meanwhile would
+    make the writes of the others fail.
+    """
+    ports = free_ports(2)
+    with (
+        BenchNodes([NodeDirectory(number, ports, tmp_path) for number in (1, 2)]) as nodes,
+        killed_after(60, nodes.running.values()),
+    ):
+        for number in nodes.directories:
+            nodes.start(number)
+        leader = nodes.running[nodes.leader()]
+        [follower] = [node for node in nodes.running.values() if node is not leader]
+        # NB: the answer to these reads is larger than a pipe.
+        reads = {"groups": [1], "clients": 64, "level": "stale", "seconds": 0.3, "warm_up": 0}
+        fcntl.fcntl(follower.process.stdout, fcntl.F_SETPIPE_SZ, 4096)
+        follower.ask({"do": "measure", **reads})
+        assert select.select([follower.process.stdout], [], [], 30)[0]
+        leader.call("propose", group=1)
+        assert len(json.dumps(follower.answer())) > 4096
 
 
 @pytest.mark.processes
