@@ -13,6 +13,7 @@ import sys
 import time
 import urllib.error
 import urllib.request
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -177,9 +178,23 @@ def is_synced_by_a_thread(calls: list[Call]) -> bool:
     return "pwrite64" in names and "fdatasync" in names[names.index("pwrite64") :]
 
 
-def is_synced_by_a_ring(before: list[Call], calls: list[Call]) -> bool:
-    """Whether a write and a sync were handed over, and the kernel had counted as many ends
-    as there were operations.
+def operations_of_a_batch(process: subprocess.Popen[bytes]) -> int:
+    """How many operations make a batch of a traced node durable: a write and a sync, or a write
+    alone if the log is open with `O_DSYNC`.
+    """
+    [node] = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+    for link in Path(f"/proc/{node}/fd").iterdir():
+        with suppress(FileNotFoundError):  # the node closes a connection meanwhile
+            if link.readlink().suffix == ".wal":
+                _, _, _, flags, *_ = Path(f"/proc/{node}/fdinfo/{link.name}").read_text().split()
+                if int(flags, 8) & os.O_DSYNC:
+                    return 1
+    return 2
+
+
+def is_synced_by_a_ring(before: list[Call], calls: list[Call], operations: int) -> bool:
+    """Whether the `operations` of a batch were handed over, and the kernel had counted as many
+    ends as there were operations.
     """
     doorbells = {call.result for call in before if call.name == "eventfd2"}
     ended = sum(
@@ -188,7 +203,8 @@ def is_synced_by_a_ring(before: list[Call], calls: list[Call]) -> bool:
         if call.name == "read" and call.descriptor in doorbells
     )
     handed_over = [call.result for call in before + calls if call.name == "io_uring_enter"]
-    return sum(call.name == "io_uring_enter" for call in calls) >= 2 and ended >= sum(handed_over)
+    submissions = sum(call.name == "io_uring_enter" for call in calls)
+    return submissions >= operations and ended >= sum(handed_over)
 
 
 @pytest.mark.processes
@@ -223,6 +239,7 @@ def early_acknowledgements(tmp_path: Path, method: str) -> list[str]:
         while not put(http1, "warm-up", "x"):
             assert time.monotonic() < deadline, "no leader"
         assert put(http1, "key", MARKER)
+        operations = max(map(operations_of_a_batch, processes))
     finally:
         for process in processes:
             end_traced(process)
@@ -256,7 +273,7 @@ def early_acknowledgements(tmp_path: Path, method: str) -> list[str]:
         is_synced = (
             is_synced_by_a_thread(after[:told])
             if method == "thread"
-            else is_synced_by_a_ring(before, after[:told])
+            else is_synced_by_a_ring(before, after[:told], operations)
         )
         if not is_synced:
             early.append(" ".join(call.name for call in after[: told + 1]))

@@ -17,7 +17,8 @@ import trio.testing
 from trioraft._errors import StorageError
 from trioraft.storage import StorageConfig
 from trioraft.storage._committer import Committer, Common, Mark
-from trioraft.storage._disk import NoSpaceError, Shutdown
+from trioraft.storage._disk import NoSpaceError
+from trioraft.storage._indirect_disks import Shutdown
 from trioraft.storage._log_file import Written
 from trioraft.storage._table import Table
 

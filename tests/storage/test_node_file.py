@@ -370,7 +370,9 @@ def replace_by_a_copy(directory: Path) -> None:
     shutil.copytree(directory.with_name("moved"), directory)
 
 
-@pytest.mark.parametrize("io_uring", [True, False])
+@pytest.mark.parametrize(
+    ("io_uring", "sync_on_write"), [(True, True), (True, False), (False, True)]
+)
 @pytest.mark.parametrize("kind", [WalStorage, FileStorage])
 @pytest.mark.parametrize(
     ("happen", "told"),
@@ -388,9 +390,11 @@ async def test_nothing_is_confirmed_in_a_directory_that_is_gone(
     told: str,
     kind: type[WalStorage | FileStorage],
     io_uring: bool,
+    sync_on_write: bool,
 ) -> None:
     directory = tmp_path / "node"
-    storage = kind(StorageConfig(base_dir=directory), RealDisk(io_uring=io_uring))
+    config = StorageConfig(base_dir=directory, sync_on_write=sync_on_write)
+    storage = kind(config, RealDisk(io_uring=io_uring))
     async with serving(storage):
         group = await start_group(storage, G1)
         await group.write_and_wait(entry(G1, 1))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import fcntl
 import gc
 import logging
 import os
@@ -124,6 +125,72 @@ async def test_only_a_write_may_find_no_space(
     assert not isinstance(caught.value, NoSpaceError)
     assert syncs == 1, "a second sync could succeed and prove nothing"
     disk.close(file)
+
+
+@pytest.fixture
+async def quick_disk(tmp_path: Path) -> Disk:
+    disk = await RealDisk().for_log(str(tmp_path), syncs_always=True)
+    if getattr(disk, "quick_device", None) is None:
+        pytest.skip("a batch takes two submissions on this file system")
+    return disk
+
+
+def syncs_writes(file: _disk.DiskFile) -> bool:
+    return bool(fcntl.fcntl(file.handle, fcntl.F_GETFL) & os.O_DSYNC)
+
+
+async def test_a_batch_is_one_write_that_syncs(
+    quick_disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, submissions = Ring._run, list[int]()
+
+    async def count(self: Ring, *operations: object) -> object:
+        submissions.append(len(operations))
+        return await run(self, *operations)
+
+    file = await quick_disk.replace_file(str(tmp_path / "x"), b"01")
+    monkeypatch.setattr(Ring, "_run", count)
+    await quick_disk.append(file, 2, b"23", sync=True)
+    assert (submissions, syncs_writes(file)) == ([1], True)
+    assert (tmp_path / "x").read_bytes() == b"0123"
+    quick_disk.close(file)
+
+
+async def test_writes_do_not_sync_on_another_device_or_without_sync_on_write(
+    quick_disk: Disk, tmp_path: Path
+) -> None:
+    disk = await RealDisk().for_log(str(tmp_path))
+    for each, path in ((quick_disk, "/dev/null"), (disk, str(tmp_path / "x"))):
+        file = await each.open(path, create=True)
+        assert not file.syncs_writes
+        assert not syncs_writes(file)
+        each.close(file)
+
+
+async def test_writes_do_not_sync_where_the_event_loop_might_wait_for_them(
+    quick_disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "pwritev", lambda *_: 1)  # as on XFS
+    disk = await RealDisk().for_log(str(tmp_path), syncs_always=True)
+    file = await disk.open(str(tmp_path / "x"), create=True)
+    assert not syncs_writes(file)
+    disk.close(file)
+
+
+@pytest.mark.parametrize(("taken", "is_full"), [(0, True), (3, True), (4, False)])
+async def test_a_write_that_syncs_tells_a_full_disk_from_a_failed_sync(
+    quick_disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, taken: int, is_full: bool
+) -> None:
+    async def fail(self: Ring, descriptor: int, data: memoryview, offset: int) -> int:
+        os.pwrite(descriptor, data[:taken], offset)
+        raise OSError(errno.ENOSPC, "simulated")
+
+    file = await quick_disk.replace_file(str(tmp_path / "x"), b"01")
+    monkeypatch.setattr(Ring, "write", fail)
+    with pytest.raises(OSError, match="simulated") as caught:
+        await quick_disk.append(file, 2, b"2345", sync=True)
+    assert isinstance(caught.value, NoSpaceError) is is_full
+    quick_disk.close(file)
 
 
 @pytest.mark.parametrize("number", [errno.EINTR, errno.EAGAIN])

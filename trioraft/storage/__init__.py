@@ -44,7 +44,7 @@ How to read the files:
 3. `_table`, `_row`: what the log says of each group. `_recovery`: reading the log at a start.
 4. `_group_log`: one group's part of the log. `_at_rest`, `_folder`: its own files.
 5. `_cleaner`: keeping the log short. `_node_home`: the lock and `node.toml`.
-6. `_disk`, `_disk_thread`: all file operations.
+6. `_disk`, `_disk_thread`, `_indirect_disks`: all file operations.
 7. Beside all this: `_file_storage`, `_memory` (with a simulated disk that has faults), and
    `_inspection` and `_renewal` for tools.
 

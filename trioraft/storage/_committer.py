@@ -49,7 +49,8 @@ from .._errors import StorageError
 from .._fairness import FairQueue
 from .._types import GroupId
 from ._contract import GroupRecord, StorageConfig, WriteListener
-from ._disk import HungError, NoSpaceError, Shutdown
+from ._disk import NoSpaceError
+from ._indirect_disks import HungError, Shutdown
 from ._log_file import LogFile, Written
 from ._row import Tombstone
 from ._segment import encode_end_of_checkpoint

@@ -11,9 +11,8 @@ Two kinds of failure must never be confused:
   have marked the lost pages clean: a second sync would succeed and prove nothing. This is a plain
   `OSError`, even if its errno is ENOSPC.
 
-The parts: `Disk`, the contract; `RealDisk`, the file system, with the functions that its threads
-run; `Shutdown` and `BoundedDisk`, for tasks that give up after a while when they are cancelled; and
-`DiskPool`, for several logs.
+The parts: `Disk`, the contract; `RealDisk`, the file system; `_RingDisk`, the same through
+io_uring; and the functions that threads run.
 """
 
 from __future__ import annotations
@@ -21,13 +20,10 @@ from __future__ import annotations
 import errno
 import fcntl
 import logging
-import math
 import os
 import posixpath
 import sys
-from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
@@ -67,11 +63,13 @@ class NoSpaceError(OSError):
 
 @attrs.define(eq=False)
 class DiskFile:
-    """An open file. Only the disk that opened the file understands `handle` and `status`."""
+    """An open file. Only the disk that opened the file understands more than its `path`."""
 
     path: str
     handle: Any
     status: Any = None
+    syncs_writes: bool = False
+    """A write ends when it is durable (`O_DSYNC`)."""
 
 
 _open_files: Final = WeakSet[DiskFile]()
@@ -120,7 +118,7 @@ class Disk(Protocol):
         This is for callers that shield each operation and give up on purpose, after a bound.
         """
 
-    async def for_log(self, directory: str) -> Disk:
+    async def for_log(self, directory: str, *, syncs_always: bool = False) -> Disk:
         """Return the same disk for the one writer of a log in the node's `directory`. It gives up
         cancelled operations as `abandoning` says, and depends on threads as little as the system
         allows.
@@ -128,6 +126,9 @@ class Disk(Protocol):
         Each `append` of that disk also looks at the paths. It raises an error if the file was
         removed or replaced since it was opened, or the directory was made read-only: a restart
         would not find what was written, or could not go on.
+
+        Args:
+            syncs_always: the caller asks for a sync with each `append`.
         """
 
     def leave(self) -> None:
@@ -251,13 +252,13 @@ class RealDisk:
         disk._abandon_on_cancel = True
         return disk
 
-    async def for_log(self, directory: str) -> Disk:
+    async def for_log(self, directory: str, *, syncs_always: bool = False) -> Disk:
         disk, method = self.abandoning(), "a thread"
         disk._writer = DiskThread()
         if self._tries_ring:
             path = posixpath.join(directory, "io_uring" + TEMPORARY_SUFFIX)
             try:
-                disk, method = await self._try_ring(path), "io_uring"
+                disk, method = await self._try_ring(path, syncs_always), "io_uring"
             except OSError as error:
                 self._tries_ring = False
                 method = f"a thread, since io_uring does not work: {error.strerror or error}"
@@ -269,7 +270,7 @@ class RealDisk:
             _log.info("%s: the log is written by %s", directory, method)
         return disk
 
-    async def _try_ring(self, path: str) -> RealDisk:
+    async def _try_ring(self, path: str, syncs_always: bool) -> RealDisk:
         """Return a disk that uses io_uring, after it has made a file at `path`. The file is a
         trial, because kernels, containers and file systems may refuse.
         """
@@ -281,6 +282,8 @@ class RealDisk:
                 raise OSError(errno.ETIMEDOUT, f"a small file took more than {TRIAL_SECONDS:g} s")
             if await self.read_file(path) != TRIAL_DATA:
                 raise OSError(errno.EIO, "what was written is not what is read")
+            if syncs_always:
+                disk.quick_device = await self._run(_find_quick_device, path)
         except BaseException:
             disk.leave()
             raise
@@ -398,6 +401,9 @@ class RealDisk:
 class _RingDisk(RealDisk):
     """The file system for the writer of a log, through io_uring: no thread takes part in writing
     a batch or in beginning a file.
+
+    A batch takes two submissions: its write, and then its sync with a look at the paths. On
+    `quick_device` it takes one, a write that syncs by itself.
     """
 
     sync_method = "io_uring"
@@ -406,12 +412,19 @@ class _RingDisk(RealDisk):
         super().__init__()
         self._abandon_on_cancel = True
         self._ring = ring
+        self.quick_device: int | None = None
+        """See `_find_quick_device`."""
 
     def leave(self) -> None:
         self._ring.close()
 
     async def open(self, path: str, *, create: bool = False) -> DiskFile:
-        file = _opened(path, await _finding_space(self._ring.open(path, _open_flags(create))))
+        # NB: a directory of log files may be a link to another disk.
+        [parent] = await self._ring.stat(posixpath.dirname(path) or ".")
+        syncs_writes = parent.st_dev == self.quick_device
+        flags = _open_flags(create) | (os.O_DSYNC if syncs_writes else 0)
+        file = _opened(path, await _finding_space(self._ring.open(path, flags)))
+        file.syncs_writes = syncs_writes
         try:
             [file.status] = await self._ring.stat(file.handle)
         except BaseException:
@@ -424,11 +437,19 @@ class _RingDisk(RealDisk):
     ) -> None:
         rest = memoryview(data)
         while rest:
-            written = await _finding_space(self._ring.write(file.handle, rest, offset))
+            try:
+                written = await self._ring.write(file.handle, rest, offset)
+            except OSError as error:
+                # NB: if all the bytes have found room, it is the sync that has failed.
+                if file.syncs_writes and os.fstat(file.handle).st_size >= offset + len(rest):
+                    raise
+                raise _no_space(error) from None
             if written == 0:
                 raise NoSpaceError(errno.ENOSPC, "short write")
             rest, offset = rest[written:], offset + written
-        if self._directory:
+        if file.syncs_writes:
+            _look_at_paths(file, self._directory)
+        elif self._directory:
             paths = file.path, self._directory
             looks = self._ring.sync(file.handle, *paths) if sync else self._ring.stat(*paths)
             try:
@@ -460,6 +481,38 @@ class _RingDisk(RealDisk):
             await self._ring.sync(descriptor, metadata=True)
         finally:
             os.close(descriptor)
+
+
+def _find_quick_device(path: str) -> int | None:
+    """Return the device of a trial file if a batch needs only one submission there. That holds for
+    ext4, and is not known of other file systems:
+
+    * A write that syncs is left to a thread of the kernel. XFS does it while it is handed over,
+      and the event loop would wait for the disk. That can happen only where `RWF_NOWAIT` is
+      accepted, so a later ext4 of that kind is recognised.
+    * The path of an open file is in the kernel's memory, so the event loop can look at it without
+      waiting. A network file system may ask its server.
+    * Bytes that are overwritten need no space, so a full disk can be told from a failed sync.
+    """
+    try:
+        with open(path, "r+b", buffering=0) as file, open("/proc/self/mountinfo", "rb") as mounts:
+            device = os.fstat(file.fileno()).st_dev
+            name = f"{os.major(device)}:{os.minor(device)}".encode()
+            if any(line.split()[2] == name and b" - ext4 " in line for line in mounts):
+                return device if _refuses_nowait(file.fileno()) else None
+    except OSError:
+        pass  # there is no /proc
+    return None
+
+
+def _refuses_nowait(descriptor: int) -> bool:
+    try:
+        os.pwritev(descriptor, [b"x"], 0, os.RWF_NOWAIT)
+    except OSError as error:
+        return error.errno in (errno.EINVAL, errno.EOPNOTSUPP)
+    except (AttributeError, NotImplementedError):
+        pass  # this Python cannot ask: conda's
+    return False
 
 
 async def _finding_space(operation: Awaitable[T]) -> T:
@@ -496,6 +549,10 @@ def _append_to_log(
     file: DiskFile, offset: int, data: bytes | bytearray, sync: bool, directory: str
 ) -> None:
     _append(file.handle, offset, data, sync)
+    _look_at_paths(file, directory)
+
+
+def _look_at_paths(file: DiskFile, directory: str) -> None:
     try:
         found = os.stat(file.path), os.stat(directory)
     except _NO_SUCH_PATH as error:
@@ -697,211 +754,3 @@ async def remove_leftovers(disk: Disk, directory: str) -> None:
 
 def _no_space(error: OSError) -> OSError:
     return NoSpaceError(error.errno, error.strerror) if error.errno in NO_SPACE else error
-
-
-class _IndirectDisk(ABC):
-    """A disk that passes each operation on to another one."""
-
-    @abstractmethod
-    async def _run(self, operation: Callable[[Disk], Awaitable[T]]) -> T: ...
-
-    async def make_directory(self, path: str) -> None:
-        await self._run(lambda disk: disk.make_directory(path))
-
-    async def list_directory(self, path: str) -> list[str]:
-        return await self._run(lambda disk: disk.list_directory(path))
-
-    async def read_file(
-        self, path: str, *, offset: int = 0, size: int | None = None, settle: bool = False
-    ) -> bytes:
-        return await self._run(
-            lambda disk: disk.read_file(path, offset=offset, size=size, settle=settle)
-        )
-
-    async def open(self, path: str, *, create: bool = False) -> DiskFile:
-        return await self._run(lambda disk: disk.open(path, create=create))
-
-    async def size(self, file: DiskFile) -> int:
-        return await self._run(lambda disk: disk.size(file))
-
-    async def read(self, file: DiskFile, offset: int, size: int) -> bytes:
-        return await self._run(lambda disk: disk.read(file, offset, size))
-
-    async def append(
-        self, file: DiskFile, offset: int, data: bytes | bytearray, *, sync: bool
-    ) -> None:
-        await self._run(lambda disk: disk.append(file, offset, data, sync=sync))
-
-    def read_at_once(self, file: DiskFile, offset: int, size: int) -> bytes | None:
-        return None
-
-    async def sync(self, file: DiskFile) -> None:
-        await self._run(lambda disk: disk.sync(file))
-
-    async def truncate(self, file: DiskFile, size: int) -> None:
-        await self._run(lambda disk: disk.truncate(file, size))
-
-    async def replace_file(self, path: str, data: bytes) -> DiskFile:
-        return await self._run(lambda disk: disk.replace_file(path, data))
-
-    async def rename(self, source: str, target: str) -> None:
-        await self._run(lambda disk: disk.rename(source, target))
-
-    async def remove(self, path: str) -> None:
-        await self._run(lambda disk: disk.remove(path))
-
-    async def remove_directory(self, path: str) -> None:
-        await self._run(lambda disk: disk.remove_directory(path))
-
-    async def sync_directory(self, path: str) -> None:
-        await self._run(lambda disk: disk.sync_directory(path))
-
-    async def lock(self, path: str) -> DiskFile:
-        return await self._run(lambda disk: disk.lock(path))
-
-
-class HungError(OSError):
-    """An operation was given up on, because it did not end in time after a shutdown. Its outcome is
-    unknown.
-    """
-
-
-class Shutdown:
-    """How long the tasks of a storage wait for the disk once the storage shuts down.
-
-    A cancelled task does not stop its operation on the disk. So the task waits for the operation,
-    but not for ever.
-
-    Args:
-        seconds: how long, from the beginning of the shutdown.
-    """
-
-    def __init__(self, seconds: float) -> None:
-        self._seconds = seconds
-        self._deadline = math.inf
-        self._scopes = set[trio.CancelScope]()
-        self.hung = False
-        """An operation was given up on. It may still go on in its thread, so the files and the lock
-        must stay until the process ends.
-        """
-
-    async def wait(self) -> None:
-        """Sleep until cancelled: that is the beginning of the shutdown."""
-        try:
-            await trio.sleep_forever()
-        finally:
-            self.begin()
-
-    def begin(self) -> None:
-        """Let the time run from now on."""
-        self._deadline = trio.current_time() + self._seconds
-        for scope in self._scopes:
-            scope.deadline = self._deadline
-
-    @contextmanager
-    def bound(self) -> Iterator[trio.CancelScope]:
-        """Shield operations on a disk that gives up cancelled ones. The scope that does it may be
-        switched off and on again (`CancelScope.shield`).
-
-        Raises:
-            HungError: they did not end in time.
-        """
-        scope = trio.CancelScope(shield=True, deadline=self._deadline)
-        self._scopes.add(scope)
-        try:
-            with scope:
-                yield scope
-        finally:
-            self._scopes.discard(scope)
-        if scope.cancelled_caught:
-            self.hung = True
-            text = (
-                f"it did not end within {self._seconds} s of the shutdown: its outcome is unknown"
-            )
-            raise HungError(errno.EIO, text)
-
-
-class BoundedDisk(_IndirectDisk):
-    """A `Disk` on which the tasks that `bound` runs cannot hang for ever: once they are cancelled,
-    they wait for an operation only as long as `Shutdown` says. All other tasks use the disk as it
-    is.
-    """
-
-    def __init__(self, disk: Disk, shutdown: Shutdown) -> None:
-        self.unbounded = disk
-        self._own = disk.abandoning()
-        self._shutdown = shutdown
-        self._tasks = set[trio.lowlevel.Task]()
-
-    async def bound(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work` in a task whose operations are bounded."""
-        task = trio.lowlevel.current_task()
-        self._tasks.add(task)
-        try:
-            await work()
-        finally:
-            self._tasks.discard(task)
-
-    async def _run(self, operation: Callable[[Disk], Awaitable[T]]) -> T:
-        if trio.lowlevel.current_task() not in self._tasks:
-            return await operation(self.unbounded)
-        await trio.lowlevel.checkpoint_if_cancelled()
-        with self._shutdown.bound():
-            return await operation(self._own)
-
-    def abandoning(self) -> Disk:
-        return self.unbounded.abandoning()
-
-    async def for_log(self, directory: str) -> Disk:
-        return await self.unbounded.for_log(directory)
-
-    def leave(self) -> None:
-        self.unbounded.leave()
-
-    @property
-    def sync_method(self) -> str:
-        return self.unbounded.sync_method
-
-    def close(self, file: DiskFile) -> None:
-        # NB: an operation that was given up may still use the descriptor. If that were closed, its
-        # number could belong to another file by then.
-        if not self._shutdown.hung:
-            self.unbounded.close(file)
-
-
-class DiskPool(_IndirectDisk):
-    """The same disk several times, for logs that write at the same time. Each operation has one of
-    them for itself. While all are at work, further operations wait.
-
-    Args:
-        disks: from `Disk.for_log`.
-    """
-
-    def __init__(self, disks: list[Disk]) -> None:
-        self._disks, self._idle = disks, list(disks)
-        self._turns = trio.Semaphore(len(disks))
-
-    async def _run(self, operation: Callable[[Disk], Awaitable[T]]) -> T:
-        async with self._turns:
-            disk = self._idle.pop()
-            try:
-                return await operation(disk)
-            finally:
-                self._idle.append(disk)
-
-    def abandoning(self) -> Disk:
-        return self
-
-    async def for_log(self, directory: str) -> Disk:
-        return self
-
-    def leave(self) -> None:
-        for disk in self._disks:
-            disk.leave()
-
-    @property
-    def sync_method(self) -> str:
-        return self._disks[0].sync_method
-
-    def close(self, file: DiskFile) -> None:
-        self._disks[0].close(file)

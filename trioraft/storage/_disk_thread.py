@@ -169,11 +169,8 @@ class Ring:
     application that computes. A ring needs no thread: the event loop hands an operation over, goes
     on, and is woken by a descriptor once the operation has ended.
 
-    * A write and its sync are two operations, one after the other. A single write to a file opened
-      with `O_DSYNC` would do both. But XFS may then wait for the disk while the operation is handed
-      over, which stops the event loop. And a full disk could not be told from a failed sync.
-    * Linux AIO is no alternative: it writes while the operation is handed over, so a frozen file
-      system would stop the event loop.
+    Linux AIO is no alternative: it writes while the operation is handed over, so a frozen file
+    system would stop the event loop.
 
     Raises:
         OSError: the kernel has no ring for this process. Each operation raises what the system call

@@ -30,8 +30,9 @@ from .._errors import StorageError
 from .._types import EntryId, GroupId, GroupKey, NodeId
 from ._at_rest import LOGS_DIRECTORY, group_directory_name, group_of_directory
 from ._contract import GroupRecord, LogStorage, NodeRecord, RecoveredGroup
-from ._disk import Disk, DiskPool, remove_leftovers
+from ._disk import Disk, remove_leftovers
 from ._folder import SNAPSHOT_DIRECTORY
+from ._indirect_disks import DiskPool
 from ._log_file import FIRST_FILE, LOG_DIRECTORY, LogEnd
 from ._recovery import Recovery, recover
 from ._table import Table
@@ -101,7 +102,7 @@ class FileStorage(DirectoryStorage):
         # From here on the directory is changed, in an order that a crash may interrupt at any
         # point.
         await remove_leftovers(self._disk, base_dir)
-        writers = DiskPool([await self._disk.for_log(base_dir) for _ in range(WRITERS)])
+        writers = DiskPool([await self._open_writer() for _ in range(WRITERS)])
         self._begin_logs(node_file.record, writers, trio.Semaphore(WRITERS))
         ends = dict[GroupId | None, LogEnd]()
         for group_id, recovery in recoveries.items():

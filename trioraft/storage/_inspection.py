@@ -23,6 +23,7 @@ import zlib
 from array import array
 from collections.abc import Callable, Sequence
 from hashlib import blake2b
+from pathlib import Path
 from typing import Final, NoReturn, Self
 
 import attrs
@@ -46,11 +47,13 @@ from ._disk import TEMPORARY_SUFFIX, Disk, DiskFile, RealDisk
 from ._file_storage import own_log_directory, own_log_ends
 from ._folder import DIFFERENCE_NAME, SNAPSHOT_DIRECTORY, snapshot_id, snapshot_name
 from ._log_file import (
+    AHEAD_BYTES_MAX,
     FIRST_FILE,
     LOG_DIRECTORY,
     SECTOR,
     BadBytesError,
     LogEnd,
+    aligned,
     decode_file_header,
     log_number,
 )
@@ -85,8 +88,9 @@ class LogFileReport:
     the first file, because there is nothing before it.
     """
     torn_from: int | None
-    """The offset at which the next start cuts off the end of the file. That part was being written
-    when the process ended, and was never confirmed. None: the end is not torn.
+    """The offset at which the next start cuts off the end of the file. That part was never
+    confirmed: it was being written when the process ended, or is zeros that were written ahead.
+    None: the file ends with a whole batch.
     """
     group_id: GroupId | None = None
 
@@ -182,12 +186,22 @@ class DirectoryReport:
     """What is worth a note, but no damage."""
 
 
+def _measure(path: str) -> tuple[int, int]:
+    """Return the size of a file, and where the zeros begin that were written ahead of a log."""
+    with Path(path).open("rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        start = max(size - AHEAD_BYTES_MAX, 0)
+        end = os.pread(file.fileno(), size - start, start)
+    return size, aligned(start + len(end.rstrip(b"\0")))
+
+
 class ReadOnlyDisk(RealDisk):
     """The file system, for an inspection: it opens no file for writing, and syncs, makes, renames
     and removes nothing.
 
     If a file grows during the inspection, `read_file` returns it at the length that it had at the
-    first read. So two reads of a file return the same.
+    first read, and with the zeros at its end that it had then. So two reads of a file return the
+    same.
     """
 
     def __init__(self) -> None:
@@ -195,13 +209,15 @@ class ReadOnlyDisk(RealDisk):
         self.bytes_read = 0
         self.sizes: dict[str, int] = {}
         """The length that each file had at the first read."""
+        self._zeros_from: dict[str, int] = {}
+        """Where the sectors of zeros began with which each file ended then."""
 
     async def read_file(
         self, path: str, *, offset: int = 0, size: int | None = None, settle: bool = False
     ) -> bytes:
         try:
             if path not in self.sizes:
-                self.sizes[path] = await self._run(os.path.getsize, path)
+                self.sizes[path], self._zeros_from[path] = await self._run(_measure, path)
             rest = max(self.sizes[path] - offset, 0)
             data = await super().read_file(
                 path, offset=offset, size=rest if size is None else min(size, rest)
@@ -210,7 +226,14 @@ class ReadOnlyDisk(RealDisk):
             error.filename = path
             raise
         self.bytes_read += len(data)
-        return data
+        return data[: max(self._zeros_from[path] - offset, 0)].ljust(len(data), b"\0")
+
+    async def has_changed(self, path: str) -> bool:
+        """Return whether a file has grown or vanished since it was first read."""
+        try:
+            return await self._run(_measure, path) != (self.sizes[path], self._zeros_from[path])
+        except FileNotFoundError:
+            return True
 
     async def open(self, path: str, *, create: bool = False) -> DiskFile:
         if create:
@@ -281,8 +304,8 @@ class Look:
     deep: bool
     on_progress: Callable[[str, int], None]
     rows: dict[GroupId, Row] = attrs.Factory(dict)
-    sizes: dict[str, int] = attrs.Factory(dict)
-    """The size that each log file had when it was read."""
+    log_paths: list[str] = attrs.Factory(list)
+    """The log files that were read."""
 
     def progress(self, path: str) -> None:
         self.on_progress(path, self.disk.bytes_read)
@@ -324,8 +347,8 @@ class Look:
                 )
 
     async def note_changes(self) -> None:
-        for path, size in self.sizes.items():
-            if await self.size(path) != size:
+        for path in self.log_paths:
+            if await self.disk.has_changed(path):
                 self.note(
                     path,
                     "the file has changed since it was read: a node is running here, and this is"
@@ -881,7 +904,8 @@ class _Inspector:
             if self.look.report.user is not None:
                 raise
             return set()  # recovery has reported it as missing
-        size = self.look.sizes[path] = self.disk.sizes[path]
+        size = self.disk.sizes[path]
+        self.look.log_paths.append(path)
         self.look.report.log_files.append(
             LogFileReport(
                 path,
@@ -899,8 +923,8 @@ class _Inspector:
         if cut is not None:
             self.look.note(
                 path,
-                f"the last {size - cut} bytes are torn: they were never confirmed, and the next"
-                " start cuts them off",
+                f"the last {size - cut} bytes are torn, or zeros that were written ahead: they were"
+                " never confirmed, and the next start cuts them off",
                 cut,
             )
         return {(path, offset) for offset, _ in walk.findings}

@@ -9,6 +9,9 @@
 * **Every file but the first begins with a checkpoint**, which takes several batches. Until the
   checkpoint is complete, nothing else is in the file. So a checkpoint that could not be finished,
   because the disk was full or the power failed, is cut off as a whole and written anew.
+* **Only the newest file has zeros behind its last batch.** They are written ahead of small batches:
+  a sync that need not make the file longer takes about half the time. Zeros read like a batch that
+  never reached the disk, so a start cuts them off.
 
 **Batches.** A batch is what one sync makes durable. It starts on a 512-byte sector, because a disk
 writes a sector as a whole or not at all. So a batch whose write was interrupted is *torn*: it has
@@ -46,6 +49,13 @@ from ._disk import Disk, DiskFile, NoSpaceError
 
 SECTOR = 512
 ZERO_SECTOR = bytes(SECTOR)
+
+AHEAD_BYTES_MAX: Final = 256 << 10
+"""The most zeros that are written ahead of the batches."""
+_AHEAD_SHARE: Final = 8
+"""A file has at most an eighth of its size in zeros, and gets them only if eight batches like the
+present one fit in. For larger batches, it costs more to write everything twice than it saves.
+"""
 
 FORMAT_VERSION = 1
 
@@ -403,6 +413,9 @@ class LogFile:
     _file: DiskFile | None = None
     _synced: bool = True
     _is_remembered: bool = False
+    _zeros_end: int = 0
+    """Where the zeros end that were written ahead; 0 or before the end of the log: there are none.
+    """
 
     @property
     def is_full(self) -> bool:
@@ -448,6 +461,9 @@ class LogFile:
             end.first_sequence,
             end.checkpoint_size,
         )
+        if sync and new_end.size > self._zeros_end:
+            batch.data.extend(bytes(self._bytes_ahead(new_end.size, len(batch.data))))
+            self._zeros_end = end.size + len(batch.data)
         self._synced = False
         try:
             await self.disk.append(file, end.size, batch.data, sync=sync)
@@ -462,6 +478,11 @@ class LogFile:
         self.end = new_end
         return Written(end.number, end.size, batch.data, batch.body_start, batch.body_end)
 
+    def _bytes_ahead(self, size: int, batch_bytes: int) -> int:
+        """Return how many zeros to write behind a batch that makes the file `size` bytes long."""
+        ahead = min(AHEAD_BYTES_MAX, size // _AHEAD_SHARE, self.file_size_max - size)
+        return ahead - ahead % SECTOR if ahead >= _AHEAD_SHARE * batch_bytes else 0
+
     def finish_checkpoint(self) -> None:
         """Note that all that was written to this file is its checkpoint, which is complete and
         synced.
@@ -474,7 +495,7 @@ class LogFile:
         """Begin a new file. On return the new file is durable and empty, and everything before it
         is durable too. The first file is made together with its directory.
         """
-        await self.sync()
+        await self.settle()
         end = self.end
         if end.number == 0:
             await self.disk.make_directory(self.directory)
@@ -496,13 +517,15 @@ class LogFile:
             checkpoint_size=SECTOR if header.number == FIRST_FILE else 0,
         )
 
-    async def sync(self) -> None:
-        """Make everything durable that is not durable yet. There is something to do only without
-        `sync_on_write`.
-        """
-        if not self._synced and self._file is not None:
+    async def settle(self) -> None:
+        """Let the file end with its last batch, and make everything durable that is not yet."""
+        if self._zeros_end > self.end.size:
+            await self.disk.truncate(self._file or await self._open(), self.end.size)
+            self._count_sync()
+        elif not self._synced and self._file is not None:
             await self.disk.sync(self._file)
             self._count_sync()
+        self._zeros_end = 0
 
     def close(self) -> None:
         if self._file is not None:
@@ -520,7 +543,7 @@ class LogFile:
         """
         if self._file is None:
             return
-        end = self.end
+        end, self._zeros_end = self.end, 0
         if not end.checkpoint_size:
             await self.disk.truncate(self._file, SECTOR)
             self.end = attrs.evolve(end, size=SECTOR, sequence=end.first_sequence - 1)

@@ -40,8 +40,9 @@ from ._contract import (
     RecoveredGroup,
     StorageConfig,
 )
-from ._disk import BoundedDisk, Disk, RealDisk, Shutdown, remove_leftovers
+from ._disk import Disk, RealDisk, remove_leftovers
 from ._group_log import GroupLog, LogReader
+from ._indirect_disks import BoundedDisk, Shutdown
 from ._log_file import IDENTITY_BYTES, LOG_DIRECTORY, LogEnd, LogFile, Remember
 from ._node_home import (
     NODE_FILE_NAME,
@@ -157,7 +158,7 @@ class WriteAheadLog:
         an orderly end is still worth a sync.
         """
         try:
-            await self.file.sync()
+            await self.file.settle()
         except OSError:
             return  # nothing was promised
         if self.file.end.number > 0:
@@ -384,6 +385,10 @@ class DirectoryStorage(MultiRaftStorage):
         store_id = self._random_bytes(IDENTITY_BYTES).hex()
         return NodeFile(NodeRecord(node_id, cluster_id, store_id, 0))
 
+    async def _open_writer(self) -> Disk:
+        config = self.config
+        return await self._disk.for_log(config.base_dir, syncs_always=config.sync_on_write)
+
     def _begin_logs(
         self, node: NodeRecord, writer: Disk, turns: trio.Semaphore | None = None
     ) -> None:
@@ -541,7 +546,7 @@ class WalStorage(DirectoryStorage):
             # The node file is written before the log: a log without a node file is refused above.
             await write_node_file(self._disk, base_dir, node_file)
         await self._disk.make_directory(directory)
-        self._begin_logs(node_file.record, await self._disk.for_log(base_dir))
+        self._begin_logs(node_file.record, await self._open_writer())
         log = self._add_log(recovery)
         await log.prepare(await self._disk.list_directory(base_dir))
         if log.file.end.number == 0:

@@ -1,0 +1,229 @@
+"""Disks that pass each operation on to another disk.
+
+* `BoundedDisk` is for tasks that give up after a while when they are cancelled. `Shutdown` says
+  after how long.
+* `DiskPool` is for several logs that write at the same time.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import TypeVar
+
+import trio
+
+from ._disk import Disk, DiskFile
+
+T = TypeVar("T")
+
+
+class _IndirectDisk(ABC):
+    """A disk that passes each operation on to another one."""
+
+    @abstractmethod
+    async def _run(self, operation: Callable[[Disk], Awaitable[T]]) -> T: ...
+
+    async def make_directory(self, path: str) -> None:
+        await self._run(lambda disk: disk.make_directory(path))
+
+    async def list_directory(self, path: str) -> list[str]:
+        return await self._run(lambda disk: disk.list_directory(path))
+
+    async def read_file(
+        self, path: str, *, offset: int = 0, size: int | None = None, settle: bool = False
+    ) -> bytes:
+        return await self._run(
+            lambda disk: disk.read_file(path, offset=offset, size=size, settle=settle)
+        )
+
+    async def open(self, path: str, *, create: bool = False) -> DiskFile:
+        return await self._run(lambda disk: disk.open(path, create=create))
+
+    async def size(self, file: DiskFile) -> int:
+        return await self._run(lambda disk: disk.size(file))
+
+    async def read(self, file: DiskFile, offset: int, size: int) -> bytes:
+        return await self._run(lambda disk: disk.read(file, offset, size))
+
+    async def append(
+        self, file: DiskFile, offset: int, data: bytes | bytearray, *, sync: bool
+    ) -> None:
+        await self._run(lambda disk: disk.append(file, offset, data, sync=sync))
+
+    def read_at_once(self, file: DiskFile, offset: int, size: int) -> bytes | None:
+        return None
+
+    async def sync(self, file: DiskFile) -> None:
+        await self._run(lambda disk: disk.sync(file))
+
+    async def truncate(self, file: DiskFile, size: int) -> None:
+        await self._run(lambda disk: disk.truncate(file, size))
+
+    async def replace_file(self, path: str, data: bytes) -> DiskFile:
+        return await self._run(lambda disk: disk.replace_file(path, data))
+
+    async def rename(self, source: str, target: str) -> None:
+        await self._run(lambda disk: disk.rename(source, target))
+
+    async def remove(self, path: str) -> None:
+        await self._run(lambda disk: disk.remove(path))
+
+    async def remove_directory(self, path: str) -> None:
+        await self._run(lambda disk: disk.remove_directory(path))
+
+    async def sync_directory(self, path: str) -> None:
+        await self._run(lambda disk: disk.sync_directory(path))
+
+    async def lock(self, path: str) -> DiskFile:
+        return await self._run(lambda disk: disk.lock(path))
+
+
+class HungError(OSError):
+    """An operation was given up on, because it did not end in time after a shutdown. Its outcome is
+    unknown.
+    """
+
+
+class Shutdown:
+    """How long the tasks of a storage wait for the disk once the storage shuts down.
+
+    A cancelled task does not stop its operation on the disk. So the task waits for the operation,
+    but not for ever.
+
+    Args:
+        seconds: how long, from the beginning of the shutdown.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._deadline = math.inf
+        self._scopes = set[trio.CancelScope]()
+        self.hung = False
+        """An operation was given up on. It may still go on in its thread, so the files and the lock
+        must stay until the process ends.
+        """
+
+    async def wait(self) -> None:
+        """Sleep until cancelled: that is the beginning of the shutdown."""
+        try:
+            await trio.sleep_forever()
+        finally:
+            self.begin()
+
+    def begin(self) -> None:
+        """Let the time run from now on."""
+        self._deadline = trio.current_time() + self._seconds
+        for scope in self._scopes:
+            scope.deadline = self._deadline
+
+    @contextmanager
+    def bound(self) -> Iterator[trio.CancelScope]:
+        """Shield operations on a disk that gives up cancelled ones. The scope that does it may be
+        switched off and on again (`CancelScope.shield`).
+
+        Raises:
+            HungError: they did not end in time.
+        """
+        scope = trio.CancelScope(shield=True, deadline=self._deadline)
+        self._scopes.add(scope)
+        try:
+            with scope:
+                yield scope
+        finally:
+            self._scopes.discard(scope)
+        if scope.cancelled_caught:
+            self.hung = True
+            text = (
+                f"it did not end within {self._seconds} s of the shutdown: its outcome is unknown"
+            )
+            raise HungError(errno.EIO, text)
+
+
+class BoundedDisk(_IndirectDisk):
+    """A `Disk` on which the tasks that `bound` runs cannot hang for ever: once they are cancelled,
+    they wait for an operation only as long as `Shutdown` says. All other tasks use the disk as it
+    is.
+    """
+
+    def __init__(self, disk: Disk, shutdown: Shutdown) -> None:
+        self.unbounded = disk
+        self._own = disk.abandoning()
+        self._shutdown = shutdown
+        self._tasks = set[trio.lowlevel.Task]()
+
+    async def bound(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work` in a task whose operations are bounded."""
+        task = trio.lowlevel.current_task()
+        self._tasks.add(task)
+        try:
+            await work()
+        finally:
+            self._tasks.discard(task)
+
+    async def _run(self, operation: Callable[[Disk], Awaitable[T]]) -> T:
+        if trio.lowlevel.current_task() not in self._tasks:
+            return await operation(self.unbounded)
+        await trio.lowlevel.checkpoint_if_cancelled()
+        with self._shutdown.bound():
+            return await operation(self._own)
+
+    def abandoning(self) -> Disk:
+        return self.unbounded.abandoning()
+
+    async def for_log(self, directory: str, *, syncs_always: bool = False) -> Disk:
+        return await self.unbounded.for_log(directory, syncs_always=syncs_always)
+
+    def leave(self) -> None:
+        self.unbounded.leave()
+
+    @property
+    def sync_method(self) -> str:
+        return self.unbounded.sync_method
+
+    def close(self, file: DiskFile) -> None:
+        # NB: an operation that was given up may still use the descriptor. If that were closed, its
+        # number could belong to another file by then.
+        if not self._shutdown.hung:
+            self.unbounded.close(file)
+
+
+class DiskPool(_IndirectDisk):
+    """The same disk several times, for logs that write at the same time. Each operation has one of
+    them for itself. While all are at work, further operations wait.
+
+    Args:
+        disks: from `Disk.for_log`.
+    """
+
+    def __init__(self, disks: list[Disk]) -> None:
+        self._disks, self._idle = disks, list(disks)
+        self._turns = trio.Semaphore(len(disks))
+
+    async def _run(self, operation: Callable[[Disk], Awaitable[T]]) -> T:
+        async with self._turns:
+            disk = self._idle.pop()
+            try:
+                return await operation(disk)
+            finally:
+                self._idle.append(disk)
+
+    def abandoning(self) -> Disk:
+        return self
+
+    async def for_log(self, directory: str, *, syncs_always: bool = False) -> Disk:
+        return self
+
+    def leave(self) -> None:
+        for disk in self._disks:
+            disk.leave()
+
+    @property
+    def sync_method(self) -> str:
+        return self._disks[0].sync_method
+
+    def close(self, file: DiskFile) -> None:
+        self._disks[0].close(file)
