@@ -14,6 +14,7 @@ import attrs
 import trio
 
 from trioraft._errors import StorageError
+from trioraft._tasks import Wakeup
 from trioraft._types import NEVER, NOTHING, EntryId, GroupKey, Member, Millis, NodeId
 from trioraft.core import (
     Configuration,
@@ -30,7 +31,6 @@ from trioraft.group._receiving import SnapshotReceiver
 from trioraft.group._sending import SnapshotSender
 from trioraft.observe import Announcer, Counters, Event as Told, Instrument, SnapshotFailed
 from trioraft.storage import SnapshotReader, SnapshotStorage, SnapshotWriter
-from trioraft.transport._connection import Wakeup
 from trioraft.wire import SnapshotEncoder, SnapshotPiece, SnapshotReply, read_manifest
 
 from .taking_kit import shared

@@ -23,6 +23,7 @@ from trioraft import (
     StateMachine,
     StorageError,
 )
+from trioraft._tasks import Wakeup
 from trioraft._types import NOTHING, EntryId, GroupKey
 from trioraft.core import Configuration, Entry, EntryKind, SnapshotTaken
 from trioraft.group._applier import Applier, ApplyThreads, ValueCodec
@@ -33,7 +34,6 @@ from trioraft.group._taking import SnapshotTaker
 from trioraft.group._waiter import Proposals
 from trioraft.observe import Announcer, Counters, SnapshotFailed
 from trioraft.storage import LogStorage, SnapshotReader, SnapshotStorage, SnapshotWriter
-from trioraft.transport._connection import Wakeup
 from trioraft.wire import SnapshotDecoder, SnapshotEncoder, SnapshotManifest, encode_value
 
 KEY = GroupKey(7, 2)

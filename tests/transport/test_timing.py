@@ -15,9 +15,9 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from tests.transport.kit import LOCAL, Cable, Node, append, identity, pulse, vote
+from trioraft._tasks import Wakeup
 from trioraft._types import GroupKey
 from trioraft.transport import RpcServerConfig, TcpTransportConfig
-from trioraft.transport._connection import Wakeup
 from trioraft.transport._peer import Backoff
 from trioraft.transport._server import InboundReader
 from trioraft.wire import (

@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 import trio
 
 from .._errors import EntryTooLargeError, OutcomeUnknownError, TransportError, WireError
-from .._tasks import beside
+from .._tasks import Wakeup, beside
 from .._types import GroupKey, NodeId
 from ..group import Waiter
 from ..transport import (
@@ -30,7 +30,6 @@ from ..transport import (
     TlsConfig,
     TlsError,
     UnixAddress,
-    Wakeup,
     check_protected,
     distrust,
     greet,

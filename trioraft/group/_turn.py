@@ -24,8 +24,7 @@ write is one batch.
 Messages and finished writes come in *stretches* (``with engine:``): those of one frame, or of one
 batch of the log. Busy replicas take them at once, without a turn. When only a few others have
 something to do, each step of a task costs more than a turn. Then the task that has brought the news
-gives the turns itself. What the replicas say leaves at the end of the stretch
-(`MultiplexedTransport.end_round`).
+gives the turns itself. What the replicas say leaves at the end of the stretch (`Rounds`).
 """
 
 from __future__ import annotations
@@ -38,6 +37,7 @@ from typing import Any, Final, Protocol
 
 import trio
 
+from .._tasks import Wakeup
 from .._types import EntryId, Index, Member, Millis
 from ..core import (
     AppendEntries,
@@ -72,7 +72,6 @@ from ..core import (
     take_messages,
     trim_memory,
 )
-from ..transport import MultiplexedTransport
 
 ROUND_SECONDS: Final = 0.005
 """A round ends after this time, even if more replicas wait. So pulses, votes and the application's
@@ -88,13 +87,23 @@ bring in one turn.
 """
 
 
+class Rounds(Protocol):
+    """What sends the messages of replicas, and is told of each round and stretch."""
+
+    def begin_round(self) -> None:
+        """Note that many messages may follow. They may wait until `end_round`."""
+
+    def end_round(self, *, at_once: bool) -> None:
+        """Send what waits. `at_once`: the messages are few, and should leave at once."""
+
+
 class Engine:
     """Gives the replicas of a node their turns, in the order in which they woke."""
 
-    def __init__(self, now: Callable[[], Millis], transport: MultiplexedTransport) -> None:
-        self._now, self._transport = now, transport
+    def __init__(self, now: Callable[[], Millis], rounds: Rounds) -> None:
+        self._now, self._rounds = now, rounds
         self._turns: deque[Callable[[Millis], None]] = deque()
-        self._parked: trio.lowlevel.Task | None = None
+        self._news = Wakeup()
         self._is_held = False
         self._piled_up_until = 0.0  # what comes before that has piled up
         self.now: Millis = 0
@@ -105,8 +114,8 @@ class Engine:
     def wake(self, turn: Callable[[Millis], None]) -> None:
         """Call `turn` once, soon. It gets the time, and must not raise an `Exception`."""
         self._turns.append(turn)
-        if self._parked is not None and not self._is_held:
-            self._unpark(self._parked)
+        if self._news.task is not None and not self._is_held:
+            self._news.set()
 
     def __enter__(self) -> tuple[Millis, float]:
         """Begin a stretch, which must not wait: it brings news for many replicas. They may take it
@@ -117,7 +126,7 @@ class Engine:
             it.
         """
         self._is_held = True
-        self._transport.begin_round()
+        self._rounds.begin_round()
         self.now, self.end = self._now(), perf_counter() + ROUND_SECONDS
         return self.now, self.end
 
@@ -136,9 +145,9 @@ class Engine:
             self._take_turns()
             self._piled_up_until = perf_counter() + PILED_UP_SECONDS
         else:
-            self._transport.end_round(at_once=True)
-        if self._turns and self._parked is not None:
-            self._unpark(self._parked)
+            self._rounds.end_round(at_once=True)
+        if self._turns and self._news.task is not None:
+            self._news.set()
 
     @property
     def waiting(self) -> int:
@@ -151,30 +160,21 @@ class Engine:
             if self._turns:
                 await trio.lowlevel.checkpoint()
             else:
-                self._parked = trio.lowlevel.current_task()
-                await trio.lowlevel.wait_task_rescheduled(self._abort)
+                await self._news.wait()
             self._take_turns()
 
     def _take_turns(self) -> None:
         turns, count = self._turns, len(self._turns)
         # NB: everything that waits in the inboxes has come before this reading of the clock.
         now, end = self._now(), perf_counter() + ROUND_SECONDS
-        self._transport.begin_round()
+        self._rounds.begin_round()
         try:
             for _ in range(count):
                 turns.popleft()(now)
                 if perf_counter() >= end:
                     break
         finally:
-            self._transport.end_round(at_once=count <= FEW)
-
-    def _unpark(self, task: trio.lowlevel.Task) -> None:
-        self._parked = None
-        trio.lowlevel.reschedule(task)
-
-    def _abort(self, _raise_cancel: object) -> trio.lowlevel.Abort:
-        self._parked = None
-        return trio.lowlevel.Abort.SUCCEEDED
+            self._rounds.end_round(at_once=count <= FEW)
 
 
 class Ports(Protocol):

@@ -30,7 +30,7 @@ from collections.abc import (
 )
 from contextlib import AbstractContextManager, nullcontext
 from time import perf_counter
-from typing import Final, cast
+from typing import Final
 
 import trio
 
@@ -38,8 +38,6 @@ from .._errors import BusyError, EntryTooLargeError, GroupNotFoundError, WireErr
 from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import (
     DELIVERY,
-    Delivery,
-    Message,
     TrimMemory,
     Unreachable,
     WallClock,
@@ -64,21 +62,15 @@ from ..wire import (
 )
 from ._address_book import AddressBook, KnownStores
 from ._config import Given
+from ._dispatcher import Dispatcher
 from ._forwards import Forwards, RemoteToken, SeenRequests, unknown_reply
 from ._hosting import Hosting, LeasePromise, WakingLines
 from ._lookout import Lookout
-from ._peers import Peers, PulseMessage, line_as_message
+from ._peers import Peers, line_as_message
 from ._snapshot_traffic import NodeSnapshotTraffic
 from ._ticker import DeadlineQueue, LoopWatch
 
 _LANES: Final = 2
-
-# NB: `Node.send` needs these for each message, and a look-up in the enum takes longer.
-_APPEND: Final = Delivery.APPEND
-_VOTE: Final = Delivery.VOTE
-
-_new: Final = tuple.__new__
-"""Makes a named tuple in half the time that its class takes."""
 
 _REFUSALS: Final = frozenset(
     {
@@ -141,7 +133,9 @@ class Node:
         self.snapshot_retry_interval: Final = config.snapshot_retry_interval
         self.forward_timeout: Final = config.forward_timeout
         self.tracing: Final = given.tracing
-        self.engine: Final = Engine(clock.now, transport)
+        dispatcher = Dispatcher(transport, peers, announcer.counters)
+        self.engine: Final = Engine(clock.now, dispatcher)
+        self.send = dispatcher.send
         self._log_memory = LogMemory(config.log_memory_bytes_max, self._trim)
         self.set_log_memory = self._log_memory.set
         self.comparison_pace: Final = ComparisonPace()
@@ -187,20 +181,6 @@ class Node:
             f"more than queue_bytes_max waits for the disk of node {self.node_id}: propose more"
             " slowly"
         )
-
-    def send(self, key: GroupKey, messages: Sequence[Message]) -> None:
-        transport = self._transport
-        self.counters.messages_out += len(messages)
-        for message in messages:
-            delivery = DELIVERY[type(message)]
-            if delivery is _APPEND:
-                transport.send_append_entries(
-                    message.target.node_id, (_new(Envelope, (key, message)),)
-                )
-            elif delivery is _VOTE:
-                transport.send_vote(message.target.node_id, (_new(Envelope, (key, message)),))
-            else:
-                self._peers.put(key, cast(PulseMessage, message))
 
     def send_comparison(self, key: GroupKey, message: Comparison) -> None:
         self.counters.messages_out += 1

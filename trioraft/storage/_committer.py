@@ -47,6 +47,7 @@ import trio
 
 from .._errors import StorageError
 from .._fairness import FairQueue
+from .._tasks import Wakeup
 from .._types import GroupId
 from ._contract import GroupRecord, StorageConfig, WriteListener
 from ._disk import NoSpaceError
@@ -179,7 +180,7 @@ class Committer:
         self._queue = FairQueue[GroupId, _Item]()
         self._batch: list[_Item] = []
         self._batch_bytes = 0
-        self._wake: trio.Event | None = None
+        self._news = Wakeup()
         self._scope: trio.CancelScope  # since `serve`
 
     # -- what groups call: nothing here waits ------------------------------------------------------
@@ -212,9 +213,8 @@ class Committer:
         size = len(data)
         self._queue.put(group_id, (group_id, data, sequence, mark), size)
         common.queued_bytes += size
-        if self._wake is not None:
-            self._wake.set()
-            self._wake = None
+        if self._news.task is not None:
+            self._news.set()
 
     @property
     def failure(self) -> StorageError | None:
@@ -249,8 +249,7 @@ class Committer:
     async def _work(self) -> None:
         while True:
             if not self._queue.count or self._common.failure is not None:
-                self._wake = wake = trio.Event()
-                await wake.wait()
+                await self._news.wait()
                 continue
             queue = self._queue
             self._batch_bytes = queue.size

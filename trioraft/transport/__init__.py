@@ -57,7 +57,7 @@ from ._config import (
     check_protected as check_protected,
     parse_address as parse_address,
 )
-from ._connection import Wakeup as Wakeup, greet as greet
+from ._connection import greet as greet
 from ._contract import (
     Acceptor as Acceptor,
     Caller as Caller,

@@ -38,6 +38,7 @@ from .._errors import (
     WireError,
     explain,
 )
+from .._tasks import Wakeup
 from .._types import NodeId
 from ..observe import Repeats
 from ..wire import (
@@ -56,7 +57,7 @@ from ..wire import (
     encode_call,
 )
 from ._config import RpcServerConfig
-from ._connection import Wakeup, logger
+from ._connection import logger
 from ._contract import Caller, Service
 from ._tls import TlsError
 

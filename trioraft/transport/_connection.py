@@ -33,9 +33,9 @@ one task empties it.
   node notices that the peer is gone. If the answer does not come within `read_timeout` of the ping,
   the connection ends.
 
-The parts, in this order: the flag on which the writer waits (`Wakeup`), the queue (`Overflow`,
-`SendRound`, `Outbox`), the connection (`OutgoingConnection`), and the handshake (`greet` and
-`introduce` for the dialling side; `judge`, `judge_client` and `answer` for the accepting side).
+The parts, in this order: the queue (`Overflow`, `SendRound`, `Outbox`), the connection
+(`OutgoingConnection`), and the handshake (`greet` and `introduce` for the dialling side; `judge`,
+`judge_client` and `answer` for the accepting side).
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ import trio
 
 from .._errors import RaftError, TransportError, WireError
 from .._fairness import FairQueue
+from .._tasks import Wakeup
 from .._types import GroupKey, NodeId
 from ..core import AppendEntries
 from ..observe import Repeats
@@ -80,45 +81,6 @@ from ..wire import (
 from ._config import TcpTransportConfig
 from ._contract import Identity, LaneCounters, Receiver
 from ._tls import PeerName, TlsError, TlsStream, distrust
-
-
-class Wakeup:
-    """A flag that one task waits for. Setting it twice wakes the task once. A wake-up that comes
-    while no task waits is kept.
-
-    `trio.Event` can be set only once, and wakes many tasks. This flag has one waiter that waits
-    again and again, without a new object each time.
-    """
-
-    __slots__ = ("_is_set", "_task")
-
-    def __init__(self) -> None:
-        self._is_set = False
-        self._task: trio.lowlevel.Task | None = None
-
-    def set(self) -> None:
-        self._is_set = True
-        if self._task is not None:
-            task, self._task = self._task, None
-            trio.lowlevel.reschedule(task)
-
-    async def wait(self) -> None:
-        """Wait until the flag is set, then clear it.
-
-        Cancellation: the flag stays as it was.
-        """
-        if self._is_set:
-            await trio.lowlevel.checkpoint()
-        elif self._task is not None:
-            raise trio.BusyResourceError("another task waits already")
-        else:
-            self._task = trio.lowlevel.current_task()
-            await trio.lowlevel.wait_task_rescheduled(self._abort)
-        self._is_set = False
-
-    def _abort(self, _raise_cancel: object) -> trio.lowlevel.Abort:
-        self._task = None
-        return trio.lowlevel.Abort.SUCCEEDED
 
 
 class Overflow(Enum):

@@ -37,10 +37,10 @@ from typing import Final
 import attrs
 import trio
 
+from .._tasks import Wakeup
 from .._types import NodeId
 from ..wire import FRAME_HEADER_SIZE, BodyKind
 from ._config import Address, RpcServerConfig, TcpTransportConfig
-from ._connection import Wakeup
 from ._contract import Identity, MultiplexedTransport, Receiver, Service
 from ._server import RpcServer
 from ._tcp import TcpTransport
