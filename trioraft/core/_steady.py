@@ -20,7 +20,7 @@ them. It steps one event at a time, so `_propose_all` is compared by a test of i
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from .._types import NEVER, NOTHING, EntryId, Index, Millis
 from ._events import Applied, Persisted, Propose
@@ -203,7 +203,8 @@ def append(
     Args:
         sequence: numbers their write; 0: they are handed out later.
     """
-    state, log, commit = cast(Follower, replica.state), replica.log, message.commit
+    state: Follower = replica.state  # type: ignore[assignment]  # as `follows` has seen
+    log, commit = replica.log, message.commit
     replica.now = state.last_heard = now
     state.election_deadline = now + replica.draw_timeout()
     log.extend(message.entries, sequence)

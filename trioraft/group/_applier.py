@@ -543,7 +543,8 @@ class Applier:
     def _applied(self, entry: Entry, result: Any, error: Exception | None) -> None:
         index = entry.index
         self.applied_bytes += len(entry.payload)
-        self._proposals.answer(index, entry.term, result, error)
+        if self._proposals.waiting:
+            self._proposals.answer(index, entry.term, result, error)
         self.applied_index = index  # as `_advance`, without a call for each entry
         if self._waiting is not _NO_WAITERS:
             self._waiting.reach(index)

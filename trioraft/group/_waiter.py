@@ -154,28 +154,29 @@ class Proposals:
     take long until the log grows to their index.
     """
 
-    __slots__ = ("_term", "_waiting")
+    __slots__ = ("_term", "waiting")
 
     def __init__(self) -> None:
-        self._waiting: dict[Index, _Link] = {}
+        self.waiting: dict[Index, _Link] = {}
+        """The callers, by index. Empty on nearly all followers."""
         self._term: Term = 0
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self.waiting)
 
     def add(self, token: Token, at: EntryId) -> None:
         """Let `token` wait for the entry `at`. Entries of other terms at that index may have tokens
         of their own.
         """
         index = at.index
-        self._waiting[index] = (at.term, token, self._waiting.get(index))
+        self.waiting[index] = (at.term, token, self.waiting.get(index))
 
     def newest(self) -> tuple[Index, float] | None:
         """Return the index of the entry that was added last, and when its caller began to wait."""
-        if not self._waiting:
+        if not self.waiting:
             return None
-        index = next(reversed(self._waiting))
-        return index, self._waiting[index][1].begun
+        index = next(reversed(self.waiting))
+        return index, self.waiting[index][1].begun
 
     def answer(self, index: Index, term: Term, result: Any, error: Exception | None = None) -> None:
         """Answer the callers at `index`: the entry index@term was applied. No other entry at this
@@ -183,7 +184,7 @@ class Proposals:
         """
         if term > self._term:
             self.begin_term(term)
-        link = self._waiting.pop(index, None)
+        link = self.waiting.pop(index, None)
         while link is not None:
             entry_term, token, link = link
             if entry_term != term:
@@ -198,7 +199,7 @@ class Proposals:
         of `term` or a newer one.
         """
         self._term = term
-        waiting, self._waiting = self._waiting, {}
+        waiting, self.waiting = self.waiting, {}
         for index, link in waiting.items():
             self._keep(index, link, term)
 
@@ -217,7 +218,7 @@ class Proposals:
         the entry begins at `now`.
         """
         overdue: list[tuple[EntryId, Token]] = []
-        waiting, self._waiting = self._waiting, {}
+        waiting, self.waiting = self.waiting, {}
         for index, first in waiting.items():
             link: _Link | None = first
             while link is not None:
@@ -235,17 +236,17 @@ class Proposals:
         """Tell the callers that wait for entries up to `index` that the outcome is unknown: these
         entries will not be applied one by one.
         """
-        self._abandon([waiting for waiting in self._waiting if waiting <= index], reason)
+        self._abandon([waiting for waiting in self.waiting if waiting <= index], reason)
 
     def abandon_from(self, index: Index, reason: str) -> None:
         """Tell the callers that wait for entries from `index` on that the outcome is unknown: this
         replica will not learn what becomes of these entries.
         """
-        self._abandon([waiting for waiting in self._waiting if waiting >= index], reason)
+        self._abandon([waiting for waiting in self.waiting if waiting >= index], reason)
 
     def _abandon(self, indexes: Iterable[Index], reason: str) -> None:
         for index in indexes:
-            link: _Link | None = self._waiting.pop(index)
+            link: _Link | None = self.waiting.pop(index)
             while link is not None:
                 term, token, link = link
                 token.fail(OutcomeUnknownError(reason, index, term))

@@ -345,8 +345,7 @@ FIRST_FILE = 1
 """The number of the only file without a checkpoint: there is nothing before it."""
 
 
-@attrs.frozen
-class LogEnd:
+class LogEnd(NamedTuple):
     """Where a log ends: what a writer needs to go on."""
 
     sequence: int = 0
@@ -451,7 +450,7 @@ class LogFile:
         is_to_remember = not self._is_remembered and end.checkpoint_size > 0
         sync = sync or self.sync_on_write or is_to_remember
         batch = encode_batch(end.identity, end.sequence + 1, group_ids, segments)
-        # NB: built without `attrs.evolve`, which is slow: there is a new end for each batch.
+        # NB: built without `_replace`, which is slow: there is a new end for each batch.
         new_end = LogEnd(
             end.sequence + 1,
             end.number,
@@ -489,7 +488,7 @@ class LogFile:
         """
         if self.end.checkpoint_size or not self._synced:
             raise InvariantError("a checkpoint that is none")
-        self.end = attrs.evolve(self.end, checkpoint_size=self.end.size)
+        self.end = self.end._replace(checkpoint_size=self.end.size)
 
     async def start_file(self) -> None:
         """Begin a new file. On return the new file is durable and empty, and everything before it
@@ -546,11 +545,11 @@ class LogFile:
         end, self._zeros_end = self.end, 0
         if not end.checkpoint_size:
             await self.disk.truncate(self._file, SECTOR)
-            self.end = attrs.evolve(end, size=SECTOR, sequence=end.first_sequence - 1)
+            self.end = end._replace(size=SECTOR, sequence=end.first_sequence - 1)
         else:
             await self.disk.truncate(self._file, end.size)
             if end.size > end.checkpoint_size:
-                self.end = attrs.evolve(end, usable=False)
+                self.end = end._replace(usable=False)
         self._count_sync()
 
     def _count_sync(self) -> None:

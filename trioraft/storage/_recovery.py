@@ -221,7 +221,7 @@ class _Reader:
             # name a predecessor.
             self.place_lost = True
             self.table.add_file(number)
-            self.end = attrs.evolve(self.end, number=number, size=0, usable=False)
+            self.end = self.end._replace(number=number, size=0, usable=False)
             return
         if header.first_sequence != self.end.sequence + 1 and not self.place_lost:
             text = (
@@ -252,10 +252,10 @@ class _Reader:
         or holds anything else, it stays as it is, and nothing is appended to it.
         """
         if self.end.usable and self.table.has_only_rows:
-            self.end = attrs.evolve(self.end, sequence=self.end.first_sequence - 1, size=SECTOR)
+            self.end = self.end._replace(sequence=self.end.first_sequence - 1, size=SECTOR)
             self.cut = SECTOR
         else:
-            self.end = attrs.evolve(self.end, usable=False)
+            self.end = self.end._replace(usable=False)
 
     async def _file_header(self, number: int, log: LogBytes) -> FileHeader | None:
         """The header of a file whose batches may be read; None if there is none, and all groups
@@ -300,7 +300,7 @@ class _Reader:
             offset += header.size
             end = self.end
             checkpoint_size = end.checkpoint_size or (offset if self.table.has_checkpoint else 0)
-            # NB: `attrs.evolve` would be too slow for each batch.
+            # NB: `_replace` would be too slow for each batch.
             self.end = LogEnd(
                 header.sequence,
                 end.number,
@@ -324,7 +324,7 @@ class _Reader:
             return None
         self._damage_all(log.path, offset, "the header of a batch is unreadable")
         self.place_lost = True
-        self.end = attrs.evolve(self.end, usable=False)
+        self.end = self.end._replace(usable=False)
         return following
 
     async def _read_batch(
@@ -353,7 +353,7 @@ class _Reader:
         if is_newest and await log.is_torn(offset, header):
             self.cut = offset
             return False
-        self.end = attrs.evolve(self.end, usable=False)
+        self.end = self.end._replace(usable=False)
         if group_ids is None:
             self._damage_all(
                 log.path,
@@ -388,7 +388,7 @@ class _Reader:
         # next start notices the loss again.
         number = max(self.end.number, least.number)
         sequence = max(self.end.sequence, least.sequence)
-        self.end = attrs.evolve(self.end, number=number, sequence=sequence, usable=False)
+        self.end = self.end._replace(number=number, sequence=sequence, usable=False)
         self.cut = None
 
     def _damage_all(self, path: str, offset: int, text: str) -> None:
