@@ -23,6 +23,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from operator import gt, le
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -343,7 +344,8 @@ def run_peers(seconds: float, groups: int, folder: Path, page: Path | None) -> d
         comparison = Comparison(folder, start_floor(ending, folder), seconds / ROUNDS)
         comparison.run()
     scale = bench_scale.run_scale(groups, seconds, folder)
-    result = {**comparison.result(), "targets": scale.pop("targets"), "scale": scale}
+    result = comparison.result()
+    result |= {"targets": targets(result["systems"]) | scale.pop("targets"), "scale": scale}
     if written is not None:
         table = [markdown(cells(result)), *notes(result)]
         written.write(
@@ -353,6 +355,28 @@ def run_peers(seconds: float, groups: int, folder: Path, page: Path | None) -> d
             steps=_trace(),
         )
     return result
+
+
+def targets(systems: Sequence[dict[str, Any]]) -> dict[str, bool]:
+    """Return the targets that name another system, and whether each is reached. A target is left
+    out together with its system.
+    """
+    loads = {system["name"]: system["loads"] for system in systems}
+    found = {}
+    for other, load, figure, is_reached, text in (
+        ("etcd", "1 in sequence", "p50_ms", le, "a single write takes no longer than"),
+        ("hashicorp/raft", "1 in sequence", "p50_ms", le, "a single write takes no longer than"),
+        ("hashicorp/raft", "500 in flight", "per_second", _is_half_more, "half more writes than"),
+        ("NATS", "500 on 500 groups", "per_second", gt, "more writes than"),
+    ):
+        ours, theirs = (loads.get(name, {}).get(load) for name in ("trioraft", other))
+        if ours and theirs:
+            found[f"{load}: {text} with {other}"] = is_reached(ours[figure], theirs[figure])
+    return found
+
+
+def _is_half_more(ours: float, theirs: float) -> bool:
+    return ours >= 1.5 * theirs
 
 
 def _trace() -> str:

@@ -7,6 +7,9 @@ A round has three parts, each with a new cluster. Each figure is the median of a
 2. *The application's own tasks.* A task wakes every 10 ms, and notes how late it is: beside a full
    load, and beside a task that computes all the time.
 3. *A flood.* Each of 99 groups has one client, with and without 500 clients on one more group.
+
+After the rounds, a node alone gets ten times as many groups. It is killed and started once for each
+round, and the clock runs until it has acknowledged a write.
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ from rich.table import Table
 
 ROUNDS = 5
 FLOOD_GROUPS, FLOOD_CLIENTS = 100, 500
+ALONE_TIMES = 10
+"""A node alone gets so many times the groups."""
 LIMIT_SECONDS = 600.0
 """A part that takes longer than this, beside its loads, has failed."""
 SETTLE_SECONDS = 3.0
@@ -46,6 +51,8 @@ FIGURES = {
     "late_beside_task_ms": "... and beside a task that computes",
     "beside_flood_ms": "one of {flooded} groups floods: a write to another one, p99 in ms",
     "without_flood_ms": "... and without the flood",
+    "alone_megabytes": "a node alone has {alone:,} open groups: megabytes of resident memory",
+    "alone_restart_s": "... it is killed and started: a write is acknowledged, seconds",
 }
 
 
@@ -67,6 +74,9 @@ def run_scale(groups: int, seconds: float, data_dir: Path) -> dict[str, Any]:
             with _cluster(data_dir, 2 * seconds) as nodes:
                 figures |= measure(nodes, count, seconds)
         rounds.append(figures)
+    tell(f"a node alone, with {ALONE_TIMES * groups:,} groups")
+    for figures, more in zip(rounds, _measure_alone(data_dir, ALONE_TIMES * groups), strict=True):
+        figures |= more
     found = {name: round(statistics.median(each[name] for each in rounds), 2) for name in FIGURES}
     return {"groups": groups, **found, "targets": _targets(found)}
 
@@ -78,6 +88,8 @@ def _targets(found: dict[str, float]) -> dict[str, bool]:
         "all groups are led 5 s after the last one was created": found["led_after_opened_s"] <= 5,
         "all groups are led 10 s after a restart of all nodes": found["restart_s"] <= 10,
         "all groups are led 3 election timeouts after a node was killed": found["failover_s"] <= 3,
+        "an idle group takes at most 8 KB": found["idle_kilobytes"] <= 8,
+        "a node alone with ten times the groups starts in 5 s": found["alone_restart_s"] <= 5,
         "a full load delays other tasks by at most 20 ms more than a busy task does": later <= 20,
         "a flood makes the writes of other groups at most 3 times as slow": slower <= 3,
     }
@@ -88,11 +100,12 @@ def cells(result: dict[str, Any]) -> list[list[str]]:
     groups = result["groups"]
     counts = {
         "groups": groups,
+        "alone": ALONE_TIMES * groups,
         "busy": min(groups, MANY_GROUPS),
         "flooded": min(groups, FLOOD_GROUPS),
     }
     rows = [[text.format(**counts), f"{result[name]:.1f}"] for name, text in FIGURES.items()]
-    return [["three nodes", "median"], *rows]
+    return [["figure", "median"], *rows]
 
 
 def draw(result: dict[str, Any]) -> Table:
@@ -161,13 +174,26 @@ def _measure_flood(nodes: BenchNodes, groups: int, seconds: float) -> dict[str, 
     return {"without_flood_ms": without, "beside_flood_ms": beside}
 
 
+def _measure_alone(data_dir: Path, groups: int) -> Iterator[dict[str, float]]:
+    """Yield the figures of each round."""
+    with _cluster(data_dir, 0, size=1) as nodes:
+        _call_all(nodes, "open_groups", count=groups)
+        _wait_led(nodes, groups)
+        megabytes = _memory(nodes) / 1e6
+        for _ in range(ROUNDS):
+            nodes.kill(1)
+            begun = time.monotonic()
+            nodes.start(1).call("propose", group=groups)
+            yield {"alone_megabytes": megabytes, "alone_restart_s": time.monotonic() - begun}
+
+
 @contextmanager
-def _cluster(data_dir: Path, seconds: float) -> Iterator[BenchNodes]:
-    """Run three nodes that serve, and have no groups yet, for loads of so many seconds."""
-    ports = free_ports(3)
+def _cluster(data_dir: Path, seconds: float, size: int = 3) -> Iterator[BenchNodes]:
+    """Run nodes that serve, and have no groups yet, for loads of so many seconds."""
+    ports, numbers = free_ports(size), range(1, size + 1)
     with (
         tempfile.TemporaryDirectory(dir=data_dir) as path,
-        BenchNodes([NodeDirectory(n, ports, Path(path), groups=0) for n in (1, 2, 3)]) as nodes,
+        BenchNodes([NodeDirectory(n, ports, Path(path), groups=0) for n in numbers]) as nodes,
         killed_after(LIMIT_SECONDS + seconds, nodes.running.values()),
     ):
         for number in nodes.directories:

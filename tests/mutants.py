@@ -744,6 +744,27 @@ MUTANTS: Final = (
         "is_whole = not self._table.has_damage",
         "is_whole = True",
     ),
+    Mutant(
+        "write-that-does-not-sync",
+        "a batch counts as synced by its write, and the file was opened without O_DSYNC",
+        "storage/_disk.py",
+        " | (os.O_DSYNC if syncs_writes else 0)",
+        "",
+    ),
+    Mutant(
+        "failed-sync-passes-for-a-full-disk",
+        "the log goes on although a write that syncs has failed in its sync",
+        "storage/_disk.py",
+        "if file.syncs_writes and os.fstat(",
+        "if False and os.fstat(",
+    ),
+    Mutant(
+        "zeros-stay-in-an-old-file",
+        "the next start takes the zeros for damage, and refuses all groups",
+        "storage/_log_file.py",
+        "        if self._zeros_end > self.end.size:\n",
+        "        if False:\n",
+    ),
     # The wire
     Mutant(
         "checksum-is-not-checked",

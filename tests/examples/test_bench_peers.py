@@ -194,6 +194,20 @@ def test_what_is_not_installed_is_left_out_with_a_word(
     assert packages == ["etcd-server", "golang-go", "nats-server", "nats-server"]
 
 
+def test_targets_are_judged_for_the_systems_that_were_measured() -> None:
+    def system(name: str, p50_ms: float, per_second: float) -> dict[str, Any]:
+        figures = {"p50_ms": p50_ms, "per_second": per_second}
+        return {"name": name, "loads": {load.name: figures for load in bench_throughput.LOADS}}
+
+    systems = [system("trioraft", 1, 140), system("hashicorp/raft", 1, 100), system("NATS", 0, 99)]
+    assert bench_peers.targets(systems) == {
+        "1 in sequence: a single write takes no longer than with hashicorp/raft": True,
+        "500 in flight: half more writes than with hashicorp/raft": False,
+        "500 on 500 groups: more writes than with NATS": True,
+    }
+    assert bench_peers.targets(systems[1:]) == {}
+
+
 @pytest.mark.processes
 def test_a_short_round(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("pysyncobj")
@@ -214,3 +228,4 @@ def test_a_short_round(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFi
     assert "broken is left out" in output.err
     [seconds] = re.findall(r"one node is killed: \D*([\d.]+)", output.out)
     assert float(seconds) > 0.5, "no group has a new leader before the old one counts as dead"
+    assert "a node alone has 100 open groups" in output.out

@@ -14,7 +14,7 @@ known:
 
 Both ways work on the same state, by the same functions where one of them does more than a few
 lines. For the same events they leave the same state, messages and writes: the simulator compares
-them. It steps one event at a time, so `_propose_all` is compared by a test of its own.
+them.
 """
 
 from __future__ import annotations

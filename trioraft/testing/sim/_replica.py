@@ -226,8 +226,10 @@ class SimulatedReplica:
             if has_ready := len(inbox) == 1 and self._turn.take(inbox[0], now):  # type: ignore[arg-type]  # any event
                 pass
             else:
-                for event in inbox:
-                    self._turn.step((event,), now)
+                # NB: commands cannot begin a leadership, and the short way takes them together.
+                are_commands = {*map(type, inbox)} == {Propose}
+                for events in [inbox] if are_commands else [[event] for event in inbox]:
+                    self._turn.step(events, now)
                     self._watch_election()
                 has_ready = self.raft.has_ready or self.raft.is_steady
                 self._turn.finish()
