@@ -366,7 +366,7 @@ def targets(systems: Sequence[dict[str, Any]]) -> dict[str, bool]:
     for other, load, figure, is_reached, text in (
         ("etcd", "1 in sequence", "p50_ms", le, "a single write takes no longer than"),
         ("hashicorp/raft", "1 in sequence", "p50_ms", le, "a single write takes no longer than"),
-        ("hashicorp/raft", "500 in flight", "per_second", _is_half_more, "half more writes than"),
+        ("hashicorp/raft", "500 in flight", "per_second", _is_far_ahead, "1.5 times as many as"),
         ("NATS", "500 on 500 groups", "per_second", gt, "more writes than"),
     ):
         ours, theirs = (loads.get(name, {}).get(load) for name in ("trioraft", other))
@@ -375,7 +375,7 @@ def targets(systems: Sequence[dict[str, Any]]) -> dict[str, bool]:
     return found
 
 
-def _is_half_more(ours: float, theirs: float) -> bool:
+def _is_far_ahead(ours: float, theirs: float) -> bool:
     return ours >= 1.5 * theirs
 
 

@@ -45,17 +45,16 @@ class Wakeup:
     def __init__(self) -> None:
         self._is_set = False
         self.task: trio.lowlevel.Task | None = None
-        """The task that waits, if any."""
+        """The task that waits, if any. A task that looks for work itself before it waits needs no
+        wake-up while this is None.
+        """
 
     def set(self) -> None:
         """Wake the task, or keep the wake-up for its next wait."""
         self._is_set = True
         if self.task is not None:
             task, self.task = self.task, None
-            trio.lowlevel.reschedule(task, self)  # type: ignore[arg-type]  # Trio only calls `unwrap`
-
-    def unwrap(self) -> None:
-        """Return nothing. So the flag is the outcome that wakes its task, and none is made."""
+            trio.lowlevel.reschedule(task)
 
     async def wait(self) -> None:
         """Wait until the flag is set, then clear it.

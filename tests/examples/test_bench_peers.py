@@ -202,7 +202,7 @@ def test_targets_are_judged_for_the_systems_that_were_measured() -> None:
     systems = [system("trioraft", 1, 140), system("hashicorp/raft", 1, 100), system("NATS", 0, 99)]
     assert bench_peers.targets(systems) == {
         "1 in sequence: a single write takes no longer than with hashicorp/raft": True,
-        "500 in flight: half more writes than with hashicorp/raft": False,
+        "500 in flight: 1.5 times as many as with hashicorp/raft": False,
         "500 on 500 groups: more writes than with NATS": True,
     }
     assert bench_peers.targets(systems[1:]) == {}

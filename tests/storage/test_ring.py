@@ -128,10 +128,12 @@ async def test_only_a_write_may_find_no_space(
 
 
 @pytest.fixture
-async def quick_disk(tmp_path: Path) -> Disk:
-    disk = await RealDisk().for_log(str(tmp_path), syncs_always=True)
-    if getattr(disk, "quick_device", None) is None:
-        pytest.skip("a batch takes two submissions on this file system")
+async def dsync_disk(tmp_path: Path) -> Disk:
+    disk = await RealDisk().for_log(str(tmp_path), sync_on_write=True)
+    asking = ["df", "--output=fstype", str(tmp_path)]
+    system = (await trio.run_process(asking, capture_stdout=True)).stdout.split()[-1]
+    if (disk.sync_method, system) != ("io_uring", b"ext4") or not hasattr(os, "RWF_NOWAIT"):
+        pytest.skip("a batch takes two submissions here")
     return disk
 
 
@@ -140,7 +142,7 @@ def syncs_writes(file: _disk.DiskFile) -> bool:
 
 
 async def test_a_batch_is_one_write_that_syncs(
-    quick_disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    dsync_disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run, submissions = Ring._run, list[int]()
 
@@ -148,19 +150,19 @@ async def test_a_batch_is_one_write_that_syncs(
         submissions.append(len(operations))
         return await run(self, *operations)
 
-    file = await quick_disk.replace_file(str(tmp_path / "x"), b"01")
+    file = await dsync_disk.replace_file(str(tmp_path / "x"), b"01")
     monkeypatch.setattr(Ring, "_run", count)
-    await quick_disk.append(file, 2, b"23", sync=True)
+    await dsync_disk.append(file, 2, b"23", sync=True)
     assert (submissions, syncs_writes(file)) == ([1], True)
     assert (tmp_path / "x").read_bytes() == b"0123"
-    quick_disk.close(file)
+    dsync_disk.close(file)
 
 
 async def test_writes_do_not_sync_on_another_device_or_without_sync_on_write(
-    quick_disk: Disk, tmp_path: Path
+    dsync_disk: Disk, tmp_path: Path
 ) -> None:
     disk = await RealDisk().for_log(str(tmp_path))
-    for each, path in ((quick_disk, "/dev/null"), (disk, str(tmp_path / "x"))):
+    for each, path in ((dsync_disk, "/dev/null"), (disk, str(tmp_path / "x"))):
         file = await each.open(path, create=True)
         assert not file.syncs_writes
         assert not syncs_writes(file)
@@ -168,10 +170,10 @@ async def test_writes_do_not_sync_on_another_device_or_without_sync_on_write(
 
 
 async def test_writes_do_not_sync_where_the_event_loop_might_wait_for_them(
-    quick_disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    dsync_disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "pwritev", lambda *_: 1)  # as on XFS
-    disk = await RealDisk().for_log(str(tmp_path), syncs_always=True)
+    disk = await RealDisk().for_log(str(tmp_path), sync_on_write=True)
     file = await disk.open(str(tmp_path / "x"), create=True)
     assert not syncs_writes(file)
     disk.close(file)
@@ -179,18 +181,18 @@ async def test_writes_do_not_sync_where_the_event_loop_might_wait_for_them(
 
 @pytest.mark.parametrize(("taken", "is_full"), [(0, True), (3, True), (4, False)])
 async def test_a_write_that_syncs_tells_a_full_disk_from_a_failed_sync(
-    quick_disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, taken: int, is_full: bool
+    dsync_disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, taken: int, is_full: bool
 ) -> None:
     async def fail(self: Ring, descriptor: int, data: memoryview, offset: int) -> int:
         os.pwrite(descriptor, data[:taken], offset)
         raise OSError(errno.ENOSPC, "simulated")
 
-    file = await quick_disk.replace_file(str(tmp_path / "x"), b"01")
+    file = await dsync_disk.replace_file(str(tmp_path / "x"), b"01")
     monkeypatch.setattr(Ring, "write", fail)
     with pytest.raises(OSError, match="simulated") as caught:
-        await quick_disk.append(file, 2, b"2345", sync=True)
+        await dsync_disk.append(file, 2, b"2345", sync=True)
     assert isinstance(caught.value, NoSpaceError) is is_full
-    quick_disk.close(file)
+    dsync_disk.close(file)
 
 
 @pytest.mark.parametrize("number", [errno.EINTR, errno.EAGAIN])

@@ -129,19 +129,26 @@ async def test_damage_before_the_zeros_is_not_taken_for_a_torn_end(disk: Simulat
     assert "does not match its checksum" in str((await found_on(disk))[1].failure)
 
 
-async def test_a_disk_without_room_for_the_zeros_takes_the_batch_in_the_end(
-    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+@pytest.mark.parametrize("room", [4 * SECTOR, 4 * SECTOR + 100])
+async def test_a_disk_without_room_for_the_zeros_takes_the_batches_that_fit(
+    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, room: int
 ) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
         await group.write_and_wait(entry(G1, 1, payload=LARGE))
-        disk.capacity = disk._used() + 12 * SECTOR
+        disk.capacity = disk._used() + room
         with trio.fail_after(60):
-            await group.write_and_wait(entry(G1, 2))
-        assert False in group.listener.heard
+            for index in range(2, 6):
+                await group.write_and_wait(entry(G1, index))
+            assert False not in group.listener.heard, "the disk was not full yet"
+            last = group.write(entry(G1, 6))
+            await trio.sleep(10)
+            assert storage.is_full
+            disk.capacity = None
+            await group.listener.wait_confirmed(last)
     disk.crash("none")
-    assert len((await found_on(disk))[1].entries) == 2
+    assert len((await found_on(disk))[1].entries) == 6
 
 
 async def test_an_inspection_does_not_see_batches_that_take_the_place_of_zeros(

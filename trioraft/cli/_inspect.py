@@ -182,7 +182,7 @@ def _node_lines(report: DirectoryReport) -> Iterator[str]:
             file.size,
             file.batches,
             "complete" if file.has_checkpoint else "none",
-            "" if file.torn_from is None else f"unused from {file.torn_from} on",
+            "" if file.torn_from is None else f"torn or zeros from {file.torn_from} on",
         )
         for file in report.log_files
     ]

@@ -158,7 +158,9 @@ class Proposals:
 
     def __init__(self) -> None:
         self.waiting: dict[Index, _Link] = {}
-        """The callers, by index. Empty on nearly all followers."""
+        """The callers, by index. On followers there are nearly never any, and each entry
+        saves a call of `answer` by a look at this. A term that begins meanwhile concerns no caller.
+        """
         self._term: Term = 0
 
     def __len__(self) -> int:

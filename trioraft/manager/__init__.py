@@ -19,8 +19,8 @@ tasks that serve all groups. The inner one has the groups, and ends first::
 The router finds the group of each message (`Hosting.find`) and puts the message into the inbox of
 that group. It does so for the whole frame before any group runs. Later the driver of the group has
 its turn: it steps the message into the core, and hands what the core wants to the log and to
-`Node.send`. `Node.send` gives each message to the transport, or puts it on the next pulse to that
-peer.
+the `Dispatcher`. That collects the messages of a round for the transport, or puts them on the next
+pulse to their peer.
 
 **The way of a request.** A caller may ask a replica that does not lead. Its node then numbers the
 request (`Forwards.add`) and sends it to the leader's node. There the router hands it to the group

@@ -3,7 +3,8 @@
 In a round of the engine, hundreds of groups may each say one thing to the same peer. The dispatcher
 collects these messages, and hands them to the transport with one call for each lane and peer.
 
-- The messages of a lane to a peer keep their order.
+- The messages of a lane to a peer keep their order. Forwards, comparisons and the answers to
+  snapshots do not pass here, and may overtake them.
 - Nothing waits beyond the end of the round, which is one synchronous stretch. So the round bounds
   what is collected, and the transport's limits apply at its end.
 - Outside of a round, messages are handed over at once.

@@ -118,7 +118,7 @@ class Disk(Protocol):
         This is for callers that shield each operation and give up on purpose, after a bound.
         """
 
-    async def for_log(self, directory: str, *, syncs_always: bool = False) -> Disk:
+    async def for_log(self, directory: str, *, sync_on_write: bool = False) -> Disk:
         """Return the same disk for the one writer of a log in the node's `directory`. It gives up
         cancelled operations as `abandoning` says, and depends on threads as little as the system
         allows.
@@ -128,7 +128,7 @@ class Disk(Protocol):
         would not find what was written, or could not go on.
 
         Args:
-            syncs_always: the caller asks for a sync with each `append`.
+            sync_on_write: the caller asks for a sync with each `append`.
         """
 
     def leave(self) -> None:
@@ -252,13 +252,13 @@ class RealDisk:
         disk._abandon_on_cancel = True
         return disk
 
-    async def for_log(self, directory: str, *, syncs_always: bool = False) -> Disk:
+    async def for_log(self, directory: str, *, sync_on_write: bool = False) -> Disk:
         disk, method = self.abandoning(), "a thread"
         disk._writer = DiskThread()
         if self._tries_ring:
             path = posixpath.join(directory, "io_uring" + TEMPORARY_SUFFIX)
             try:
-                disk, method = await self._try_ring(path, syncs_always), "io_uring"
+                disk, method = await self._try_ring(path, sync_on_write), "io_uring"
             except OSError as error:
                 self._tries_ring = False
                 method = f"a thread, since io_uring does not work: {error.strerror or error}"
@@ -270,7 +270,7 @@ class RealDisk:
             _log.info("%s: the log is written by %s", directory, method)
         return disk
 
-    async def _try_ring(self, path: str, syncs_always: bool) -> RealDisk:
+    async def _try_ring(self, path: str, sync_on_write: bool) -> RealDisk:
         """Return a disk that uses io_uring, after it has made a file at `path`. The file is a
         trial, because kernels, containers and file systems may refuse.
         """
@@ -282,8 +282,8 @@ class RealDisk:
                 raise OSError(errno.ETIMEDOUT, f"a small file took more than {TRIAL_SECONDS:g} s")
             if await self.read_file(path) != TRIAL_DATA:
                 raise OSError(errno.EIO, "what was written is not what is read")
-            if syncs_always:
-                disk.quick_device = await self._run(_find_quick_device, path)
+            if sync_on_write:
+                disk.dsync_device = await self._run(_find_dsync_device, path)
         except BaseException:
             disk.leave()
             raise
@@ -403,7 +403,7 @@ class _RingDisk(RealDisk):
     a batch or in beginning a file.
 
     A batch takes two submissions: its write, and then its sync with a look at the paths. On
-    `quick_device` it takes one, a write that syncs by itself.
+    `dsync_device` it takes one, a write that syncs by itself.
     """
 
     sync_method = "io_uring"
@@ -412,8 +412,8 @@ class _RingDisk(RealDisk):
         super().__init__()
         self._abandon_on_cancel = True
         self._ring = ring
-        self.quick_device: int | None = None
-        """See `_find_quick_device`."""
+        self.dsync_device: int | None = None
+        """See `_find_dsync_device`."""
 
     def leave(self) -> None:
         self._ring.close()
@@ -421,7 +421,7 @@ class _RingDisk(RealDisk):
     async def open(self, path: str, *, create: bool = False) -> DiskFile:
         # NB: a directory of log files may be a link to another disk.
         [parent] = await self._ring.stat(posixpath.dirname(path) or ".")
-        syncs_writes = parent.st_dev == self.quick_device
+        syncs_writes = parent.st_dev == self.dsync_device
         flags = _open_flags(create) | (os.O_DSYNC if syncs_writes else 0)
         file = _opened(path, await _finding_space(self._ring.open(path, flags)))
         file.syncs_writes = syncs_writes
@@ -483,13 +483,13 @@ class _RingDisk(RealDisk):
             os.close(descriptor)
 
 
-def _find_quick_device(path: str) -> int | None:
+def _find_dsync_device(path: str) -> int | None:
     """Return the device of a trial file if a batch needs only one submission there. That holds for
     ext4, and is not known of other file systems:
 
     * A write that syncs is left to a thread of the kernel. XFS does it while it is handed over,
-      and the event loop would wait for the disk. That can happen only where `RWF_NOWAIT` is
-      accepted, so a later ext4 of that kind is recognised.
+      and the event loop would wait for the disk. Only a file system that accepts `RWF_NOWAIT`
+      can do that, so this also checks that the kernel's ext4 refuses it.
     * The path of an open file is in the kernel's memory, so the event loop can look at it without
       waiting. A network file system may ask its server.
     * Bytes that are overwritten need no space, so a full disk can be told from a failed sync.
@@ -501,7 +501,7 @@ def _find_quick_device(path: str) -> int | None:
             if any(line.split()[2] == name and b" - ext4 " in line for line in mounts):
                 return device if _refuses_nowait(file.fileno()) else None
     except OSError:
-        pass  # there is no /proc
+        pass  # two submissions work everywhere, also without /proc
     return None
 
 

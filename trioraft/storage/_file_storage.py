@@ -1,5 +1,5 @@
 """`FileStorage`: the simple sibling of `WalStorage`, for a few groups. Everything of a group is in
-its own directory, which can be looked at and copied.
+its own directory, which can be looked at, and copied while the node is stopped.
 
 ::
 

@@ -174,8 +174,8 @@ class BoundedDisk(_IndirectDisk):
     def abandoning(self) -> Disk:
         return self.unbounded.abandoning()
 
-    async def for_log(self, directory: str, *, syncs_always: bool = False) -> Disk:
-        return await self.unbounded.for_log(directory, syncs_always=syncs_always)
+    async def for_log(self, directory: str, *, sync_on_write: bool = False) -> Disk:
+        return await self.unbounded.for_log(directory, sync_on_write=sync_on_write)
 
     def leave(self) -> None:
         self.unbounded.leave()
@@ -214,7 +214,7 @@ class DiskPool(_IndirectDisk):
     def abandoning(self) -> Disk:
         return self
 
-    async def for_log(self, directory: str, *, syncs_always: bool = False) -> Disk:
+    async def for_log(self, directory: str, *, sync_on_write: bool = False) -> Disk:
         return self
 
     def leave(self) -> None:

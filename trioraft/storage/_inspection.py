@@ -210,7 +210,7 @@ class ReadOnlyDisk(RealDisk):
         self.sizes: dict[str, int] = {}
         """The length that each file had at the first read."""
         self._zeros_from: dict[str, int] = {}
-        """Where the sectors of zeros began with which each file ended then."""
+        """Where the zeros at the end of each file began at the first read."""
 
     async def read_file(
         self, path: str, *, offset: int = 0, size: int | None = None, settle: bool = False
@@ -229,7 +229,7 @@ class ReadOnlyDisk(RealDisk):
         return data[: max(self._zeros_from[path] - offset, 0)].ljust(len(data), b"\0")
 
     async def has_changed(self, path: str) -> bool:
-        """Return whether a file has grown or vanished since it was first read."""
+        """Return whether a file has changed at its end, or vanished, since it was first read."""
         try:
             return await self._run(_measure, path) != (self.sizes[path], self._zeros_from[path])
         except FileNotFoundError:

@@ -10,8 +10,8 @@
   checkpoint is complete, nothing else is in the file. So a checkpoint that could not be finished,
   because the disk was full or the power failed, is cut off as a whole and written anew.
 * **Only the newest file has zeros behind its last batch.** They are written ahead of small batches:
-  a sync that need not make the file longer takes about half the time. Zeros read like a batch that
-  never reached the disk, so a start cuts them off.
+  a sync that need not make the file longer takes less than half the time. Zeros read like a batch
+  that never reached the disk, so a start cuts them off.
 
 **Batches.** A batch is what one sync makes durable. It starts on a 512-byte sector, because a disk
 writes a sector as a whole or not at all. So a batch whose write was interrupted is *torn*: it has
@@ -53,8 +53,10 @@ ZERO_SECTOR = bytes(SECTOR)
 AHEAD_BYTES_MAX: Final = 256 << 10
 """The most zeros that are written ahead of the batches."""
 _AHEAD_SHARE: Final = 8
-"""A file has at most an eighth of its size in zeros, and gets them only if eight batches like the
-present one fit in. For larger batches, it costs more to write everything twice than it saves.
+"""At most an eighth of a file is zeros."""
+_AHEAD_BATCHES_MIN: Final = 8
+"""Zeros are written only if so many batches like the present one fit in. For larger batches, it
+costs more to write everything twice than it saves.
 """
 
 FORMAT_VERSION = 1
@@ -413,7 +415,8 @@ class LogFile:
     _synced: bool = True
     _is_remembered: bool = False
     _zeros_end: int = 0
-    """Where the zeros end that were written ahead; 0 or before the end of the log: there are none.
+    """The zeros that were written ahead end here, or before. There are none unless this is beyond
+    `end.size`.
     """
 
     @property
@@ -460,12 +463,11 @@ class LogFile:
             end.first_sequence,
             end.checkpoint_size,
         )
-        if sync and new_end.size > self._zeros_end:
-            batch.data.extend(bytes(self._bytes_ahead(new_end.size, len(batch.data))))
-            self._zeros_end = end.size + len(batch.data)
+        may_write_ahead = sync and new_end.size > self._zeros_end
         self._synced = False
         try:
-            await self.disk.append(file, end.size, batch.data, sync=sync)
+            if not (may_write_ahead and await self._write_with_zeros(file, batch.data)):
+                await self.disk.append(file, end.size, batch.data, sync=sync)
             if is_to_remember:
                 await self.remember(self.disk, new_end)
                 self._is_remembered = True
@@ -477,10 +479,21 @@ class LogFile:
         self.end = new_end
         return Written(end.number, end.size, batch.data, batch.body_start, batch.body_end)
 
-    def _bytes_ahead(self, size: int, batch_bytes: int) -> int:
-        """Return how many zeros to write behind a batch that makes the file `size` bytes long."""
+    async def _write_with_zeros(self, file: DiskFile, batch: bytearray) -> bool:
+        """Write and sync a batch with zeros behind it. False: the batch has to be written alone,
+        because zeros would not pay, or found no space.
+        """
+        size = self.end.size + len(batch)
         ahead = min(AHEAD_BYTES_MAX, size // _AHEAD_SHARE, self.file_size_max - size)
-        return ahead - ahead % SECTOR if ahead >= _AHEAD_SHARE * batch_bytes else 0
+        ahead -= ahead % SECTOR
+        if ahead < _AHEAD_BATCHES_MIN * len(batch):
+            return False
+        self._zeros_end = size + ahead
+        try:
+            await self.disk.append(file, self.end.size, batch + bytes(ahead), sync=True)
+        except NoSpaceError:
+            return False  # what was written is a part of the batch and of the zeros, and may stay
+        return True
 
     def finish_checkpoint(self) -> None:
         """Note that all that was written to this file is its checkpoint, which is complete and
@@ -494,7 +507,7 @@ class LogFile:
         """Begin a new file. On return the new file is durable and empty, and everything before it
         is durable too. The first file is made together with its directory.
         """
-        await self.settle()
+        await self.trim_and_sync()
         end = self.end
         if end.number == 0:
             await self.disk.make_directory(self.directory)
@@ -516,7 +529,7 @@ class LogFile:
             checkpoint_size=SECTOR if header.number == FIRST_FILE else 0,
         )
 
-    async def settle(self) -> None:
+    async def trim_and_sync(self) -> None:
         """Let the file end with its last batch, and make everything durable that is not yet."""
         if self._zeros_end > self.end.size:
             await self.disk.truncate(self._file or await self._open(), self.end.size)

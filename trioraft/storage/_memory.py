@@ -316,7 +316,7 @@ class SimulatedMount:
     def abandoning(self) -> SimulatedMount:
         return self
 
-    async def for_log(self, directory: str, *, syncs_always: bool = False) -> SimulatedMount:
+    async def for_log(self, directory: str, *, sync_on_write: bool = False) -> SimulatedMount:
         return self
 
     def leave(self) -> None:

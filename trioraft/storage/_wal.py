@@ -158,7 +158,7 @@ class WriteAheadLog:
         an orderly end is still worth a sync.
         """
         try:
-            await self.file.settle()
+            await self.file.trim_and_sync()
         except OSError:
             return  # nothing was promised
         if self.file.end.number > 0:
@@ -387,7 +387,7 @@ class DirectoryStorage(MultiRaftStorage):
 
     async def _open_writer(self) -> Disk:
         config = self.config
-        return await self._disk.for_log(config.base_dir, syncs_always=config.sync_on_write)
+        return await self._disk.for_log(config.base_dir, sync_on_write=config.sync_on_write)
 
     def _begin_logs(
         self, node: NodeRecord, writer: Disk, turns: trio.Semaphore | None = None
