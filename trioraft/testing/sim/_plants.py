@@ -192,7 +192,7 @@ def _answer_all_that_wait(original: Function) -> Function:
     def answer(
         self: Proposals, index: Index, term: Term, result: Any, error: Exception | None = None
     ) -> None:
-        link = self._waiting.pop(index, None)
+        link = self.waiting.pop(index, None)
         while link is not None:
             _, token, link = link
             self.add(token, EntryId(term, index))
