@@ -1,9 +1,12 @@
-"""Who gets its turn: groups that share a log or a connection, and threads beside the event loop.
+"""Who gets its turn: groups that share a log or a connection, tasks that wait for work, and threads
+beside the event loop.
 
 **Groups** (`FairQueue`). What fits into one batch is taken as a whole, in the order in which it
 came. When more than that waits, the groups take turns, item by item. So a group that floods the
 queue fills the room that the others leave, and delays none of them by more than one of its items.
 The items of one group never overtake each other.
+
+**Tasks** (`Wakeup`). A task that empties a queue sleeps until there is something in it.
 
 **Threads** (`giving_way`). A thread that comes back from a system call needs the interpreter's
 lock. It asks for the lock after `sys.getswitchinterval()`, but that time begins anew whenever the
@@ -129,6 +132,49 @@ class FairQueue(Generic[K, T]):
         self.size -= size
         self.count -= 1
         return item
+
+
+class Wakeup:
+    """A flag that one task waits for. Setting it twice wakes the task once. A wake-up that comes
+    while no task waits is kept.
+
+    `trio.Event` can be set only once, and wakes many tasks. This flag has one waiter that waits
+    again and again, without a new object each time.
+    """
+
+    __slots__ = ("_is_set", "task")
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self.task: trio.lowlevel.Task | None = None
+        """The task that waits, if any. A task that looks for work itself before it waits needs no
+        wake-up while this is None.
+        """
+
+    def set(self) -> None:
+        """Wake the task, or keep the wake-up for its next wait."""
+        self._is_set = True
+        if self.task is not None:
+            task, self.task = self.task, None
+            trio.lowlevel.reschedule(task)
+
+    async def wait(self) -> None:
+        """Wait until the flag is set, then clear it.
+
+        Cancellation: the flag stays as it was.
+        """
+        if self._is_set:
+            await trio.lowlevel.checkpoint()
+        elif self.task is not None:
+            raise trio.BusyResourceError("another task waits already")
+        else:
+            self.task = trio.lowlevel.current_task()
+            await trio.lowlevel.wait_task_rescheduled(self._abort)
+        self._is_set = False
+
+    def _abort(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+        self.task = None
+        return trio.lowlevel.Abort.SUCCEEDED
 
 
 # Seconds that a thread needs to wake up, roughly. The system adds about as much.

@@ -14,7 +14,7 @@ import attrs
 import trio
 
 from trioraft._errors import StorageError
-from trioraft._tasks import Wakeup
+from trioraft._fairness import Wakeup
 from trioraft._types import NEVER, NOTHING, EntryId, GroupKey, Member, Millis, NodeId
 from trioraft.core import (
     Configuration,

@@ -23,7 +23,7 @@ from trioraft import (
     StateMachine,
     StorageError,
 )
-from trioraft._tasks import Wakeup
+from trioraft._fairness import Wakeup
 from trioraft._types import NOTHING, EntryId, GroupKey
 from trioraft.core import Configuration, Entry, EntryKind, SnapshotTaken
 from trioraft.group._applier import Applier, ApplyThreads, ValueCodec

@@ -15,7 +15,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from tests.transport.kit import LOCAL, Cable, Node, append, identity, pulse, vote
-from trioraft._tasks import Wakeup
+from trioraft._fairness import Wakeup
 from trioraft._types import GroupKey
 from trioraft.transport import RpcServerConfig, TcpTransportConfig
 from trioraft.transport._peer import Backoff

@@ -17,7 +17,8 @@ from typing import Any, Final, Self
 import trio
 
 from .._errors import EntryTooLargeError, OutcomeUnknownError, TransportError, WireError
-from .._tasks import Wakeup, beside
+from .._fairness import Wakeup
+from .._tasks import beside
 from .._types import GroupKey, NodeId
 from ..group import Waiter
 from ..transport import (

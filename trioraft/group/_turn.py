@@ -37,7 +37,7 @@ from typing import Any, Final, Protocol
 
 import trio
 
-from .._tasks import Wakeup
+from .._fairness import Wakeup
 from .._types import EntryId, Index, Member, Millis
 from ..core import (
     AppendEntries,

@@ -38,10 +38,10 @@ with a `RemoteToken`, which sends the answer back.
 
 **How to read the files:** `_open` (how the parts are made, started and stopped), `_manager` (what
 users call, with the checks in `_admission`), `_hosting` (which groups run), `_node` (what goes out,
-and what comes in). Then the parts: `_dispatcher` (messages), `_peers` (pulse and liveness),
-`_ticker` (time), `_forwards` (requests), `_address_book` (where nodes are, and which disk is
-theirs), `_service` (what callers that are no nodes may ask), `_certificates` (whose files may
-change), `_snapshot_traffic`, `_backup`, `_config`.
+and what comes in). Then the parts: `_peers` (pulse and liveness), `_ticker` (time), `_forwards`
+(requests), `_address_book` (where nodes are, and which disk is theirs), `_service` (what callers
+that are no nodes may ask), `_certificates` (whose files may change), `_snapshot_traffic`,
+`_backup`, `_config`.
 
 Groups that the cluster places have three files: `_directory` (what should be), `_plan` (what should
 move) and `_placement` (the task that does it). Last, what the node tells of itself: `_lookout`

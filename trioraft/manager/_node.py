@@ -1,8 +1,8 @@
 """The node as its groups and its transport see it.
 
 **The way out.** `Node` puts clock, peers, log, transport and limits behind the `Host` contract,
-which is all that a group knows of its node. `NodeClock` is the one clock of all groups. `LogMemory`
-bounds the memory that the entries of all groups take.
+which is all that a group knows of its node. `Dispatcher` collects their messages. `NodeClock` is
+the one clock of all groups. `LogMemory` bounds the memory that the entries of all groups take.
 
 **The way in.** `Router` gives what the transport receives to the groups and to the parts of the
 node:
@@ -15,13 +15,13 @@ node:
 - A message for a group that is on the disk and does not run yet starts that group.
 - From a peer whose store id is not on this node's disk yet, the router takes only addresses.
 
-The parts, in this order: `Node`, `NodeClock`, `LogMemory`, `Router`.
+The parts, in this order: `Node`, `Dispatcher`, `NodeClock`, `LogMemory`, `Router`.
 """
 
 from __future__ import annotations
 
 import time
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import (
     Callable,
     Iterable,
@@ -30,7 +30,7 @@ from collections.abc import (
 )
 from contextlib import AbstractContextManager, nullcontext
 from time import perf_counter
-from typing import Final
+from typing import Final, TypeAlias, cast
 
 import trio
 
@@ -38,12 +38,14 @@ from .._errors import BusyError, EntryTooLargeError, GroupNotFoundError, WireErr
 from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import (
     DELIVERY,
+    Delivery,
+    Message,
     TrimMemory,
     Unreachable,
     WallClock,
 )
 from ..group import ApplyThreads, ComparisonPace, Engine, RaftGroup, Token
-from ..observe import PeerRefused, ReplicaMismatch
+from ..observe import Counters, PeerRefused, ReplicaMismatch
 from ..transport import Identity, MultiplexedTransport
 from ..wire import (
     Comparison,
@@ -62,15 +64,19 @@ from ..wire import (
 )
 from ._address_book import AddressBook, KnownStores
 from ._config import Given
-from ._dispatcher import Dispatcher
 from ._forwards import Forwards, RemoteToken, SeenRequests, unknown_reply
 from ._hosting import Hosting, LeasePromise, WakingLines
 from ._lookout import Lookout
-from ._peers import Peers, line_as_message
+from ._peers import Peers, PulseMessage, line_as_message
 from ._snapshot_traffic import NodeSnapshotTraffic
 from ._ticker import DeadlineQueue, LoopWatch
 
 _LANES: Final = 2
+
+_Lane: TypeAlias = defaultdict[NodeId, list[Envelope]]
+
+_new: Final = tuple.__new__
+"""Makes a named tuple in half the time that its class takes."""
 
 _REFUSALS: Final = frozenset(
     {
@@ -244,6 +250,55 @@ class Node:
         self._lookout.group_stopped(key.group_id)
         self.set_log_memory(key.group_id, 0)
         self._peers.detach(key)
+
+
+class Dispatcher:
+    """Sends the core's messages of all groups. Implements the `Rounds` of the engine.
+
+    In a round, hundreds of groups may each say one thing to the same peer. These messages are
+    collected, and handed to the transport with one call for each lane and peer.
+
+    - The messages of a lane to a peer keep their order. Forwards, comparisons and the answers to
+      snapshots do not pass here, and may overtake them.
+    - Nothing waits beyond the end of the round, which is one synchronous stretch. So the round
+      bounds what is collected, and the transport's limits apply at its end.
+    - Outside of a round, messages are handed over at once.
+    """
+
+    def __init__(self, transport: MultiplexedTransport, peers: Peers, counters: Counters) -> None:
+        self._transport, self._peers, self._counters = transport, peers, counters
+        self._appends: _Lane = defaultdict(list)
+        self._votes: _Lane = defaultdict(list)
+        lanes = {Delivery.APPEND: self._appends, Delivery.VOTE: self._votes}
+        self._lanes = {kind: lanes.get(delivery) for kind, delivery in DELIVERY.items()}
+        self._is_in_round = False
+
+    def send(self, key: GroupKey, messages: Sequence[Message]) -> None:
+        """See `Host.send`."""
+        self._counters.messages_out += len(messages)
+        for message in messages:
+            lane = self._lanes[type(message)]
+            if lane is None:
+                self._peers.put(key, cast(PulseMessage, message))
+            else:
+                lane[message.target.node_id].append(_new(Envelope, (key, message)))
+        if not self._is_in_round:
+            self._hand_over()
+
+    def begin_round(self) -> None:
+        self._is_in_round = True
+        self._transport.begin_round()
+
+    def end_round(self, *, at_once: bool) -> None:
+        self._is_in_round = False
+        self._hand_over()
+        self._transport.end_round(at_once=at_once)
+
+    def _hand_over(self) -> None:
+        while self._appends:
+            self._transport.send_append_entries(*self._appends.popitem())
+        while self._votes:
+            self._transport.send_vote(*self._votes.popitem())
 
 
 _BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)

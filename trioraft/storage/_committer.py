@@ -46,8 +46,7 @@ import attrs
 import trio
 
 from .._errors import StorageError
-from .._fairness import FairQueue
-from .._tasks import Wakeup
+from .._fairness import FairQueue, Wakeup
 from .._types import GroupId
 from ._contract import GroupRecord, StorageConfig, WriteListener
 from ._disk import NoSpaceError

@@ -38,7 +38,7 @@ from .._errors import (
     WireError,
     explain,
 )
-from .._tasks import Wakeup
+from .._fairness import Wakeup
 from .._types import NodeId
 from ..observe import Repeats
 from ..wire import (

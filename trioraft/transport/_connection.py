@@ -53,8 +53,7 @@ from typing import Final
 import trio
 
 from .._errors import RaftError, TransportError, WireError
-from .._fairness import FairQueue
-from .._tasks import Wakeup
+from .._fairness import FairQueue, Wakeup
 from .._types import GroupKey, NodeId
 from ..core import AppendEntries
 from ..observe import Repeats

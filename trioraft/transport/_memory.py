@@ -37,7 +37,7 @@ from typing import Final
 import attrs
 import trio
 
-from .._tasks import Wakeup
+from .._fairness import Wakeup
 from .._types import NodeId
 from ..wire import FRAME_HEADER_SIZE, BodyKind
 from ._config import Address, RpcServerConfig, TcpTransportConfig

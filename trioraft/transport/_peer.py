@@ -40,7 +40,7 @@ from typing import Final, TypeAlias
 import trio
 
 from .._errors import TransportError
-from .._tasks import Wakeup
+from .._fairness import Wakeup
 from .._types import NodeId
 from ..observe import Repeats
 from ..wire import encode_frame
