@@ -209,6 +209,7 @@ def test_targets_are_judged_for_the_systems_that_were_measured() -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_a_short_round(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("pysyncobj")
     peers = {peer.name: peer for peer in bench_peers.PEERS}
