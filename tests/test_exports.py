@@ -71,6 +71,7 @@ PUBLIC = {
     "PlannedMove",
     "ProposalDroppedError",
     "QueryFailedError",
+    "QuotaExceededError",
     "RaftError",
     "RaftGroup",
     "ReadLevel",

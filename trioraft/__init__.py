@@ -23,6 +23,7 @@ from ._errors import (
     PlacementError as PlacementError,
     ProposalDroppedError as ProposalDroppedError,
     QueryFailedError as QueryFailedError,
+    QuotaExceededError as QuotaExceededError,
     RaftError as RaftError,
     ReplicaDiffersError as ReplicaDiffersError,
     ResultError as ResultError,

@@ -18,6 +18,7 @@ error                   what happened                                       safe
 `GroupStoppedError`     this replica stopped; see `reason`                  elsewhere
 `VersionError`          code and log are of different versions; in no log   after `upgrade`
 `CommandFailedError`    applied, and the command's body raised              never: it is done
+`QuotaExceededError`    the object is at its quota; nothing was changed     after deleting data
 `ResultError`           applied, and the result cannot be told              never: it is done
 `QueryFailedError`      the code that answers a query raised                yes: it changes nothing
 `NotAllowedError`       the caller has no right to do this                  after it got the right
@@ -295,6 +296,12 @@ class PlacementError(RaftError):
 
 class EntryTooLargeError(RaftError):
     """A command is larger than `entry_bytes_max`. It is in no log."""
+
+
+class QuotaExceededError(RaftError):
+    """A command would have made an object larger than its quota, and changed nothing. Reads and
+    deletes still work. Delete data, or raise the quota with ``set_quota``.
+    """
 
 
 class StateMachineError(RaftError):

@@ -204,6 +204,18 @@ class StateMachine:
         """
         return f"{type(self).__name__}.{method}()"
 
+    def _trioraft_usage(self) -> tuple[int, int] | None:
+        """Return the logical bytes in use and the quota; None if there is no quota. Called on the
+        event loop at any time, so it must not block.
+        """
+        return None
+
+    def _trioraft_warnings(self) -> Sequence[str]:
+        """Return what status should report about this replica's state, one sentence each. Called
+        like `_trioraft_usage`.
+        """
+        return ()
+
     def _trioraft_is_result(self, error: Exception) -> bool:
         """Whether all replicas raise `error`, which `apply` raised, alike."""
         return isinstance(error, self.declared_errors) and not tells_of_the_process(error)

@@ -22,11 +22,20 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Any, Final
 
-from .._errors import CommandFailedError, ResultError, VersionError, WireError, class_of, text_of
-from .._machine import ApplyContext, tells_of_the_process
+from .._errors import (
+    CommandFailedError,
+    QuotaExceededError,
+    ResultError,
+    VersionError,
+    WireError,
+    class_of,
+    text_of,
+)
+from .._machine import ApplyContext
 from .._types import GroupId
 from ..group import make_error
 from ..wire import decode_value, encode_value
@@ -50,12 +59,15 @@ _NAME_MAX: Final = 256
 """Characters of a class's name in an answer."""
 
 
-def is_result(error: Exception) -> bool:
+def is_result(error: Exception, is_local: Callable[[BaseException], bool]) -> bool:
     """Whether all replicas raise alike what the body of a command raised. Call this outside of any
     `except` block of the library.
 
     An error is no result if it tells of this process, whether declared or not, or if an error that
     tells of this process was handled on the way to it: `except MemoryError: raise Full`.
+
+    Args:
+        is_local: whether one exception may have come up on this replica only.
     """
     # The program may call the library while it handles an error: Python makes that error the
     # context of every error that is raised meanwhile.
@@ -66,7 +78,7 @@ def is_result(error: Exception) -> bool:
         if one is None or id(one) in seen:
             continue
         seen.add(id(one))
-        if tells_of_the_process(one):
+        if is_local(one):
             return False
         todo += (one.__cause__, one.__context__)
         if isinstance(one, BaseExceptionGroup):
@@ -87,6 +99,8 @@ def encode_error(error: Exception, declared: tuple[type[Exception], ...]) -> byt
     from it; None: the error is not declared.
     """
     kind = next((base for base in type(error).__mro__ if base in declared), None)
+    if type(error) is QuotaExceededError:
+        kind = QuotaExceededError
     if kind is None:
         return None
     attributes = {name: value for name, value in vars(error).items() if _is_plain({name: value})}
@@ -160,7 +174,7 @@ def _rebuild(
     attributes: dict[str, Any],
     method: str,
 ) -> Exception:
-    kind = next((kind for kind in declared if kind.__name__ == name), None)
+    kind = next((kind for kind in (*declared, QuotaExceededError) if kind.__name__ == name), None)
     if kind is None:
         return ResultError(
             f"{method}() raised {name}{tuple(args)}, which is not in `declared_errors` of this"

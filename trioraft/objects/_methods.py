@@ -29,8 +29,9 @@ from typing import (
     overload,
 )
 
+from .. import _features
 from .._errors import CommandFailedError, SessionExpiredError, VersionError, WireError, repr_of
-from .._machine import ApplyContext, StateMachine
+from .._machine import ApplyContext
 from .._types import GroupId, Index
 from ..group import Home, ReadLevel, Session
 from ..wire import decode_value, encode_value
@@ -150,7 +151,10 @@ class Method(Generic[P, R]):
     def __init__(self, function: Callable[Concatenate[Any, P], R]) -> None:
         self.body: Final = Body(function)
         """The body whose parameters the caller's arguments must fit."""
-        self.name: Final = self.body.function.__name__
+        self.name = self.body.function.__name__
+        """The name in the log and on the wire."""
+        self.feature_level = 0
+        """The feature level that a group needs for this method; see `of_library`."""
         self.__doc__ = function.__doc__
 
     @overload
@@ -283,6 +287,27 @@ def query(
     return partial(Query, level=level) if function is None else Query(function, level)
 
 
+LIBRARY_PREFIX: Final = "trioraft."
+"""Begins the logged names of methods that the library added to its classes. No identifier does."""
+
+M = TypeVar("M", bound=Method[..., Any])
+
+
+def of_library(feature_level: int) -> Callable[[M], M]:
+    """Mark a command or query that the library adds to a released class.
+
+    The method travels under a name of its own, so a subclass may use its Python name for anything
+    else. It is rejected while the group is below `feature_level`, because older replicas do not
+    know it. A client needs the right ``operate`` for such a command.
+    """
+
+    def mark(method: M) -> M:
+        method.name, method.feature_level = LIBRARY_PREFIX + method.name, feature_level
+        return method
+
+    return mark
+
+
 UPGRADE: Final = ""
 """Stands in the place of a command's name in the entry that raises the version in use."""
 
@@ -366,13 +391,15 @@ class Calls:
     belong to the user.
     """
 
-    def __init__(self, machine: StateMachine) -> None:
+    def __init__(self, machine: Replicated) -> None:
         self._machine = machine
         self._running: Running | None = None
         self.group: ObjectGroup | None = None
         self._session: Session | None = None
         self.version = 1
         """The version in use, as far as this replica has heard. 0: a client has not heard yet."""
+        self.level: int = _features.FEATURE_LEVEL
+        """The group's feature level, as of the entry that is being applied."""
         self.initial: dict[str, Any] = {}
         """The object's attributes as `__init__` left them, packed."""
 
@@ -402,7 +429,7 @@ class Calls:
     def _answer(self, body: Body, error: Exception, context: ApplyContext | None) -> bytes:
         """Make the answer for an error, or raise the error if it is no answer."""
         declared = self._machine.declared_errors
-        if context is not None and not is_result(error):
+        if context is not None and not is_result(error, self._machine._trioraft_is_local):
             raise error
         answer = encode_error(error, declared)
         if answer is not None:

@@ -30,7 +30,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 import trio
 
 from .._errors import BusyError, ConfigError, VersionError, WireError, repr_of
-from .._machine import ApplyContext, Codec, Digest, StateMachine
+from .._machine import ApplyContext, Codec, Digest, StateMachine, tells_of_the_process
 from .._types import GroupId, Index
 from ..group import LedView, refuse_generator
 from ._answers import encode_result, encode_unknown, open_answer
@@ -164,7 +164,11 @@ class Replicated(StateMachine):
         """
         super().__init_subclass__(**arguments)
         if is_base:
-            own = {name for name in vars(cls) if not name.startswith("__")}
+            own = {
+                name
+                for name, value in vars(cls).items()
+                if not (name.startswith("__") or _is_of_library(value))
+            }
             cls._trioraft_taken = frozenset(own - _OVERRIDABLE_OF_BASES)
         else:
             _check_names(cls)
@@ -335,6 +339,10 @@ class Replicated(StateMachine):
     def _trioraft_alone(self, context: ApplyContext | None) -> AbstractContextManager[None]:
         """Stand in for what `apply` or `query` does around a body that has no group."""
         return contextlib.nullcontext()
+
+    def _trioraft_is_local(self, error: BaseException) -> bool:
+        """Whether an error of a command's body may have come up on this replica only."""
+        return tells_of_the_process(error)
 
     def _trioraft_is_result(self, error: Exception) -> bool:
         """`apply` returns errors that are results, as bytes. Any error that it raises is none, even
@@ -510,7 +518,10 @@ def _find_methods(cls: type[Replicated]) -> dict[str, Command[..., Any] | Query[
     methods: dict[str, Command[..., Any] | Query[..., Any]] = {}
     for base in reversed(cls.__mro__):
         for name, value in vars(base).items():
-            if isinstance(value, Command | Query):
+            if _is_of_library(value):
+                methods[value.name] = value
+                methods.pop(name, None)
+            elif isinstance(value, Command | Query):
                 if value.name != name:
                     raise TypeError(
                         f"{cls.__name__}.{name}: a command or query goes by the name of its"
@@ -520,6 +531,11 @@ def _find_methods(cls: type[Replicated]) -> dict[str, Command[..., Any] | Query[
             else:
                 methods.pop(name, None)
     return methods
+
+
+def _is_of_library(value: object) -> bool:
+    """Whether an attribute of a class is a method that is marked by `of_library`."""
+    return isinstance(value, Method) and value.feature_level > 0
 
 
 def _note_beginnings(cls: type[Replicated]) -> None:
@@ -640,9 +656,12 @@ def calls_of(machine: Replicated) -> Calls:
 
 
 def commands_of(kind: type[Replicated]) -> dict[str, Command[..., Any]]:
-    """Return the commands of a class by name."""
-    methods = kind._trioraft_methods.items()
-    return {name: method for name, method in methods if isinstance(method, Command)}
+    """Return the commands of a class by name, except those marked by `of_library`."""
+    return {
+        name: method
+        for name, method in kind._trioraft_methods.items()
+        if isinstance(method, Command) and not _is_of_library(method)
+    }
 
 
 def run_alone(
