@@ -1,0 +1,41 @@
+"""File paths that users give us."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from ._errors import ConfigError, repr_of
+
+
+def absolute_path(path: str | os.PathLike[str], name: str = "the path") -> Path:
+    """Expand a leading ``~`` or ``~user``, and make the path absolute.
+
+    Call this once, where the path is given, so that a later `os.chdir` does not change its
+    meaning. Symbolic links and ``..`` are kept: a link may be repointed later, for example to
+    rotate a certificate.
+
+    Args:
+        name: the option or argument that holds the path, for error messages.
+
+    Raises:
+        ConfigError: it is not a path, it is empty, the home directory is unknown, or the path is
+            relative and the working directory no longer exists.
+    """
+    text = os.fspath(path) if isinstance(path, str | os.PathLike) else None
+    if not isinstance(text, str) or not text or "\0" in text:
+        raise ConfigError(f"{name} must be a file system path, not {repr_of(path)}")
+    # Not `Path.expanduser`: `Path` drops the "./" with which users protect a literal "~".
+    expanded = os.path.expanduser(text)  # noqa: PTH111
+    if expanded.startswith("~"):
+        raise ConfigError(
+            f"{name} is {text!r}, but the home directory for {text.partition('/')[0]!r} is unknown:"
+            f" use an absolute path, or {'./' + text!r} if the name really starts with a tilde"
+        )
+    try:
+        return Path(expanded).absolute()
+    except OSError as error:
+        raise ConfigError(
+            f"{name} is relative ({text!r}), but the working directory cannot be found"
+            f" ({error.strerror}): use an absolute path"
+        ) from None
