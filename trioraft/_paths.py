@@ -8,7 +8,7 @@ from pathlib import Path
 from ._errors import ConfigError, repr_of
 
 
-def absolute_path(path: str | os.PathLike[str], name: str = "the path") -> Path:
+def absolute_path(path: object, name: str = "the path") -> Path:
     """Expand a leading ``~`` or ``~user``, and make the path absolute.
 
     Call this once, where the path is given, so that a later `os.chdir` does not change its
