@@ -30,6 +30,7 @@ from ..observe import ReplicaDiffers, ReplicasDisagree
 from ..storage import LogStorage
 from ._applier import Applier
 from ._session_table import command_of
+from ._trouble import find_warnings
 from ._waiter import Home
 
 if TYPE_CHECKING:
@@ -135,6 +136,10 @@ class GroupStatus:
     """Why the group cannot commit or answer, with the next step (`RaftGroup.explain`). None: it
     can.
     """
+    warnings: tuple[str, ...] = ()
+    """What should be fixed although the group works, such as a nearly full quota: one sentence
+    each, the worst first.
+    """
 
 
 def describe(driver: Driver, explanation: str | None) -> GroupStatus:
@@ -178,6 +183,7 @@ def describe(driver: Driver, explanation: str | None) -> GroupStatus:
         mismatches=core.mismatches,
         failure=driver.failure,
         explanation=explanation,
+        warnings=tuple(text for _, text in find_warnings(driver)),
     )
 
 

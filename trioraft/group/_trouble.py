@@ -7,12 +7,15 @@ step. It uses the texts of the errors that callers get, so there is one text for
 A replica that follows a live leader knows of no trouble of the group: a leader without a majority
 gives up within an election timeout. So each trouble is told where it can be known, by the leader or
 by the replica that has it.
+
+`find_warnings` lists what an operator should fix in a group that still works.
 """
 
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
 
 from .._errors import explain as explain_error
 from .._types import Millis
@@ -21,6 +24,8 @@ from ._leadership import why_not_applied
 
 if TYPE_CHECKING:
     from ._driver import Driver
+
+QUOTA_WARNING_PERCENT: Final = 80
 
 
 class Trouble(enum.Enum):
@@ -48,13 +53,26 @@ class Trouble(enum.Enum):
     TWO_GROUPS = "two-groups"
     SNAPSHOT = "snapshot"
 
+    # Warnings (`find_warnings`). The group commits and answers in spite of these, too.
+    QUOTA = "quota"
+    """The state takes `QUOTA_WARNING_PERCENT` of its quota, or more."""
+    WARNING = "warning"
+    """Any other warning."""
+
     @property
     def is_bearable(self) -> bool:
         """Whether the group commits and answers all the same."""
         return self in _BEARABLE
 
+    @property
+    def is_warning(self) -> bool:
+        """Whether `find_warnings` reports this kind."""
+        return self in _WARNINGS
 
+
+_WARNINGS = {Trouble.QUOTA, Trouble.WARNING}
 _BEARABLE = {
+    *_WARNINGS,
     Trouble.MEMBER_BEHIND,
     Trouble.MEMBER_DIFFERS,
     Trouble.CHANGE_WAITS,
@@ -100,7 +118,25 @@ def _find_bearable(driver: Driver, now: Millis) -> Trouble | None:
         return Trouble.MEMBER_BEHIND
     if driver.taker.failure is not None:
         return Trouble.SNAPSHOT
-    return None
+    return next((kind for kind, _ in find_warnings(driver)), None)
+
+
+def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
+    """Yield the kind and the text of each warning about this replica, the worst first. Cheap."""
+    if driver.leadership.has_stopped:
+        return
+    machine = driver.machine
+    if (usage := machine._trioraft_usage()) is not None:
+        used, limit = usage
+        if 100 * used >= QUOTA_WARNING_PERCENT * limit:
+            share = f" ({100 * used // limit} %)" if limit else ""
+            text = (
+                f"the state uses {used:,} of the {limit:,} bytes of its quota{share}, and writes"
+                " that exceed the quota are rejected: delete data, or raise it with set_quota()"
+            )
+            yield Trouble.QUOTA, text
+    for text in machine._trioraft_warnings():
+        yield Trouble.WARNING, text
 
 
 def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
@@ -142,4 +178,6 @@ def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
             text = why_behind(core, now)
         case Trouble.SNAPSHOT if driver.taker.failure is not None:
             text = f"a snapshot failed, and the log grows: {explain_error(driver.taker.failure)}"
+        case _ if trouble.is_warning:
+            text = next((text for kind, text in find_warnings(driver) if kind is trouble), None)
     return text or "it has just recovered"

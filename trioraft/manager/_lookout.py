@@ -4,7 +4,8 @@
   looked at only while it is *in doubt*: it has just started, it has no leader, its replicas differ,
   or its callers wait and nothing moves. Events and groups say so (`Lookout.doubt`). A group that is
   in doubt is looked at again and again, until it is well. All of them have had their turn within
-  `ANSWER_AGE_MAX`, and so much may an answer be out of date.
+  `ANSWER_AGE_MAX`, and so much may an answer be out of date. A group that only has a warning may
+  stay like that for months, so it is checked again only while reports are being made.
 - **Who leads**, counted from the changes of roles.
 - **The latest events** (`Chronicle`), numbered. Each reader has a place in them, and no queue of
   its own. So a slow reader costs nothing, and sees by the numbers what it has missed.
@@ -253,6 +254,7 @@ class Lookout(Instrument):
         """How many committed entries the members of busy groups lack at the most, by node."""
         self._leaders: dict[GroupId, NodeId] = {}
         self._in_doubt = set(hosting.damaged())
+        self._warned = set[GroupId]()  # troubled, but not in doubt until the next report
         self._round: list[GroupId] = []
         self._portion = 0
         self._watched_until = -math.inf
@@ -269,6 +271,10 @@ class Lookout(Instrument):
         """
         self._watched_until = trio.current_time() + _WATCHED_SECONDS
         self._is_asked.set()
+        if self._warned:
+            self._in_doubt |= self._warned
+            self._warned.clear()
+            self._called.set()
         if self._in_doubt:
             self._look_at_some()
 
@@ -290,6 +296,8 @@ class Lookout(Instrument):
 
     def group_stopped(self, group_id: GroupId) -> None:
         self._set_leader(group_id, None)
+        if group_id in self._warned:
+            self.doubt(group_id)
 
     def _set_leader(self, group_id: GroupId, leader: NodeId | None) -> None:
         before = self._leaders.pop(group_id, None)
@@ -351,10 +359,15 @@ class Lookout(Instrument):
         now, before = trio.current_time(), len(self.troubled)
         for group_id in looked_at:
             trouble = self._hosting.find_trouble(group_id)
+            self._warned.discard(group_id)
             if trouble is None:
                 self._in_doubt.discard(group_id)
                 self.troubled.pop(group_id, None)
             elif (known := self.troubled.get(group_id)) is None or known.trouble is not trouble:
-                self.troubled[group_id] = Found(trouble, now if known is None else known.since)
+                since = now if known is None or known.trouble.is_warning else known.since
+                self.troubled[group_id] = Found(trouble, since)
+            if trouble is not None and trouble.is_warning:
+                self._in_doubt.discard(group_id)
+                self._warned.add(group_id)
         if len(self.troubled) != before:
             self.chronicle.changed()

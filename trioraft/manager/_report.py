@@ -176,6 +176,7 @@ def _row(manager: MultiRaftManager, group_id: GroupId) -> Report:
             "learners": sorted(status.learners),
             "commit_index": status.commit_index,
             "applied_index": status.applied_index,
+            "warnings": list(status.warnings),
         }
     row["trouble"] = _trouble(manager, group_id, group)
     return row
@@ -269,30 +270,52 @@ def _problems(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> Ite
             " docs/recovery.md has the way back"
         )
         yield _problem("alone", title, text, is_failure=True)
-    yield from _group_problems(manager, is_bearable=False)
+    yield from _group_problems(manager, "groups-stuck")
     for node_id, peer in sorted(peers.items()):
         if not peer.live and not is_alone:
             yield _problem("node", *_describe_silence(manager, node_id, peer))
-    yield from _group_problems(manager, is_bearable=True)
+    yield from _group_problems(manager, "groups-impaired")
+    yield from _node_warnings(manager)
+    for kind in _WARNING_KINDS.values():
+        yield from _group_problems(manager, kind)
+
+
+def _node_warnings(manager: MultiRaftManager) -> Iterator[Report]:
+    """Yield the warnings that concern the node as a whole."""
     for difference in manager._peers.differences():
         yield _problem("settings", "Nodes have different settings", str(difference))
 
 
-def _group_problems(manager: MultiRaftManager, *, is_bearable: bool) -> Iterator[Report]:
-    """Sum up the groups in trouble. The one that has been in trouble for longest says why."""
+_WARNING_KINDS: Final = {Trouble.QUOTA: "quota", Trouble.WARNING: "group-warning"}
+"""The kind of problem under which the groups with each warning are summed up."""
+
+_GROUP_TITLES: Final = {
+    "groups-stuck": ("cannot answer", "cannot answer"),
+    "groups-impaired": ("answers, but not all is well there", "answer, but not all is well there"),
+    "quota": ("is running out of quota", "are running out of quota"),
+    "group-warning": ("needs attention", "need attention"),
+}
+"""The end of each kind's title, for one group and for several."""
+
+
+def _kind_of(trouble: Trouble) -> str:
+    return _WARNING_KINDS.get(trouble, "groups-impaired" if trouble.is_bearable else "groups-stuck")
+
+
+def _group_problems(manager: MultiRaftManager, kind: str) -> Iterator[Report]:
+    """Sum up the groups with one kind of problem. The one that has had it for longest says why."""
+    troubles = [trouble for trouble in Trouble if _kind_of(trouble) == kind]
     found = {
         group_id: found.since
         for group_id, found in manager._lookout.troubled.items()
-        if found.trouble.is_bearable is is_bearable
+        if found.trouble in troubles
     }
-    if not found:
-        return
     # Some may be well by now, which the next look at them will notice.
     for group_id in heapq.nsmallest(
         _SHOWN, found, key=lambda group_id: (found[group_id], group_id)
     ):
         trouble = _trouble(manager, group_id, manager._hosting.opened.get(group_id))
-        if trouble is not None and trouble["answers"] is is_bearable:
+        if trouble is not None and Trouble(trouble["kind"]) in troubles:
             break
     else:
         return
@@ -300,13 +323,9 @@ def _group_problems(manager: MultiRaftManager, *, is_bearable: bool) -> Iterator
     who = f"Group {group_id}" if count == 1 else _count(count, "group")
     if count > 1:
         text = f"group {group_id}: {text}"
-    if is_bearable:
-        verb = "answers" if count == 1 else "answer"
-        yield _problem("groups-impaired", f"{who} {verb}, but not all is well there", text)
-        return
     # An ordinary change of leaders is over before that.
-    is_lasting = trio.current_time() - found[group_id] >= _PASSING
-    yield _problem("groups-stuck", f"{who} cannot answer", text, is_failure=is_lasting)
+    is_failure = not trouble["answers"] and trio.current_time() - found[group_id] >= _PASSING
+    yield _problem(kind, f"{who} {_GROUP_TITLES[kind][count > 1]}", text, is_failure=is_failure)
 
 
 def _describe_silence(
