@@ -32,6 +32,7 @@ of node ids and of configuration fields (`checked_node`, `whole`, `seconds`, `tr
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from operator import attrgetter
 from typing import Any, Final, Literal, TypeAlias
@@ -53,6 +54,18 @@ def cut_text(text: str) -> str:
     cannot encode, which would raise an error of their own.
     """
     return text[:TEXT_MAX].encode(errors="replace").decode()
+
+
+_CONTROLS: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+
+
+def printable(text: str) -> str:
+    """Return a text for a terminal or a log. Control characters, line breaks, bidirectional
+    overrides and lone surrogates become Python escapes. Escaping twice changes nothing more.
+
+    For display only: results and JSON values keep their text.
+    """
+    return _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 def text_of(value: Any, make: Callable[[Any], str] = str) -> str:
@@ -273,7 +286,7 @@ class GroupStoppedError(RaftError):
         self.group_id, self.reason = group_id, reason
         super().__init__(
             f"group {group_id} has stopped"
-            + (f": {explain(reason)}" if reason is not None else "")
+            + (f": {printable(explain(reason))}" if reason is not None else "")
             + (fate and f"; {fate}")
         )
 
@@ -330,7 +343,7 @@ class QueryFailedError(RaftError):
 
     def __init__(self, code: str, class_name: str, text: str) -> None:
         self.code, self.class_name, self.text = code, class_name, text
-        super().__init__(f"{code} raised {class_name}" + (f": {text}" if text else ""))
+        super().__init__(printable(f"{code} raised {class_name}" + (f": {text}" if text else "")))
 
 
 class VersionError(RaftError):
@@ -349,7 +362,7 @@ class CommandFailedError(RaftError):
     goes on, and what the body had changed before stays changed.
 
     `class_name` and `text` are those of the exception. Its traceback is in the log of the node that
-    led the group.
+    led the group. In the message of this error, control characters are escaped; `text` keeps them.
     """
 
     def __init__(
@@ -357,10 +370,8 @@ class CommandFailedError(RaftError):
     ) -> None:
         self.method, self.class_name, self.text = method, class_name, text
         self.group_id, self.index = group_id, index
-        super().__init__(
-            f"{method}() raised {class_name} at index {index} of group {group_id}"
-            + (f": {text}" if text else "")
-        )
+        message = f"{method}() raised {class_name} at index {index} of group {group_id}"
+        super().__init__(printable(message + (f": {text}" if text else "")))
 
 
 class ResultError(RaftError):
@@ -466,6 +477,16 @@ def check_kind(name: str, value: object, kind: type) -> None:
     """
     if not isinstance(value, kind | None):
         raise ConfigError(f"`{name}` must be a {kind.__name__}, not {repr_of(value)}")
+
+
+def check_flag(name: str, value: object) -> None:
+    """Check that a boolean argument is not a string: ``"false"`` would count as true.
+
+    Raises:
+        ConfigError: it is a string. The text names the argument.
+    """
+    if isinstance(value, str | bytes):
+        raise ConfigError(f"`{name}` must be True or False, not the string {repr_of(value)}")
 
 
 def check_whole(name: str, value: Any, low: int, high: int, unit: str = "") -> None:

@@ -17,13 +17,14 @@ Invariants:
 - What repeats itself is logged once a minute for each subject, with a count (`Repeats`). Other
   floors use the same for their own records.
 
-`_events` is the only file: events, counters, the announcer, and `Observable`, a value on which
-tasks can wait.
+`_events` has the events, counters, the announcer, and `Observable`, a value on which tasks can
+wait. `_escaping` escapes control characters in all of our log records.
 
 Not here: the present state of a node or a group (`NodeStatus` in `manager`, `GroupStatus` in
 `group`), and the statistics of connections (`transport`).
 """
 
+from ._escaping import escape_logs
 from ._events import (
     Announcer as Announcer,
     CallsDelayed as CallsDelayed,
@@ -52,3 +53,5 @@ from ._events import (
     SnapshotSaved as SnapshotSaved,
     level_of as level_of,
 )
+
+escape_logs()
