@@ -23,8 +23,8 @@ in a thread of its own. Its calls go there, and the answers come back:
 3. An error comes with its traceback from the loop.
 
 **How to read the files**: `_thread.py` has what runs in the loop, and the way there. `_remote.py`
-has the objects outside, for asyncio and for blocking code. `trioraft/blocking.py` has the names for
-users.
+has the objects outside, for asyncio and for blocking code. `_signals.py` handles SIGTERM.
+`trioraft/blocking.py` has the names for users.
 """
 
 from __future__ import annotations

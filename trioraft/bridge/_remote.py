@@ -33,7 +33,8 @@ from typing import Any, Final, NoReturn, Self, TypeVar, cast, overload
 from .._errors import ConfigError, RaftError, repr_of
 from .._types import GroupId
 from ..objects import Blocking, Method, Replicated
-from ._thread import Bridge, Held, Items, Job, Result, lives_in_loop, on_sigterm
+from ._signals import on_sigterm
+from ._thread import Bridge, Held, Items, Job, Result, lives_in_loop
 
 B = TypeVar("B", bound=Blocking)
 
@@ -306,8 +307,9 @@ class Side:
 
     async def end(self) -> None:
         """End the bridge, without blocking this loop meanwhile."""
-        with suppress(RaftError):  # it says that the bridge is closed
-            await self._wait(self.bridge.submit_end)
+        if self.bridge.is_here:  # a forked child has no thread to wait for
+            with suppress(RaftError):  # it says that the bridge is closed
+                await self._wait(self.bridge.submit_end)
         self.bridge.end()
         if self._next_look is not None:
             self._next_look.cancel()
@@ -444,7 +446,7 @@ class _AsyncioRemote(Remote):
         traceback: TracebackType | None,
     ) -> bool:
         block, self._block = self._block, None
-        return block is not None and await block.leave(error)
+        return block is not None and self._bridge.is_here and await block.leave(error)
 
     def __aiter__(self) -> Self:
         return self._begin_items()

@@ -22,14 +22,13 @@ import inspect
 import logging
 import math
 import os
-import signal
 import threading
 from collections import deque
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from functools import lru_cache
 from queue import SimpleQueue
-from types import FrameType, TracebackType
+from types import TracebackType
 from typing import Any, Final, NamedTuple
 
 import trio
@@ -386,24 +385,6 @@ class Bridge:
         self.is_over = True
         if self._nursery is not None:
             self._nursery.cancel_scope.cancel()
-
-
-@contextmanager
-def on_sigterm(handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
-    """Handle SIGTERM by `handler` while a block runs, where the program would simply die by it.
-    Python allows that in the main thread only.
-    """
-    if (
-        threading.current_thread() is not threading.main_thread()
-        or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
-    ):
-        yield
-        return
-    signal.signal(signal.SIGTERM, handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 # --- what is used step by step, in the loop -------------------------------------------------------
