@@ -78,7 +78,7 @@ def test_address_is_read_and_shown_as_written() -> None:
         ("unix:", "no absolute path"),
         ("unix:run/1.sock", "no absolute path"),
         ("unix:./1.sock", "no absolute path"),
-        ("unix:~/1.sock", "no absolute path"),
+        ("unix:~no-such-user/1.sock", "home directory"),
         ("unix://host/1.sock", "one slash"),
         ("unix:///run/1.sock", "one slash"),
         ("unix:/run/", "no absolute path of a file"),

@@ -90,6 +90,7 @@ async def connect(
         raise ConfigError(f"`patience` must be a number of seconds, not {repr_of(patience)}")
     for address in addresses if network is None else ():
         parse_address(address)
+    addresses = list(dict.fromkeys(addresses))
     check_kind("config", config, TcpTransportConfig)
     check_kind("tls", tls, TlsConfig)
     config = config or TcpTransportConfig(connect_timeout=5, ping_interval=1, read_timeout=4)

@@ -44,7 +44,7 @@ from .._errors import ConfigError, StorageError, checked_node, repr_of
 from .._types import NodeId
 from ..observe import Announcer
 from ..storage import MultiRaftStorage, PeerRecord
-from ..transport import MultiplexedTransport, parse_address
+from ..transport import MultiplexedTransport, check_distinct, parse_address
 from ..wire import ADDRESS_BYTES_MAX, NO_GROUP, Envelope, NodeAddress
 from ._config import Given
 from ._peers import Peers
@@ -134,18 +134,14 @@ def check_addresses(
     Raises:
         ConfigError: one of them is no address to dial, or two nodes are at one address.
     """
-    holders = dict[str, NodeId]()
+    normal = dict[NodeId, str]()
     for node_id, text in addresses.items():
         try:
-            address = _checked(text, transport)
+            normal[node_id] = _checked(text, transport)
         except ConfigError as error:
             raise ConfigError(f"`addresses` of node {node_id}: {error}") from None
-        if (other := holders.setdefault(address, node_id)) != node_id:
-            raise ConfigError(
-                f"`addresses` has node {node_id} at {address}, where node {other} is: each node"
-                " needs an address of its own"
-            )
-    return {node_id: address for address, node_id in holders.items()}
+    check_distinct(normal)
+    return normal
 
 
 def _checked(address: str, transport: MultiplexedTransport) -> str:

@@ -253,6 +253,8 @@ async def open_manager(
             leave this machine.
         TransportError: the address to listen at cannot be bound (kind ``bind``).
 
+    After a failed start, call this again with the same `storage` and `transport`.
+
     An exception of the block is raised as it is, never in an exception group. At the end the node
     first hands over the groups that it leads, then its groups stop; every caller is answered.
 
@@ -269,8 +271,12 @@ async def open_manager(
         ("group_config", group_config, GroupConfig),
         ("placement", placement, PlacementConfig),
         ("addresses", addresses, Mapping),
+        ("clients", clients, Mapping),
     ):
         check_kind(name, value, kind)
+    given_instruments: object = instruments
+    if isinstance(given_instruments, str | bytes):
+        raise ConfigError(f"`instruments` must be a list of instruments, not {instruments!r}")
     config = config or MultiRaftConfig()
     _check_ids(node_id, addresses or {}, cluster_id)
     credentials = None if tls is None else await read_certificates(tls, cluster_id, node_id)

@@ -38,7 +38,7 @@ Read the files in this order: `_contract` (what the node relies on), `_config` (
 addresses), `_tcp` (sockets, `TcpTransport`), `_peer` (lanes and snapshot connections of one peer),
 `_connection` (the queue of a lane, one dialled connection, the handshake), `_server` (the
 listener), `_calls` (callers that are no nodes), `_tls` (encryption, and who the peers are),
-`_memory` (the network for tests).
+`_forking` (what forked children close), `_memory` (the network for tests).
 
 Not here: the bytes of a frame (`wire`), the choice of a verb for a message (`core`), the content of
 the pulse, the address book and the routing to groups (`manager`), and the order of a snapshot's
@@ -54,6 +54,7 @@ from ._config import (
     RpcServerConfig as RpcServerConfig,
     TcpTransportConfig as TcpTransportConfig,
     UnixAddress as UnixAddress,
+    check_distinct as check_distinct,
     check_protected as check_protected,
     parse_address as parse_address,
 )
@@ -73,6 +74,7 @@ from ._contract import (
     SnapshotReceiver as SnapshotReceiver,
     TransportStatistics as TransportStatistics,
 )
+from ._forking import close_in_children as close_in_children
 from ._memory import MemoryNetwork as MemoryNetwork, MemoryTransport as MemoryTransport
 from ._server import (
     RpcServer as RpcServer,

@@ -13,13 +13,18 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import re
 import socket
 import sys
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final, TypeAlias
 
 import attrs
 
 from .._errors import ConfigError, repr_of, seconds, text_of, truth, whole
+from .._paths import expand_home
+from .._types import NodeId
 from ..wire import BATCH_BYTES_MAX, FRAME_BYTES_LIMIT
 
 _FORMS = "an address is host:port, or [address]:port for IPv6, with a port from {low} to 65535"
@@ -89,7 +94,7 @@ class UnixAddress:
 
     @classmethod
     def parse(cls, text: str) -> UnixAddress:
-        """Read ``unix:/path``.
+        """Read ``unix:/path`` or ``unix:~/path``.
 
         Raises:
             ConfigError: the text is no such address, its path is too long for the system, or this
@@ -103,6 +108,11 @@ class UnixAddress:
                 f"{text!r}: abstract sockets, which have no file and no permissions, are not"
                 f" supported; {_UNIX_FORM}"
             )
+        if path.startswith("~"):
+            try:
+                path = expand_home(path)
+            except ConfigError:
+                raise ConfigError(f"{text!r} has an unknown home directory; {_UNIX_FORM}") from None
         if not path.startswith("/") or path.startswith("//") or path.endswith("/"):
             # NB: a relative path would name another file in each process that learns of the
             # address.
@@ -144,6 +154,45 @@ def parse_address(text: str, *, low: int = 1) -> AnyAddress:
     return UnixAddress.parse(text) if is_unix else Address.parse(text, low=low)
 
 
+def check_distinct(addresses: Mapping[NodeId, str], name: str = "`addresses`") -> None:
+    """Check that no two nodes have the same address, however it is spelled. Names are not looked
+    up, except that ``localhost`` stands for 127.0.0.1 and ::1.
+
+    Args:
+        name: the argument or option that holds the addresses, for the message.
+
+    Raises:
+        ConfigError: two nodes have the same address.
+    """
+    holders = dict[object, NodeId]()
+    for node_id, text in addresses.items():
+        for endpoint in _endpoints(text):
+            if (other := holders.setdefault(endpoint, node_id)) != node_id:
+                spelling = "" if addresses[other] == text else f" (as {addresses[other]})"
+                raise ConfigError(
+                    f"{name} has node {node_id} at {text}, where node {other} is{spelling}: each"
+                    " node needs an address of its own"
+                )
+
+
+def _endpoints(text: str) -> list[object]:
+    """Return what an address leads to, in a form that can be compared."""
+    try:
+        address = parse_address(text)
+    except ConfigError:
+        return [repr_of(text)]  # a custom transport may have addresses of another form
+    if isinstance(address, UnixAddress):
+        return [os.path.realpath(address.path)]
+    if ":" in address.host:
+        ip = ipaddress.IPv6Address(address.host)
+        return [(str(ip.ipv4_mapped or ip), address.port)]
+    host = address.host.encode("idna").decode().removesuffix(".")
+    with suppress(OSError, ValueError):  # it is a name
+        host = socket.inet_ntoa(socket.inet_aton(host))  # which also reads "127.1"
+    hosts = ("127.0.0.1", "::1") if host == "localhost" else (host,)
+    return [(each, address.port) for each in hosts]
+
+
 def _split(text: str, forms: str) -> tuple[str, str]:
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
@@ -155,9 +204,14 @@ def _split(text: str, forms: str) -> tuple[str, str]:
         not colon
         or not host
         or ":" in host
-        or any(letter.isspace() or letter in "[]/@" for letter in host)
+        or any(letter.isspace() or letter in "[]/@,;=\"'" for letter in host)
     ):
         raise ConfigError(f"{text!r} is no address; {forms}")
+    if re.fullmatch(r"[0-9.]+", host) and re.search(r"\b0+([89]|[1-9][0-9])", host):
+        raise ConfigError(
+            f"{text!r} has a number with a leading zero, which the system reads as octal: remove"
+            " the zero"
+        )
     try:
         host.encode("idna")
     except UnicodeError as error:

@@ -79,14 +79,8 @@ from ._contract import (
     Service,
     SnapshotReceiver,
 )
-from ._tcp import (
-    close_in_children,
-    open_listeners,
-    quick_receive,
-    remote_address,
-    set_options,
-    socket_below,
-)
+from ._forking import close_in_children, socket_below
+from ._tcp import open_listeners, quick_receive, remote_address, set_options
 from ._tls import Credentials, TlsError, TlsStream, distrust, peer_name
 
 _RECEIVE_BYTES = 64 << 10

@@ -19,12 +19,8 @@ may connect. Their rules:
   before the socket is closed: as long as the socket listens, no other process puts a file in its
   place.
 
-A forked child has copies of all descriptors. As long as it lived, they would keep the port of this
-process, and its peers would not notice that this process has ended. So each child closes the
-sockets of the transport at once.
-
-The file has, in this order: children, Unix sockets, TCP sockets, the functions that choose between
-them, and `TcpTransport`.
+The file has, in this order: Unix sockets, TCP sockets, the functions that choose between them, and
+`TcpTransport`.
 """
 
 from __future__ import annotations
@@ -34,12 +30,12 @@ import os
 import random as random_module
 import socket
 import stat
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
-from weakref import WeakSet, WeakValueDictionary
+from typing import Final
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -58,38 +54,9 @@ from ._config import (
 )
 from ._connection import SendRound
 from ._contract import Identity, MultiplexedTransport, Receiver, SendPiece, TransportStatistics
+from ._forking import close_in_children, connect_socket
 from ._peer import Incidents, OpenStream, Peer
 from ._tls import NO_TLS, Credentials, TlsError
-
-_sockets: Final = WeakSet[trio.socket.SocketType]()
-
-
-def socket_below(carrier: Any) -> trio.socket.SocketType | None:
-    """Return the socket of a stream or a listener, also below TLS; None if there is none."""
-    while (inner := getattr(carrier, "transport_stream", None)) is not None:
-        carrier = inner
-    found = getattr(carrier, "socket", None)
-    return found if isinstance(found, trio.socket.SocketType) else None
-
-
-def close_in_children(carrier: object) -> None:
-    """Let children that are forked from now on close the socket of a stream or a listener."""
-    found = socket_below(carrier)
-    if found is not None:
-        _sockets.add(found)
-
-
-def _close_all() -> None:
-    for each in list(_sockets):
-        # NB: `close` would tell Trio, which would change the epoll that the child shares with its
-        # parent.
-        descriptor = each.detach()
-        if descriptor >= 0:
-            os.close(descriptor)
-
-
-os.register_at_fork(after_in_child=_close_all)
-
 
 _MODE = 0o600
 """The owner may read and write; all others may not connect."""
@@ -104,7 +71,7 @@ async def open_unix(address: UnixAddress) -> trio.SocketStream:
     Raises:
         OSError: no process listens there, or the backlog of the listener is full.
     """
-    stream = await trio.open_unix_socket(address.path)
+    stream = await connect_socket(socket.AF_UNIX, address.path)
     try:
         # NB: with a full backlog Linux returns EAGAIN. That looks like a connection under way, but
         # there is no connection.
@@ -154,22 +121,29 @@ async def open_unix_listener(address: UnixAddress, backlog: int) -> UnixListener
     path = Path(address.path)
     directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        await _lock(directory)
-        _remove_stale(path)
-        return UnixListener(address, _listen(path, backlog))
+        async with _locked(directory):
+            _remove_stale(path)
+            return UnixListener(address, _listen(path, backlog))
     finally:
         os.close(directory)
 
 
-async def _lock(directory: int) -> None:
-    """Lock a directory until its descriptor is closed. The end of the process closes it too."""
+@asynccontextmanager
+async def _locked(directory: int) -> AsyncIterator[None]:
+    """Lock a directory while a block runs."""
     import fcntl  # imported here: it exists only where there are Unix sockets
 
-    while True:  # noqa: ASYNC913  # it sleeps, or it returns
+    while True:
         try:
-            return fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            break
         except BlockingIOError:
             await trio.sleep(_LOCK_SECONDS)
+    try:
+        yield
+    finally:
+        # Closing the descriptor is not enough: a forked child may hold a copy.
+        fcntl.flock(directory, fcntl.LOCK_UN)
 
 
 def _remove_stale(path: Path) -> None:
@@ -264,8 +238,12 @@ async def _dial(address: Address) -> trio.SocketStream:
     *others, last = await _look_up(address)
     for host in others:
         with trio.move_on_after(_NEXT_SECONDS), suppress(OSError):
-            return await trio.open_tcp_stream(host, address.port)
-    return await trio.open_tcp_stream(last, address.port)
+            return await _connect(host, address.port)
+    return await _connect(last, address.port)
+
+
+async def _connect(ip: str, port: int) -> trio.SocketStream:
+    return await connect_socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, (ip, port))
 
 
 def set_options(stream: trio.SocketStream, *, nodelay: bool, keepalive: bool) -> None:
@@ -324,13 +302,11 @@ async def open_stream(
     Raises:
         OSError: the address does not answer.
     """
-    stream = await (
+    return await (
         open_unix(address)
         if isinstance(address, UnixAddress)
         else open_tcp(address, nodelay=nodelay, keepalive=keepalive)
     )
-    close_in_children(stream)
-    return stream
 
 
 async def open_listeners(
@@ -396,10 +372,22 @@ class TcpTransport(MultiplexedTransport):
         self._repeats = Repeats(trio.current_time)
         self._dropped_unknown = 0
         self._serving: tuple[trio.Nursery, Identity, Receiver] | None = None
+        self._has_stopped = False
+
+    def _reset_if_stopped(self) -> None:
+        """Drop what is left of the previous `serve`. This waits until the transport is used again,
+        so that the statistics of a stopped transport can still be read.
+        """
+        if self._has_stopped:
+            self._has_stopped = False
+            self._peers, self._dropped_unknown = {}, 0
+            self._round, self._incidents = SendRound(), Incidents()
+            self._repeats = Repeats(trio.current_time)  # the next run may have another clock
 
     def use_tls(self, credentials: Credentials | None) -> None:
         if self._serving is not None:
             raise trio.BusyResourceError("this transport serves a node already")
+        self._reset_if_stopped()
         self._credentials = credentials
 
     async def serve(
@@ -409,20 +397,24 @@ class TcpTransport(MultiplexedTransport):
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Dial the peers and keep their lanes open until cancelled. May be called once in the life
-        of a transport.
+        """Dial the peers and keep their lanes open until cancelled. After that the transport can
+        serve again, with the peers that are set from then on.
 
         Cancellation: all connections are closed, and the queued messages are dropped.
         """
         if self._serving is not None:
             raise trio.BusyResourceError("this transport serves a node already")
-        async with trio.open_nursery() as nursery:
-            self._serving = nursery, identity, receiver
-            self.remove_peer(identity.node_id)
-            for peer in self._peers.values():
-                nursery.start_soon(peer.run, identity, receiver)
-            task_status.started()
-            await self._incidents.tell(receiver.unreachable)
+        self._reset_if_stopped()
+        try:
+            async with trio.open_nursery() as nursery:
+                self._serving = nursery, identity, receiver
+                self.remove_peer(identity.node_id)
+                for peer in self._peers.values():
+                    nursery.start_soon(peer.run, identity, receiver)
+                task_status.started()
+                await self._incidents.tell(receiver.unreachable)
+        finally:
+            self._serving, self._has_stopped = None, True
 
     def _start(self, task: Callable[..., Awaitable[object]], *arguments: object) -> bool:
         """Run a task beside the senders. Return False if the transport does not serve."""
@@ -446,6 +438,7 @@ class TcpTransport(MultiplexedTransport):
 
     def set_address(self, peer: NodeId, *addresses: str) -> None:
         parsed = [self._parse(address) for address in addresses]
+        self._reset_if_stopped()
         if peer in self._peers:
             self._peers[peer].move(parsed)
         elif self._serving is None or peer != self._serving[1].node_id:
@@ -453,9 +446,7 @@ class TcpTransport(MultiplexedTransport):
 
     async def _open_stream(self, address: AnyAddress) -> trio.abc.Stream:
         if isinstance(address, UnixAddress):
-            stream: trio.abc.Stream = await open_unix(address)
-            close_in_children(stream)
-            return stream
+            return await open_unix(address)
         stream = await self._open_tcp(address)
         close_in_children(stream)
         if self._credentials is None:

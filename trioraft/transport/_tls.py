@@ -46,25 +46,26 @@ import attrs
 import trio
 
 from .._errors import ConfigError, repr_of
+from .._paths import absolute_path
 from .._types import NodeId
 
 
 def _as_path(value: str | os.PathLike[str]) -> Path:
-    try:
-        return Path(value).absolute()
-    except TypeError:
-        return cast(Path, value)  # for `_is_path`, which knows the name of the field
+    given: object = value
+    if not isinstance(given, str | os.PathLike) or not given or "\0" in str(given):
+        return cast(Path, str(given) if isinstance(given, Path) else given)  # `_is_path` rejects it
+    return absolute_path(value, "a path in TlsConfig")
 
 
 def _is_path(_instance: object, attribute: attrs.Attribute[Path], value: Any) -> None:
-    if not isinstance(value, Path) or "\0" in str(value):
+    if not isinstance(value, Path):
         raise ConfigError(f"{attribute.name} must be the path of a file, not {repr_of(value)}")
 
 
 @attrs.frozen
 class TlsConfig:
     """The files with which a process proves who it is, in PEM format. They are read again when they
-    change.
+    change. ``~`` is expanded, and relative paths are made absolute when this object is created.
     """
 
     certificate: Path = attrs.field(converter=_as_path, validator=_is_path)
