@@ -54,6 +54,7 @@ What is not here: when an entry is committed (`core`), what a snapshot contains 
 """
 
 from .._types import GroupKey as GroupKey, Member as Member
+from ._base_dir import locate as locate
 from ._contract import (
     EVERY_NUMBER as EVERY_NUMBER,
     GroupRecord as GroupRecord,

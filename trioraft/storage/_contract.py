@@ -522,7 +522,10 @@ class StorageConfig:
     """Where a node keeps its data, and within which limits: what a user can set about the disk."""
 
     base_dir: str = attrs.field(default="raft-data", converter=_path, validator=_is_path)
-    """The node's directory. It is made if it is missing. Each node needs its own."""
+    """The node's directory. It is made if it is missing. Each node needs its own. A leading ``~``
+    is expanded. A relative path is resolved when the storage is first opened, so the working
+    directory may change afterwards.
+    """
 
     sync_on_write: bool = attrs.field(default=True, validator=truth)
     """Sync a write before it counts. False: a power cut may lose what was acknowledged, and a node

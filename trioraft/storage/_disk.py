@@ -30,6 +30,7 @@ from weakref import WeakSet
 import attrs
 import trio
 
+from .._errors import ConfigError, repr_of
 from .._fairness import giving_way
 from ._disk_thread import DiskThread, Ring, wait_for_descriptor
 
@@ -70,6 +71,8 @@ class DiskFile:
     status: Any = None
     syncs_writes: bool = False
     """A write ends when it is durable (`O_DSYNC`)."""
+    companion: DiskFile | None = None
+    """Closed together with this file."""
 
 
 _open_files: Final = WeakSet[DiskFile]()
@@ -239,6 +242,8 @@ class RealDisk:
     sync_method = "thread"
 
     def __init__(self, *, io_uring: bool = True) -> None:
+        if type(io_uring) is not bool:
+            raise ConfigError(f"io_uring must be True or False, not {repr_of(io_uring)}")
         self._limiter: trio.CapacityLimiter | None = None
         self._read_limiter: trio.CapacityLimiter | None = None
         self._abandon_on_cancel = False
@@ -366,6 +371,8 @@ class RealDisk:
             except OSError:
                 pass  # the file system has no locks
         _close(file)
+        if file.companion is not None:
+            self.close(file.companion)
 
     def _readers(self) -> trio.CapacityLimiter:
         if self._read_limiter is None:
@@ -693,7 +700,9 @@ def _sync_directory(path: str) -> None:
 
 
 LOCK_NAME = "lock"
-"""The file that names the process which has locked the directory. Nothing relies on it."""
+"""The file that names the process which has locked the directory. Release b8069af locks this file
+instead of the directory, so it is locked too.
+"""
 
 
 def _lock(path: str) -> DiskFile:
@@ -701,7 +710,8 @@ def _lock(path: str) -> DiskFile:
     try:
         fcntl.flock(lock.handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         _check_writable(os.fstat(lock.handle))
-        _name_holder(posixpath.join(path, LOCK_NAME))
+        _check_not_held(posixpath.join(path, LOCK_NAME))
+        lock.companion = _name_holder(posixpath.join(path, LOCK_NAME))
     except BlockingIOError as error:
         _close(lock)
         holder = read_holder(path)
@@ -714,19 +724,33 @@ def _lock(path: str) -> DiskFile:
     return lock
 
 
-def _name_holder(path: str) -> None:
+def _check_not_held(path: str) -> None:
+    """Raise `BlockingIOError` if another process has locked the file."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError:
+        return
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    finally:
+        os.close(descriptor)
+
+
+def _name_holder(path: str) -> DiskFile | None:
+    """Replace the file by one that names this process, and return it locked."""
     try:
         # NB: a link in this place is removed, and not followed.
         _remove(path)
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        file = _opened(path, os.open(path, flags, 0o600))
     except OSError:
-        return  # the disk may be full; the lock holds all the same
+        return None  # the disk may be full; the lock on the directory holds all the same
     try:
-        os.write(descriptor, str(os.getpid()).encode())
+        fcntl.flock(file.handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.write(file.handle, str(os.getpid()).encode())
     except OSError:
         pass
-    finally:
-        os.close(descriptor)
+    return file
 
 
 def read_holder(directory: str) -> str:

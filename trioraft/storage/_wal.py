@@ -24,11 +24,13 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
+import attrs
 import trio
 
 from .._errors import GroupNotFoundError, InvariantError, StorageError, check_kind
 from .._types import EntryId, GroupId, GroupKey, Member, NodeId
 from ._at_rest import GroupDirectories, group_of_directory
+from ._base_dir import locate
 from ._cleaner import Cleaner
 from ._committer import Committer, Common, GroupMarks, Mark
 from ._contract import (
@@ -344,11 +346,19 @@ class DirectoryStorage(MultiRaftStorage):
 
     async def open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:
         with self._home.opening():
+            configured = self.config
             try:
+                if isinstance(self._disk, RealDisk):
+                    # From the first successful start on, `os.chdir` no longer affects the storage.
+                    self._configure(attrs.evolve(configured, base_dir=locate(configured.base_dir)))
                 return await self._open(node_id, cluster_id)
             except BaseException:
                 self._close_logs()
+                self._configure(configured)
                 raise
+
+    def _configure(self, config: StorageConfig) -> None:
+        self.config, self._home.base_dir = config, config.base_dir
 
     @abstractmethod
     async def _open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:

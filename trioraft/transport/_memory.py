@@ -365,10 +365,12 @@ class MemoryTransport(TcpTransport):
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Dial the peers and accept their connections until cancelled. May be called once in the
-        life of a transport. A transport whose node was killed does nothing until cancelled.
+        """Dial the peers and accept their connections until cancelled. After that, the transport
+        can serve again. A transport whose node was killed does nothing until cancelled.
         """
-        self.node_id = identity.node_id
+        if self._server is not None:
+            raise trio.BusyResourceError("this transport serves a node already")
+        self.node_id, self.life = identity.node_id, trio.CancelScope()
         self._network.join(self)
         config = self._config
         self._server = RpcServer(
@@ -386,6 +388,7 @@ class MemoryTransport(TcpTransport):
             await trio.sleep_forever()
         finally:
             self._network.leave(self)
+            self._server = None
 
     def serve_clients(self, service: Service) -> None:
         self._service = service
