@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeAlias
 
@@ -68,7 +69,9 @@ class StateMachine:
 
     An exception that tells of this process stops this replica even if it is declared: a
     `MemoryError`, a `RecursionError`, an `ImportError`, an `OSError` with an `errno`. The other
-    replicas may have carried the command out.
+    replicas may have carried the command out. An `OSError` that reports a number out of range
+    (``EOVERFLOW``, ``ERANGE`` or ``EDOM``) and names no file can only come from the arguments, so
+    it can be declared.
     """
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
@@ -227,15 +230,25 @@ CONSTRAINT, MISMATCH, AUTH, RANGE. All others tell of the file, the disk, or the
 """
 
 
+_OUT_OF_RANGE: Final = frozenset({errno.EOVERFLOW, errno.ERANGE, errno.EDOM})
+"""How the C library rejects a number, as in `datetime.fromtimestamp`. Disks, networks and exhausted
+resources have other codes. ``EINVAL`` is left out, because file systems and sockets report it too.
+"""
+
+
 def tells_of_the_process(error: BaseException) -> bool:
     """Whether an error of a command may have come up on this replica only.
 
     An `OSError` that a command raises by itself has no `errno`; an `OSError` of the operating
-    system has one. An error of SQLite has a code: only some codes tell of the statement.
+    system has one, and is local unless it reports a number out of range and names no file. An error
+    of SQLite has a code: only some codes tell of the statement.
     """
     if isinstance(error, OSError):
-        return error.errno is not None
-    if isinstance(code := getattr(error, "sqlite_errorcode", None), int):
+        if not isinstance(error.errno, int):
+            return False  # `OSError("no such user", name)` puts its first argument there
+        return error.errno not in _OUT_OF_RANGE or error.filename is not None
+    # Not `getattr`, which would run the `__getattr__` of a user's exception class.
+    if isinstance(code := vars(error).get("sqlite_errorcode"), int):
         return code & 0xFF not in _SQLITE_REFUSALS
     # NB: a generator that is closed may raise another error, whose context is a `GeneratorExit`.
     return isinstance(error, MemoryError | RecursionError | ImportError) or not isinstance(

@@ -6,7 +6,7 @@ read it alike:
     [0, value]                               the result
     [1, name of a class, args, attributes]   a declared error
     [2, text]                                the body ran, and its result cannot travel
-    [3, text]                                the replica that was asked does not know the query
+    [3, text]                                this version of the query or command did not run
     [4, name of a class, text, index]        a command raised an undeclared error, at that index
 
 An answer is bytes, and not the result itself, because the result may be a part of the state, which
@@ -39,6 +39,7 @@ from .._machine import ApplyContext
 from .._types import GroupId
 from ..group import make_error
 from ..wire import decode_value, encode_value
+from ._limits import STORED_DEPTH_MAX
 from ._state import pack, unpack
 
 
@@ -86,10 +87,11 @@ def is_result(error: Exception, is_local: Callable[[BaseException], bool]) -> bo
     return True
 
 
-def encode_result(value: Any, method: str) -> bytes:
+def encode_result(value: Any, method: str, depth_max: int = STORED_DEPTH_MAX) -> bytes:
     """Make the answer of a body that returned."""
     try:
-        return encode_value([_Kind.RESULT.value, pack(value, f"the result of {method}()")])
+        packed = pack(value, f"the result of {method}()", depth_max)
+        return encode_value([_Kind.RESULT.value, packed])
     except WireError as error:
         return encode_value([_Kind.UNFIT.value, text_of(error)])
 
@@ -135,8 +137,13 @@ def add_reason(answer: bytes, reason: str) -> bytes:
 
 
 def encode_unknown(text: str) -> bytes:
-    """Make the answer to a query that this replica does not know."""
+    """Make the answer to a call that did not run, because it is of another version."""
     return encode_value([_Kind.UNKNOWN.value, text])
+
+
+def is_unknown(answer: bytes) -> bool:
+    """Whether `encode_unknown` has made this answer."""
+    return answer[1] == _Kind.UNKNOWN
 
 
 def open_answer(
@@ -147,7 +154,7 @@ def open_answer(
     Raises:
         ResultError: the result could not travel, or the error is of a class that is not declared
             here.
-        VersionError: the replica that was asked does not know the query.
+        VersionError: the call did not run, because it is of another version.
         CommandFailedError: the command raised an undeclared error.
         Exception: one of `declared`.
     """

@@ -21,15 +21,18 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import ClassVar, Final, Generic, NamedTuple, ParamSpec, Self, TypeVar
+from typing import Any, ClassVar, Final, Generic, NamedTuple, ParamSpec, Self, TypeVar
 from zlib import crc32
 
 import trio
 
 from .._errors import ConfigError, NotAllowedError, RaftError, check_whole, repr_of
-from ._methods import command, query
+from ..group import RaftGroup
+from ._limits import limits_at
+from ._methods import checked, command, query
+from ._quota import WithQuota, check_quota, check_room
 from ._replicated import Replicated
-from ._state import SortedDict, weigh
+from ._state import SortedDict, logical_size, weigh
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -44,6 +47,18 @@ PAGE_MAX: Final = 1000
 """Keys or changes that a page may have, and that are looked at for one."""
 PAGE_BYTES: Final = 1 << 20
 """A page ends when its items have about this many bytes."""
+_ENVELOPE_BYTES: Final = 4096
+"""Room in a frame for what is put around a page."""
+KEY_BYTES_MAX: Final = (8 << 20) - _ENVELOPE_BYTES
+"""A page may hold a key twice, as an item and as the cursor, and must fit a default frame."""
+
+
+def _check_key_size(key: object) -> None:
+    if type(key) is str and len(key) > KEY_BYTES_MAX // 4 and logical_size(key) > KEY_BYTES_MAX:
+        raise ConfigError(
+            f"a key has up to {KEY_BYTES_MAX} bytes, and this one has {logical_size(key)}: use a"
+            " hash of it as the key"
+        )
 
 
 class ChangesLostError(RaftError):
@@ -62,7 +77,7 @@ class Change(NamedTuple, Generic[V]):
     """None: the key was deleted, or has expired."""
 
 
-class Map(Replicated, Generic[V]):
+class Map(WithQuota, Generic[V]):
     """Values by key, ordered by key. Keys are texts, and values are plain values other than None.
 
     .. code-block:: python
@@ -78,6 +93,7 @@ class Map(Replicated, Generic[V]):
     """
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (ChangesLostError, ConfigError)
+    _trioraft_counted = ("_items",)
 
     def __init__(self) -> None:
         self._items: SortedDict[str, tuple[V, int, float]] = SortedDict()
@@ -93,16 +109,21 @@ class Map(Replicated, Generic[V]):
 
     # --- commands ---------------------------------------------------------------------------------
 
+    @checked(key=_check_key_size)
     @command
     def put(self, key: str, value: V, ttl: float | None = None) -> int:
         """Store a value, and return its version.
 
         Args:
             ttl: seconds after which the key expires. None: it does not expire.
+
+        Raises:
+            QuotaExceededError: the map would grow beyond its quota. The key stays as it was.
         """
         self._begin()
         return self._store(key, value, ttl)
 
+    @checked(key=_check_key_size)
     @command
     def put_if(self, key: str, value: V, version: int, ttl: float | None = None) -> int | None:
         """Store a value if the key still has this version, and return the new version. None: the
@@ -160,8 +181,9 @@ class Map(Replicated, Generic[V]):
             raise ConfigError("None is no value of a map: it stands for a key that is not there")
         if ttl is not None and not 0 < ttl < math.inf:
             raise ConfigError(f"ttl is a number of seconds above 0, not {repr_of(ttl)}")
-        self._forget_time(key)
         expires = math.inf if ttl is None else self._time + ttl
+        check_room(self, self._items, key, (value, self._version, expires))
+        self._forget_time(key)
         version = self._note(key, value)
         self._items[key] = value, version, expires
         if ttl is not None:
@@ -182,11 +204,14 @@ class Map(Replicated, Generic[V]):
         """Count a change, keep it for watchers, and return its version."""
         self._version += 1
         self._changes[self._version] = key, value
-        self._changes_bytes += weigh((key, value))
+        is_deep = limits_at(self._trioraft.level).weighs_sorted_dicts
+        self._changes_bytes += weigh((key, value), is_deep)
         while len(self._changes) > CHANGES_MAX or (
             self._changes_bytes > CHANGES_BYTES_MAX and len(self._changes) > 1
         ):
-            self._changes_bytes -= weigh(self._changes.popitem()[1])  # the oldest one
+            oldest = self._changes.popitem()[1]
+            # A change from a lower feature level may have been added with less weight.
+            self._changes_bytes = max(0, self._changes_bytes - weigh(oldest, is_deep))
         return self._version
 
     # --- reads ------------------------------------------------------------------------------------
@@ -245,7 +270,9 @@ class Map(Replicated, Generic[V]):
     def _scan(
         self, prefix: str, after: str, limit: int
     ) -> tuple[tuple[list[tuple[str, V, int]], str | None], float]:
-        page, end = take_page(self._items, prefix, after, limit, lambda item: item[2] > self._time)
+        page, end = take_page(
+            self, self._items, prefix, after, limit, lambda item: item[2] > self._time
+        )
         rows = [(key, value, version) for key, (value, version, _) in page]
         return (rows, end), min((expires for _, (_, _, expires) in page), default=math.inf)
 
@@ -296,12 +323,14 @@ class Map(Replicated, Generic[V]):
                 " before"
             )
         page: list[tuple[int, str, V | None]] = []
-        size = 0
+        size, size_max = 0, _page_bytes_max(self)
         for count, (number, (key, value)) in enumerate(self._changes.items_from(version + 1), 1):
-            version = number
             if key.startswith(prefix):
+                size += logical_size((number, key, value))
+                if page and size > size_max:
+                    break
                 page.append((number, key, value))
-                size += weigh((key, value))
+            version = number
             if size >= PAGE_BYTES or count == PAGE_MAX:
                 break
         due = self._due.first()
@@ -324,7 +353,16 @@ def check_key(key: object) -> None:
         raise ConfigError(f"a key is a text, and not empty; this one is {repr_of(key)}")
 
 
+def _page_bytes_max(machine: Replicated) -> int:
+    """Return the size that a page of several items never exceeds, so that it fits into a frame."""
+    group = machine._trioraft.group
+    # A frame holds the largest entry of the group, and is never smaller than 1 MiB.
+    frame = max(group.config.entry_bytes_max, 1 << 20) if isinstance(group, RaftGroup) else 8 << 20
+    return frame - _ENVELOPE_BYTES
+
+
 def take_page(
+    machine: Replicated,
     items: SortedDict[str, V],
     prefix: str,
     after: str,
@@ -339,13 +377,19 @@ def take_page(
     """
     check_whole("limit", limit, 1, PAGE_MAX)
     page: list[tuple[str, V]] = []
-    size = 0
+    size, size_max = 0, _page_bytes_max(machine)
     for count, (key, value) in enumerate(items.items_from(max(prefix, after)), 1):
         if not key.startswith(prefix):
             break
-        if key != after and is_shown(value):
+        if key == after:
+            continue
+        item_size = logical_size((key, value)) if is_shown(value) else 0
+        # Any key may become the cursor, which travels with the page.
+        if page and size + item_size + logical_size(key) > size_max:
+            return page, page[-1][0]
+        if item_size:
             page.append((key, value))
-            size += weigh((key, value))
+            size += item_size
         if len(page) == limit or size >= PAGE_BYTES or count > PAGE_MAX:
             return page, key
     return page, None
@@ -429,7 +473,10 @@ class ShardedMap(Generic[V]):
     def shard(self, key: str) -> Map[V]:
         """Return the map that has this key, for all that `Map` can do."""
         # NB: a checksum, because `hash` of a text differs from process to process.
-        return self.shards[crc32(key.encode()) % len(self.shards)]
+        given: object = key
+        if not isinstance(given, str):
+            check_key(given)
+        return self.shards[crc32(key.encode(errors="replace")) % len(self.shards)]
 
     async def get(self, key: str) -> V | None:
         """See `Map.get`."""
@@ -442,6 +489,24 @@ class ShardedMap(Generic[V]):
     async def delete(self, key: str) -> bool:
         """See `Map.delete`."""
         return await self.shard(key).delete(key)
+
+    async def set_quota(self, bytes_max: int | None) -> None:
+        """Give each shard an equal share of `bytes_max`; see `Map.set_quota`. A write is rejected
+        when its own shard is full, even if others have room.
+
+        *Cancellation:* some shards may have the new limit, as after an error. Call again.
+        """
+        check_quota(bytes_max)
+        count = len(self.shards)
+        for number, shard in enumerate(self.shards):
+            await shard.set_quota(None if bytes_max is None else (bytes_max + number) // count)
+
+    async def quota(self) -> dict[str, Any]:
+        """Add up all shards; see `Map.quota`. If a shard has no limit, it is None."""
+        quotas = [await shard.quota() for shard in self.shards]
+        limits = [each["limit"] for each in quotas]
+        used = sum(each["used"] for each in quotas)
+        return {"used": used, "limit": None if None in limits else sum(limits)}
 
     async def scan(
         self, prefix: str = "", after: str = "", limit: int = 100
@@ -501,7 +566,7 @@ class Counter(Replicated):
         return self._value
 
 
-class Set(Replicated):
+class Set(WithQuota):
     """Texts, each there once, in their order.
 
     .. code-block:: python
@@ -512,14 +577,21 @@ class Set(Replicated):
     """
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (ConfigError,)
+    _trioraft_counted = ("_items",)
 
     def __init__(self) -> None:
         self._items: SortedDict[str, None] = SortedDict()
 
+    @checked(item=_check_key_size)
     @command
     def add(self, item: str) -> bool:
-        """Add an item. Return False if it was there already."""
+        """Add an item. Return False if it was there already.
+
+        Raises:
+            QuotaExceededError: the set would grow beyond its quota.
+        """
         check_key(item)
+        check_room(self, self._items, item, None)
         is_new = item not in self._items
         self._items[item] = None
         return is_new
@@ -549,5 +621,5 @@ class Set(Replicated):
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[str], str | None]:
         """Return a page of items, and the item after which the next page begins: see `Map.scan`."""
-        page, end = take_page(self._items, prefix, after, limit)
+        page, end = take_page(self, self._items, prefix, after, limit)
         return [item for item, _ in page], end

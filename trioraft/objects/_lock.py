@@ -64,7 +64,7 @@ from .._errors import (
     repr_of,
 )
 from .._tasks import beside
-from ._methods import command, query
+from ._methods import checked, command, query
 from ._replicated import Replicated
 
 LEASE_MIN: Final = 1.0
@@ -106,6 +106,16 @@ def check_text(name: str, value: Any) -> None:
         raise ConfigError(
             f"{name} must be a text of up to {TEXT_MAX} characters, not {repr_of(value)[:TEXT_MAX]}"
         )
+
+
+def check_holder_key(key: Any) -> None:
+    """Raise a `ConfigError` if this is not a key that the holder of a lease could have drawn."""
+    check_whole("key", key, 0, 2**63 - 1)
+
+
+def check_lease(seconds: Any) -> None:
+    """Raise a `ConfigError` if this is not the length of a lease."""
+    check_seconds("a lease", seconds, LEASE_MIN, LEASE_MAX)
 
 
 @asynccontextmanager
@@ -243,6 +253,12 @@ class _Places(Replicated):
         self._taken: dict[str, dict[int, tuple[Any, ...]]] = {}
         """The holders by name and place. The name that was renewed longest ago comes first."""
 
+    @checked(
+        name=partial(check_text, "a name"),
+        owner=partial(check_text, "an owner"),
+        key=check_holder_key,
+        ttl=check_lease,
+    )
     @command
     def _take(
         self, name: str, owner: str, key: int, ttl: float, overdue: list[tuple[str, int, int]]

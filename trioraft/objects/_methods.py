@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -40,10 +40,13 @@ from ._answers import (
     encode_error,
     encode_failure,
     encode_result,
+    encode_unknown,
     is_result,
+    is_unknown,
     open_answer,
 )
-from ._state import pack, unpack
+from ._limits import limits_at
+from ._state import check_depth, pack, unpack
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -56,7 +59,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 class Body:
     """A function that runs on replicas, and the parameters that a caller's arguments must fit."""
 
-    __slots__ = ("_is_plain", "_signature", "_where", "function", "name", "names")
+    __slots__ = ("_is_plain", "_signature", "_where", "checks", "function", "name", "names")
 
     def __init__(self, function: Callable[..., Any]) -> None:
         if not inspect.isfunction(function):
@@ -78,6 +81,8 @@ class Body:
         _, *self.names = self._signature.parameters
         """The parameters behind ``self``."""
         self._where: Final = {name: f"argument {name!r} of {self.name}()" for name in self.names}
+        self.checks: dict[str, Callable[[Any], None]] = {}
+        """By parameter, what its packed argument must pass before it gets into the log."""
         # NB: most bodies are plain. Binding arguments by a signature takes longer than everything
         # else that is done with the arguments.
         self._is_plain: Final = all(
@@ -104,15 +109,33 @@ class Body:
         Raises:
             TypeError: the arguments do not fit.
             WireError: an argument cannot travel; the text names it.
+            ConfigError: an argument fails one of `checks`.
         """
         if self._are_in_order(args, kwargs):
-            return {
+            packed = {
                 name: pack(value, where)
                 for (name, where), value in zip(self._where.items(), args, strict=True)
             }
-        bound = self._signature.bind(None, *args, **kwargs)
-        bound.apply_defaults()
-        return {name: pack(bound.arguments[name], where) for name, where in self._where.items()}
+        else:
+            bound = self._signature.bind(None, *args, **kwargs)
+            bound.apply_defaults()
+            packed = {
+                name: pack(bound.arguments[name], where) for name, where in self._where.items()
+            }
+        for name, check in self.checks.items():
+            check(packed[name])
+        return packed
+
+    def check_packed(self, arguments: dict[str, Any]) -> None:
+        """Check arguments that a client has packed. Its code may be older, or not this library.
+
+        Raises:
+            WireError, ConfigError: as `pack`.
+        """
+        for name, where in self._where.items():
+            check_depth(arguments[name], where)
+        for name, check in self.checks.items():
+            check(arguments[name])
 
     def _are_in_order(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Whether the arguments can be matched with the parameters by position alone."""
@@ -148,13 +171,17 @@ class Blocking:
 class Method(Generic[P, R]):
     """The common part of `Command` and `Query`."""
 
-    def __init__(self, function: Callable[Concatenate[Any, P], R]) -> None:
+    def __init__(self, function: Callable[Concatenate[Any, P], R], version: int) -> None:
         self.body: Final = Body(function)
         """The body whose parameters the caller's arguments must fit."""
         self.name = self.body.function.__name__
         """The name in the log and on the wire."""
         self.feature_level = 0
         """The feature level that a group needs for this method; see `of_library`."""
+        check_version(version)
+        self.newest: Final = version
+        self.bodies: Final[dict[int, Body]] = {version: self.body}
+        """By the version in which each body came."""
         self.__doc__ = function.__doc__
 
     @overload
@@ -183,25 +210,15 @@ class Method(Generic[P, R]):
             return calls.propose(self, args, kwargs)
         return calls.ask(cast("Query[P, R]", self), args, kwargs)
 
-
-class Command(Method[P, R]):
-    """A method that changes the state: applied on every replica, in the order of the log."""
-
-    def __init__(self, function: Callable[Concatenate[Any, P], R], version: int) -> None:
-        super().__init__(function)
-        _check_version(version)
-        self.newest: Final = version
-        self.bodies: Final[dict[int, Body]] = {version: self.body}
-        """By the version in which each body came."""
-
     def version(self, version: int) -> Callable[[F], F]:
-        """Keep what the command did from `version` on, under a name of its own, for logs and nodes
+        """Keep what the method did from `version` on, under a name of its own, for logs and nodes
         that still have that version.
 
         Raises:
-            TypeError: `version` is not below the version of the command, or has a body already.
+            TypeError: `version` is not below the version of the method, or has a body already; or
+                the older body of a query has other parameters than the newest.
         """
-        _check_version(version)
+        check_version(version)
         if version >= self.newest or version in self.bodies:
             raise TypeError(
                 f"{self.name}() has version {sorted(self.bodies)}: an older body cannot have"
@@ -209,25 +226,37 @@ class Command(Method[P, R]):
             )
 
         def keep(function: F) -> F:
-            self.bodies[version] = Body(function)
+            body = Body(function)
+            # The replica that answers chooses the body of a query, after the arguments were packed.
+            if isinstance(self, Query) and body.names != self.body.names:
+                raise TypeError(
+                    f"{body.name}() must have the parameters of the query {self.name}{self.body}"
+                )
+            self.bodies[version] = body
             return function
 
         return keep
 
     def in_use(self, version: int) -> int | None:
-        """The version of the body that a group proposes while it is at `version`; None: the command
-        came later.
+        """The version of the body that a group uses while it is at `version`; None: the method came
+        later.
         """
         if version >= self.newest:
             return self.newest
         return max((number for number in self.bodies if number <= version), default=None)
 
 
+class Command(Method[P, R]):
+    """A method that changes the state: applied on every replica, in the order of the log."""
+
+
 class Query(Method[P, R]):
     """A method that reads the state and changes nothing."""
 
-    def __init__(self, function: Callable[Concatenate[Any, P], R], level: ReadLevel) -> None:
-        super().__init__(function)
+    def __init__(
+        self, function: Callable[Concatenate[Any, P], R], level: ReadLevel, version: int = 1
+    ) -> None:
+        super().__init__(function, version)
         if level not in {"linearizable", "lease", "follower", "stale"}:
             raise TypeError(
                 f"a level of reads is linearizable, lease, follower or stale, not {repr_of(level)}"
@@ -235,7 +264,8 @@ class Query(Method[P, R]):
         self.level: Final = level
 
 
-def _check_version(version: object) -> None:
+def check_version(version: object) -> None:
+    """Raise a `TypeError` if `version` is not the number of a version."""
     if type(version) is not int or version < 1:
         raise TypeError(f"versions are whole numbers from 1 on, not {repr_of(version)}")
 
@@ -268,23 +298,31 @@ def query(function: Callable[Concatenate[Any, P], R], /) -> Query[P, R]: ...
 
 @overload
 def query(
-    *, level: ReadLevel = "linearizable"
+    *, level: ReadLevel = "linearizable", version: int = 1
 ) -> Callable[[Callable[Concatenate[Any, P], R]], Query[P, R]]: ...
 
 
 def query(
-    function: Callable[..., Any] | None = None, /, *, level: ReadLevel = "linearizable"
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    level: ReadLevel = "linearizable",
+    version: int = 1,
 ) -> Any:
     """Make a method of a `Replicated` class a query: ``await counter.get()`` has one replica run
     it, and returns its result.
 
     Args:
         level: which replica answers, and how new its state is: see `RaftGroup.read`.
+        version: the version of the state that the body reads; see `migration`. Until the group is
+            upgraded to it, an older body answers, which is kept as for a command.
 
     Raises:
-        TypeError: the function is no plain method, or the level is none.
+        TypeError: the function is no plain method, or the level or the version is none.
     """
-    return partial(Query, level=level) if function is None else Query(function, level)
+    if function is None:
+        return partial(Query, level=level, version=version)
+    return Query(function, level, version)
 
 
 LIBRARY_PREFIX: Final = "trioraft."
@@ -303,6 +341,21 @@ def of_library(feature_level: int) -> Callable[[M], M]:
 
     def mark(method: M) -> M:
         method.name, method.feature_level = LIBRARY_PREFIX + method.name, feature_level
+        return method
+
+    return mark
+
+
+def checked(**checks: Callable[[Any], None]) -> Callable[[M], M]:
+    """Have arguments of a built-in command checked before they get into the log: at the caller, and
+    at the node that a client asks. Unlike a new check in the body, this needs no feature level.
+
+    Args:
+        checks: by parameter. Each gets the packed argument, and raises `ConfigError`.
+    """
+
+    def mark(method: M) -> M:
+        method.body.checks = checks
         return method
 
     return mark
@@ -402,6 +455,10 @@ class Calls:
         """The group's feature level, as of the entry that is being applied."""
         self.initial: dict[str, Any] = {}
         """The object's attributes as `__init__` left them, packed."""
+        self.quota: int | None = None
+        """The size limit of a built-in collection, in logical bytes. It is replicated state."""
+        self.unknown: Sequence[str] = ()
+        """Attributes of the last restored snapshot that the class does not set."""
 
     # --- on replicas ------------------------------------------------------------------------------
 
@@ -412,13 +469,22 @@ class Calls:
             BaseException: what the body raised, if that is no answer: it tells of this process, or
                 a query does not declare it.
         """
+        retired = self._machine._trioraft_migrations.retired.get(body)
+        if retired is not None and retired <= self.version:
+            return encode_unknown(
+                f"the call is for an older version of {type(self._machine).__name__}, and its state"
+                f" was migrated to version {retired}: run the newer code in the calling program."
+                " Nothing was changed"
+            )
         self._running = Running(threading.get_ident(), body.name, context)
         try:
             result = body.run(self._machine, arguments)
         except Exception as error:  # noqa: BLE001  # `_answer` decides, outside of this block
             raised = error
         else:
-            return encode_result(result, body.name)
+            if context is None:
+                return encode_result(result, body.name)
+            return encode_result(result, body.name, limits_at(self.level).command_result_depth)
         finally:
             self._running = None
         try:
@@ -491,12 +557,16 @@ class Calls:
                 f"{text} version {method.newest}: call upgrade() when all nodes run this code."
                 " Nothing is in the log"
             )
-        return open_answer(
-            await self.carry_out(group, call),
-            self._machine.declared_errors,
-            method.body.name,
-            group.id,
-        )
+        answer = await self.carry_out(group, call)
+        while call.version < method.newest and is_unknown(answer):
+            # A migration overtook the call, so it did not run. Retry with the body now in use.
+            await group.insist(group.read_barrier)
+            newer = self._fit(method, args, kwargs)
+            if newer is None or newer.version == call.version:
+                break
+            call = newer
+            answer = await self.carry_out(group, call)
+        return open_answer(answer, self._machine.declared_errors, method.body.name, group.id)
 
     async def carry_out(self, group: ObjectGroup, call: Call) -> bytes:
         """Have a command applied exactly once; return its answer.

@@ -38,12 +38,14 @@ from ._lock import (
     LEASE_MIN,
     LeaseLostError,
     News,
+    check_holder_key,
+    check_lease,
     check_text,
     give_back,
     keep_lease,
 )
-from ._methods import command, query
-from ._replicated import Replicated
+from ._methods import checked, command, query
+from ._quota import WithQuota, check_room
 from ._state import SortedDict
 
 # NB: commands go by these numbers, so other numbers need other versions of the commands.
@@ -100,7 +102,7 @@ class Record(NamedTuple):
     """Why the last attempt has failed."""
 
 
-class Queue(Replicated, Generic[V]):
+class Queue(WithQuota, Generic[V]):
     """Jobs for any number of workers. Each job is done at least once, and those that have been due
     for longest come first.
 
@@ -129,6 +131,7 @@ class Queue(Replicated, Generic[V]):
         LeaseLostError,
         QueueFullError,
     )
+    _trioraft_counted = ("_jobs", "_dead")
 
     def __init__(self, size: int = 10_000, attempts: int = 5) -> None:
         """
@@ -167,6 +170,7 @@ class Queue(Replicated, Generic[V]):
 
         Raises:
             QueueFullError: the queue has no room.
+            QuotaExceededError: the queue would grow beyond its quota.
             ConfigError: an argument is out of range.
         """
         check_seconds("delay", delay, 0, DELAY_MAX)
@@ -183,7 +187,9 @@ class Queue(Replicated, Generic[V]):
                 " letters"
             )
         id = id or f"{_NAMELESS}{self.context.index}"
-        self._plan(id, Record(body, 0, "", 0, ""), delay)
+        record = Record(body, 0, _place(self.context.time + delay, self.context.index), 0, "")
+        check_room(self, self._jobs, id, tuple(record))
+        self._plan(id, record, delay)
         return id
 
     # --- workers ----------------------------------------------------------------------------------
@@ -262,6 +268,7 @@ class Queue(Replicated, Generic[V]):
         first = self._schedule.first()
         return None if first is None else first[1][0]
 
+    @checked(key=check_holder_key, lease=check_lease)
     @command
     def _take(self, key: int, lease: float) -> tuple[str, V, int, int] | float:
         """Give a worker the job that has been due for longest, and return it. If no job is due,
@@ -359,7 +366,7 @@ class Queue(Replicated, Generic[V]):
             after: the id of the last one that was seen.
             limit: how many to return at most, up to 1,000. Large ones are fewer.
         """
-        page, _ = take_page(self._dead, "", after, limit)
+        page, _ = take_page(self, self._dead, "", after, limit)
         letters = [(id, Record(*one)) for id, one in page]
         return [(id, letter.body, letter.reason) for id, letter in letters]
 
@@ -397,7 +404,7 @@ class Queue(Replicated, Generic[V]):
     def _plan(self, id: str, record: Record, delay: float) -> None:
         """Add a job that is due after some seconds."""
         due = self.context.time + delay
-        place = f"{due:015.3f} {self.context.index:020}"
+        place = _place(due, self.context.index)
         self._jobs[id] = tuple(record._replace(place=place))
         self._schedule[place] = due, id
         if record.key:
@@ -408,3 +415,8 @@ class Queue(Replicated, Generic[V]):
         del self._schedule[record.place]
         self._taken.pop(record.key, None)
         return record
+
+
+def _place(due: float, index: int) -> str:
+    """Return the key of a job in the schedule."""
+    return f"{due:015.3f} {index:020}"

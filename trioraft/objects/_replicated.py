@@ -21,9 +21,10 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import logging
 import re
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, ClassVar, Final, TypeVar, cast
 
@@ -33,7 +34,8 @@ from .._errors import BusyError, ConfigError, VersionError, WireError, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, tells_of_the_process
 from .._types import GroupId, Index
 from ..group import LedView, refuse_generator
-from ._answers import encode_result, encode_unknown, open_answer
+from ._answers import encode_unknown, open_answer
+from ._limits import limits_at
 from ._methods import (
     UPGRADE,
     Body,
@@ -46,6 +48,7 @@ from ._methods import (
     Query,
     Running,
 )
+from ._migrations import UPGRADE_BODY, Migrations, find_migrations
 from ._state import (
     GONE,
     SortedDict,
@@ -58,9 +61,14 @@ from ._state import (
     unpack,
     write_attributes,
 )
+from ._unknown import unknown_attributes
+
+_log = logging.getLogger("trioraft.node")
 
 _SNAPSHOT_MARK: Final = "replicated object"
 _SNAPSHOT_FORMAT: Final = 1
+_QUOTA_FORMAT: Final = 2
+"""Of a snapshot whose head ends with a quota. Objects without one keep writing format 1."""
 
 
 class Replicated(StateMachine):
@@ -94,10 +102,13 @@ class Replicated(StateMachine):
     that tells of this process, and not of the command, stops this replica (`group.failure` says
     why): a `MemoryError`, a `RecursionError`, an `ImportError`, an `OSError` with an `errno`,
     whether declared or not. The same holds if the body turned such an error into another exception.
-    The replica runs the command again when the node starts.
+    The replica runs the command again when the node starts. An `OSError` that reports a number out
+    of range (``EOVERFLOW``, ``ERANGE`` or ``EDOM``) and names no file can only come from the
+    arguments, as in `datetime.fromtimestamp`, so it is a result.
 
     Plain values are None, bool, int of 64 bits, float, str, bytes, and lists, tuples and dicts of
-    them; no container is a key of a dict.
+    them; no container is a key of a dict. An argument nests up to 56 containers deep, and an
+    attribute or a result up to 62.
 
     **Bodies are deterministic.** They depend on the arguments and the attributes, and on nothing
     else: no clock, no randomness, no files, no globals that change, no order of a set. Pass such
@@ -133,7 +144,8 @@ class Replicated(StateMachine):
     of the upgrade may propose an older body for a moment longer, so older bodies must cope with the
     state that newer ones leave. A replica whose code is too old for an entry stops with a
     `VersionError` as the cause, and goes on when it is started with the newer code. Attributes that
-    a version adds get their first value in `__init__`.
+    a version adds get their first value in `__init__`. To rename, convert or drop an attribute,
+    write a `migration`.
     """
 
     __slots__ = ("_trioraft",)
@@ -145,6 +157,7 @@ class Replicated(StateMachine):
 
     _trioraft_methods: ClassVar[dict[str, Command[..., Any] | Query[..., Any]]] = {}
     _trioraft_newest: ClassVar[int] = 1
+    _trioraft_migrations: ClassVar[Migrations] = Migrations([], {})
     _trioraft_taken: ClassVar[frozenset[str]] = frozenset()
 
     _trioraft: Calls
@@ -175,7 +188,9 @@ class Replicated(StateMachine):
             _check_shared(cls)
         _check_errors(cls)
         cls._trioraft_methods = _find_methods(cls)
-        versions = [each.newest for each in commands_of(cls).values()]
+        cls._trioraft_migrations = find_migrations(cls, commands_of(cls).values())
+        versions = [each.newest for each in cls._trioraft_methods.values()]
+        versions += [version for version, _ in cls._trioraft_migrations.steps]
         cls._trioraft_newest = max(versions, default=1)
 
     # --- what users call --------------------------------------------------------------------------
@@ -263,11 +278,12 @@ class Replicated(StateMachine):
             WireError: an attribute has a list or dict that is in the state twice; or, while the
                 view is iterated, an attribute is no plain value. The text names the attribute.
         """
-        return to_records(_freeze(self), type(self).__name__)
+        return _to_records(self, _freeze(self))
 
     def load(self, records: Iterator[Any]) -> None:
         """Replace the state by what `save` yielded, as `StateMachine.restore` does. Attributes that
-        did not exist then get the values that `__init__` gave them.
+        did not exist then get the values that `__init__` gave them. An attribute that the class no
+        longer sets is kept, and reported in the log and in status.
 
         Raises:
             WireError: these are no records of attributes, or none of the attributes is one that
@@ -282,12 +298,15 @@ class Replicated(StateMachine):
                 f" attributes {', '.join(sorted(found))}, of which `__init__` sets none; give"
                 " add_group the class that the group has, or have `__init__` set them, too"
             )
-        attributes = {**initial, **found}
-        write_attributes(
-            self,
-            Replicated,
-            {name: value for name, value in attributes.items() if value is not GONE},
-        )
+        attributes = {
+            name: value for name, value in {**initial, **found}.items() if value is not GONE
+        }
+        write_attributes(self, attributes)
+        calls = self._trioraft
+        unknown = unknown_attributes(type(self), Replicated, initial, found)
+        calls.unknown = [name for name in unknown if name in attributes]
+        for warning in Replicated._trioraft_warnings(self):
+            _log.warning("group %s: %s", "?" if calls.group is None else calls.group.id, warning)
 
     def digest(self) -> Digest | Callable[[], Digest] | None:
         """Return what the state is compared by, as `StateMachine.digest` does; by default, a digest
@@ -303,7 +322,7 @@ class Replicated(StateMachine):
 
     def apply(self, command: Call, context: ApplyContext) -> bytes:
         if command.name == UPGRADE:
-            return _apply_upgrade(self, command.version)
+            return _apply_upgrade(self, command.version, context)
         method = self._trioraft_methods.get(command.name)
         body = method.bodies.get(command.version) if isinstance(method, Command) else None
         if body is None or not body.takes(command.arguments):
@@ -315,7 +334,14 @@ class Replicated(StateMachine):
             case [str(name), dict(arguments)]:
                 method = self._trioraft_methods.get(name)
                 if isinstance(method, Query) and method.body.takes(arguments):
-                    return self._trioraft.run(method.body, arguments, None)
+                    version = method.in_use(self._trioraft.version)
+                    if version is not None:
+                        return self._trioraft.run(method.bodies[version], arguments, None)
+                    return encode_unknown(
+                        f"version {self._trioraft.version} is in use, and {method.body.name}()"
+                        f" needs version {min(method.bodies)}: call upgrade() when all nodes run"
+                        " this code"
+                    )
                 text = (
                     f"the replica that was asked has the code of version {self._trioraft_newest} of"
                     f" {type(self).__name__}"
@@ -340,6 +366,24 @@ class Replicated(StateMachine):
         """Stand in for what `apply` or `query` does around a body that has no group."""
         return contextlib.nullcontext()
 
+    def _trioraft_saves_attributes(self) -> bool:
+        """Whether the object's attributes are its state, as far as the library knows."""
+        return type(self).save is Replicated.save
+
+    def _trioraft_replaced(self) -> None:
+        """Called when a snapshot or a migration has replaced the attributes."""
+
+    def _trioraft_warnings(self) -> Sequence[str]:
+        names = [name for name in self._trioraft.unknown if hasattr(self, name)]
+        if not names:
+            return ()
+        text = (
+            f"the snapshot has state that {type(self).__name__} no longer sets:"
+            f" {repr_of(names)[1:-1]}. It is kept, but the code may not see it. Set it in"
+            " `__init__` again, and rename or drop it with a @migration"
+        )
+        return [text]
+
     def _trioraft_is_local(self, error: BaseException) -> bool:
         """Whether an error of a command's body may have come up on this replica only."""
         return tells_of_the_process(error)
@@ -353,30 +397,41 @@ class Replicated(StateMachine):
     def snapshot(self) -> Iterable[Any]:
         refuse_generator(self, "save")
         mark = [_SNAPSHOT_MARK, _SNAPSHOT_FORMAT, self._trioraft.version]
+        if self._trioraft.quota is not None:
+            mark = [_SNAPSHOT_MARK, _QUOTA_FORMAT, self._trioraft.version, self._trioraft.quota]
         if (type(self).save, type(self).digest) != (Replicated.save, Replicated.digest):
             return LedView([mark], self.save())
         # Copied once, for the records and the digests, because the event loop waits for the copy.
         frozen, name = _freeze(self), type(self).__name__
         return LedView(
-            [mark], to_records(frozen, name), functools.partial(digest_attributes, frozen, name)
+            [mark], _to_records(self, frozen), functools.partial(digest_attributes, frozen, name)
         )
 
     def restore(self, records: Iterator[Any]) -> None:
         match next(records, None):
-            case [str(mark), int(form), int(version)] if mark == _SNAPSHOT_MARK:
+            case [str(mark), int(form), int(version), *rest] if mark == _SNAPSHOT_MARK:
                 pass
             case _:
                 raise WireError(
                     f"this snapshot is none of a replicated object such as {type(self).__name__}"
                 )
-        if form != _SNAPSHOT_FORMAT or version > self._trioraft_newest:
+        if form not in {_SNAPSHOT_FORMAT, _QUOTA_FORMAT} or version > self._trioraft_newest:
             text = f"the snapshot is of version {version} of {type(self).__name__} (format {form})"
             raise VersionError(
                 f"{text}, and the code of this node is at {self._trioraft_newest} (format"
-                f" {_SNAPSHOT_FORMAT})"
+                f" {_QUOTA_FORMAT})"
             )
+        if [*map(type, rest)] != ([int] if form == _QUOTA_FORMAT else []):
+            raise WireError(f"the head of this snapshot does not fit its format, {form}")
         self.load(records)
         self._trioraft.version = version
+        self._trioraft.quota = rest[0] if rest else None
+        self._trioraft_replaced()
+
+
+def _to_records(machine: Replicated, frozen: dict[str, Any]) -> Iterator[Any]:
+    may_split = limits_at(machine._trioraft.level).splits_records
+    return to_records(frozen, type(machine).__name__, may_split=may_split)
 
 
 def _freeze(machine: Replicated) -> dict[str, Any]:
@@ -389,8 +444,8 @@ def _freeze(machine: Replicated) -> dict[str, Any]:
 # --- versions -------------------------------------------------------------------------------------
 
 
-def _apply_upgrade(machine: Replicated, version: int) -> bytes:
-    """Raise the version in use, if the code of this node can follow.
+def _apply_upgrade(machine: Replicated, version: int, context: ApplyContext) -> bytes:
+    """Run the migrations and raise the version in use, if the code of this node can follow.
 
     Raises:
         VersionError: the code is too old, so the group must stop on this node.
@@ -402,8 +457,7 @@ def _apply_upgrade(machine: Replicated, version: int) -> bytes:
             f"{text}, and the code of this node is at version {newest}: start it with the newer"
             " code"
         )
-    machine._trioraft.version = max(machine._trioraft.version, version)
-    return encode_result(machine._trioraft.version, "upgrade")
+    return machine._trioraft.run(UPGRADE_BODY, {"version": version}, context)
 
 
 def _unknown(
@@ -445,7 +499,7 @@ def _check_names(cls: type[Replicated]) -> None:
     """Refuse a class that takes a name of the library's, or makes a command of a method that the
     library calls.
     """
-    own = vars(cls).keys() - {"_trioraft_methods", "_trioraft_newest"}
+    own = vars(cls).keys() - {"_trioraft_methods", "_trioraft_newest", "_trioraft_migrations"}
     taken = sorted((_RESERVED | cls._trioraft_taken) & own)
     if taken:
         text = (
@@ -550,7 +604,7 @@ def _note_beginnings(cls: type[Replicated]) -> None:
     @functools.wraps(init)
     def init_and_note(machine: Replicated, *args: Any, **kwargs: Any) -> None:
         init(machine, *args, **kwargs)
-        if type(machine) is cls and _saves_attributes(machine):
+        if type(machine) is cls and machine._trioraft_saves_attributes():
             with contextlib.suppress(WireError):  # `check_replicated` raises it later
                 machine._trioraft.initial = _pack_state(machine)
 
@@ -584,7 +638,7 @@ def check_replicated(group_id: GroupId, machine: StateMachine) -> None:
             f"the {type(machine).__name__} of group {group_id} is a shallow copy of another object:"
             " make a new one"
         )
-    if _saves_attributes(machine):
+    if machine._trioraft_saves_attributes():
         try:
             state = _pack_state(machine)
         except WireError as error:
@@ -593,11 +647,6 @@ def check_replicated(group_id: GroupId, machine: StateMachine) -> None:
                 " of its own"
             ) from None
         _check_fresh(group_id, machine, state)
-
-
-def _saves_attributes(machine: Replicated) -> bool:
-    """Whether the object's attributes are its state, as far as the library knows."""
-    return type(machine).save is Replicated.save
 
 
 def _pack_state(machine: Replicated) -> dict[str, Any]:
@@ -691,7 +740,8 @@ def check_call(machine: Replicated, command: bytes) -> bool:
         VersionError: the code of this node does not know the command. Each replica would stop at
             it.
         BusyError: the command came in a version that is not in use, as far as this replica knows.
-        WireError: this is no command of a replicated object.
+        WireError: this is no command of a replicated object, or an argument nests too deep.
+        ConfigError: a built-in object does not take this argument.
     """
     call = CallCodec().decode(command)
     if call.name == UPGRADE:
@@ -707,6 +757,7 @@ def check_call(machine: Replicated, command: bytes) -> bool:
             f"{asked} in version {call.version} is not known to the node that was asked: is the"
             " class there another one, or older? Nothing is in the log"
         )
+    body.check_packed(call.arguments)
     if call.version > machine.version_in_use:
         raise BusyError(
             f"version {call.version} of {type(machine).__name__} is not in use yet, as far as the"

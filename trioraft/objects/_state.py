@@ -24,7 +24,8 @@ thousand. A leaf that is shared is copied when it is changed for the first time.
 packed items, and a dict, sorted or not, into records in which keys and values alternate; any other
 value is the only item of its record. The records of one attribute follow each other. An attribute
 that `__init__` has set and a command has deleted has a record without items, so that a restore does
-not bring it back.
+not bring it back. A record that is too large for a snapshot is encoded, and its bytes are spread
+over several records of the form ``PART``.
 
 The file has `SortedDict` first, then the plain values (`freeze`, `pack`, `unpack`), the attributes
 (`read_attributes`, `freeze_attributes`), their records (`to_records`, `from_records`) and their
@@ -43,7 +44,8 @@ from typing import Any, Final, Generic, Self, TypeVar
 from .._errors import WireError, full_name
 from .._machine import StateMachine
 from ..group import Breather
-from ..wire import encode_value
+from ..wire import SNAPSHOT_RECORD_BYTES_MAX, decode_value, encode_value
+from ._limits import DEPTH_MAX, STORED_DEPTH_MAX
 
 K = TypeVar("K", bound=str | int)
 V = TypeVar("V")
@@ -71,7 +73,7 @@ class SortedDict(MutableMapping[K, V]):
     snapshot would show a state that never was.
     """
 
-    __slots__ = ("_bounds", "_leaves", "_length", "_own")
+    __slots__ = ("_bounds", "_bytes", "_leaves", "_length", "_own")
 
     def __init__(self, items: Iterable[tuple[K, V]] = ()) -> None:
         """
@@ -93,12 +95,14 @@ class SortedDict(MutableMapping[K, V]):
         self._length = len(keys)
         self._own = set(self._leaves)
         """The leaves that no copy shares."""
+        self._bytes: int | None = None
+        """The `logical_size` of keys and values. Kept up to date from the first request on."""
 
     def copy(self) -> Self:
         """Return a copy that stays as it is when this dict changes, and the other way round."""
         twin = type(self)()
         twin._leaves, twin._bounds = self._leaves.copy(), self._bounds.copy()
-        twin._length = self._length
+        twin._length, twin._bytes = self._length, self._bytes
         self._own, twin._own = set(), set()
         return twin
 
@@ -125,8 +129,12 @@ class SortedDict(MutableMapping[K, V]):
         leaf = self._change(number)
         place = bisect_left(leaf.keys, key)
         if place < len(leaf.keys) and leaf.keys[place] == key:
+            if self._bytes is not None:
+                self._bytes += logical_size(value) - logical_size(leaf.values[place])
             leaf.values[place] = value
             return
+        if self._bytes is not None:
+            self._bytes += logical_size(key) + logical_size(value)
         leaf.keys.insert(place, key)
         leaf.values.insert(place, value)
         self._length += 1
@@ -142,6 +150,8 @@ class SortedDict(MutableMapping[K, V]):
         number = self._leaf_of(key)
         place = self._place_in(self._leaves[number], key)
         leaf = self._change(number)
+        if self._bytes is not None:
+            self._bytes -= logical_size(leaf.keys[place]) + logical_size(leaf.values[place])
         del leaf.keys[place], leaf.values[place]
         self._length -= 1
         if not leaf.keys and self._bounds:
@@ -154,6 +164,19 @@ class SortedDict(MutableMapping[K, V]):
 
     def __len__(self) -> int:
         return self._length
+
+    def _logical_bytes(self) -> int:
+        """Return the `logical_size` of all keys and values. Only the first call visits them."""
+        if self._bytes is None:
+            self._bytes = sum(map(logical_size, chain.from_iterable(self.items_from())))
+        return self._bytes
+
+    def _growth(self, key: K, value: V) -> int:
+        """Return by how many logical bytes ``self[key] = value`` would grow this dict."""
+        try:
+            return logical_size(value) - logical_size(self[key])
+        except KeyError:
+            return logical_size(key) + logical_size(value)
 
     def _leaf_of(self, key: K) -> int:
         """Return the number of the leaf where `key` is, or would be."""
@@ -181,9 +204,6 @@ class SortedDict(MutableMapping[K, V]):
 
 # --- plain values ---------------------------------------------------------------------------------
 
-DEPTH_MAX: Final = 56
-"""How deep values may nest: as deep as CBOR allows here, less what is put around the values."""
-
 # What a packed list begins with: its kind.
 LIST: Final = 0
 TUPLE: Final = 1
@@ -196,7 +216,7 @@ _UNCHANGING: Final = _SCALARS | {int}
 _PLAIN: Final = "None, bool, int of 64 bits, float, str, bytes, or a list, tuple or dict of them"
 
 
-def freeze(value: Any, where: str, seen: set[int], depth: int = DEPTH_MAX) -> Any:
+def freeze(value: Any, where: str, seen: set[int], depth: int = STORED_DEPTH_MAX) -> Any:
     """Copy the lists and dicts in a value, which are what could change. A value that is not plain
     stays as it is, and `pack` refuses it later.
 
@@ -225,8 +245,11 @@ def freeze(value: Any, where: str, seen: set[int], depth: int = DEPTH_MAX) -> An
     return value.copy() if kind is SortedDict else value
 
 
-def pack(value: Any, where: str, depth: int = DEPTH_MAX) -> Any:
+def pack(value: Any, where: str, depth_max: int = DEPTH_MAX, depth: int = 0) -> Any:
     """Copy a value into one that CBOR can carry.
+
+    Args:
+        depth: how many containers are around `value`. They count toward `depth_max`.
 
     Raises:
         WireError: `value`, or something inside it, is no plain value; the text begins with `where`.
@@ -234,24 +257,60 @@ def pack(value: Any, where: str, depth: int = DEPTH_MAX) -> Any:
     kind = type(value)
     if kind in _SCALARS or (kind is int and _INT_MIN <= value <= _INT_MAX):
         return value
-    if depth == 0:
-        raise WireError(f"{where}: nested more than {DEPTH_MAX} deep")
+    if depth == depth_max:
+        raise WireError(f"{where}: nested more than {depth_max} deep")
+    depth += 1
     if kind is dict:
         check_keys(value, where)
         if _are_scalars(value.values()):
             return value.copy()
-        return {key: pack(item, where, depth - 1) for key, item in value.items()}
+        return {key: pack(item, where, depth_max, depth) for key, item in value.items()}
     if kind is list or kind is tuple:
         tag = TUPLE if kind is tuple else LIST
         if _are_scalars(value):
             return [tag, *value]
-        return [tag, *[pack(item, where, depth - 1) for item in value]]
+        return [tag, *[pack(item, where, depth_max, depth) for item in value]]
     if kind is SortedDict:
-        return [
-            SORTED,
-            *[pack(part, where, depth - 1) for item in value.items_from() for part in item],
-        ]
+        parts = chain.from_iterable(value.items_from())
+        return [SORTED, *[pack(part, where, depth_max, depth) for part in parts]]
     raise WireError(f"{where}: must be {_PLAIN}, not {_describe(value)}")
+
+
+def check_depth(packed: Any, where: str, depth: int = 0) -> None:
+    """Check an argument that another process has packed, as `pack` would have.
+
+    Raises:
+        WireError: it nests too deep; the text begins with `where`.
+    """
+    if type(packed) is list or type(packed) is dict:
+        if depth == DEPTH_MAX:
+            raise WireError(f"{where}: nested more than {DEPTH_MAX} deep")
+        for item in packed.values() if type(packed) is dict else packed:
+            if type(item) not in _UNCHANGING:
+                check_depth(item, where, depth + 1)
+
+
+_HEAD_BYTES: Final = 9
+"""The longest head of a CBOR item."""
+
+
+def logical_size(value: Any) -> int:
+    """Return the size of a value as quotas count it. Its packed encoding is never larger.
+
+    Whether a command exceeds a quota depends on this, so a change needs a new feature level.
+    """
+    kind = type(value)
+    if kind is str:
+        return _HEAD_BYTES + len(value if value.isascii() else value.encode(errors="replace"))
+    if kind is bytes:
+        return _HEAD_BYTES + len(value)
+    if kind is tuple or kind is list:
+        return _HEAD_BYTES + sum(map(logical_size, value))
+    if kind is dict:
+        return _HEAD_BYTES + sum(map(logical_size, value)) + sum(map(logical_size, value.values()))
+    if kind is SortedDict:
+        return _HEAD_BYTES + sum(map(logical_size, chain.from_iterable(value.items_from())))
+    return _HEAD_BYTES
 
 
 def check_keys(value: dict[Any, Any], where: str) -> None:
@@ -309,6 +368,9 @@ def _describe(value: Any) -> str:
 _PIECE_BYTES: Final = 64 << 10
 """A record ends when its items have about this many bytes."""
 
+_PART_BYTES: Final = 1 << 20
+"""The size of the parts of a record that is too large for a snapshot."""
+
 _DIGESTED_ITEMS: Final = 256
 """How many items of a list or dict are encoded at once. NB: the digest depends on this number, so
 it must be equal on all nodes.
@@ -324,9 +386,10 @@ class _Form(IntEnum):
     DICT = 2
     GONE = 3
     SORTED = 4
+    PART = 5
 
 
-def read_attributes(machine: StateMachine, library: type) -> dict[str, Any]:
+def read_attributes(machine: StateMachine, library: type = StateMachine) -> dict[str, Any]:
     """The attributes that the user's classes have set, in `__dict__` or in slots; `library` is the
     class whose own slots are left out.
     """
@@ -340,9 +403,9 @@ def read_attributes(machine: StateMachine, library: type) -> dict[str, Any]:
     return attributes
 
 
-def write_attributes(machine: StateMachine, library: type, attributes: dict[str, Any]) -> None:
+def write_attributes(machine: StateMachine, attributes: dict[str, Any]) -> None:
     """Replace all attributes of the user's classes by these."""
-    slots = _slots(type(machine), library)
+    slots = _slots(type(machine), StateMachine)
     for name in slots:
         if name not in attributes and hasattr(machine, name):
             object.__delattr__(machine, name)
@@ -360,7 +423,7 @@ def _slots(kind: type, library: type) -> set[str]:
             continue
         names = base.__dict__.get("__slots__", ())
         for name in (names,) if isinstance(names, str) else names:
-            if name not in {"__dict__", "__weakref__"}:
+            if name not in {"__dict__", "__weakref__", "_trioraft"}:
                 hidden = name.startswith("__") and not name.endswith("__")
                 found.add(f"_{base.__name__.lstrip('_')}{name}" if hidden else name)
     return found
@@ -386,31 +449,52 @@ def pack_attributes(attributes: dict[str, Any], owner: str) -> dict[str, Any]:
         WireError: an attribute is no plain value; the text names it.
     """
     return {
-        name: pack(value, f"attribute {name!r} of {owner}") for name, value in attributes.items()
+        name: pack(value, f"attribute {name!r} of {owner}", STORED_DEPTH_MAX)
+        for name, value in attributes.items()
     }
 
 
-def to_records(frozen: dict[str, Any], owner: str) -> Iterator[Any]:
+def to_records(frozen: dict[str, Any], owner: str, *, may_split: bool = True) -> Iterator[Any]:
     """Make the records of a frozen state. For a worker thread.
+
+    Args:
+        may_split: write a record that is too large for a snapshot in parts.
 
     Raises:
         WireError: an attribute is no plain value; the text names it.
     """
+    for record, size in _records(frozen, owner):
+        # `weigh` counts characters, and UTF-8 needs up to four bytes for each.
+        if may_split and size > SNAPSHOT_RECORD_BYTES_MAX // 8:
+            data = encode_value(record)
+            if len(data) > SNAPSHOT_RECORD_BYTES_MAX:
+                for start in range(0, len(data), _PART_BYTES):
+                    end = start + _PART_BYTES
+                    yield [record[0], _Form.PART.value, [data[start:end], end >= len(data)]]
+                continue
+        yield record
+
+
+def _records(frozen: dict[str, Any], owner: str) -> Iterator[tuple[list[Any], int]]:
+    """Yield each record with the weight of its items."""
     for name, value in frozen.items():
         where = f"attribute {name!r} of {owner}"
         kind = type(value)
         if value is GONE:
-            yield [name, _Form.GONE.value, []]
+            yield [name, _Form.GONE.value, []], 0
         elif kind is dict or kind is SortedDict:
             form = _Form.DICT if kind is dict else _Form.SORTED
-            items = ((key, pack(item, where, DEPTH_MAX - 1)) for key, item in _pairs(value, where))
+            items = (
+                (pack(key, where), pack(item, where, STORED_DEPTH_MAX, 1))
+                for key, item in _pairs(value, where)
+            )
             yield from _pieces(name, form, items)
         elif kind is list or kind is tuple:
             tag = TUPLE if kind is tuple else LIST
-            parts = ((pack(item, where, DEPTH_MAX - 1),) for item in value)
+            parts = ((pack(item, where, STORED_DEPTH_MAX, 1),) for item in value)
             yield from _pieces(name, _Form.LIST, chain([(tag,)], parts))
         else:
-            yield [name, _Form.VALUE.value, [pack(value, where)]]
+            yield [name, _Form.VALUE.value, [pack(value, where)]], weigh(value)
 
 
 def _pairs(value: dict[Any, Any] | SortedDict[Any, Any], where: str) -> Iterable[tuple[Any, Any]]:
@@ -454,12 +538,14 @@ def _digest(value: Any, where: str, breather: Breather) -> bytes:
     else:
         parts = iter((value,))
     for part in parts:
-        digest.update(encode_value(pack(part, where)))
+        digest.update(encode_value(pack(part, where, STORED_DEPTH_MAX)))
         breather.breathe()
     return digest.digest()
 
 
-def _pieces(name: str, form: _Form, parts: Iterator[tuple[Any, ...]]) -> Iterator[Any]:
+def _pieces(
+    name: str, form: _Form, parts: Iterator[tuple[Any, ...]]
+) -> Iterator[tuple[list[Any], int]]:
     """Distribute the parts of a list or dict over records."""
     items: list[Any] = []
     size = 0
@@ -468,24 +554,30 @@ def _pieces(name: str, form: _Form, parts: Iterator[tuple[Any, ...]]) -> Iterato
         items.extend(part)
         size += sum(map(weigh, part))
         if size >= _PIECE_BYTES:
-            yield [name, form.value, items]
+            yield [name, form.value, items], size
             items, size, is_first = [], 0, False
     if items or is_first:
-        yield [name, form.value, items]
+        yield [name, form.value, items], size
 
 
-def weigh(value: Any) -> int:
+def weigh(value: Any, is_deep: bool = False) -> int:
     """About how many bytes a value takes up. NB: the state of `Map` depends on it, so it must be
     equal on all nodes.
+
+    Args:
+        is_deep: count the contents of a `SortedDict`, too.
     """
     kind = type(value)
     if kind is str or kind is bytes:
         return len(value) + 3
-    if kind is list or kind is tuple:
-        return sum(map(weigh, value)) + 3
-    if kind is dict:
-        return sum(map(weigh, value)) + sum(map(weigh, value.values())) + 3
-    return 9
+    if kind is dict or (is_deep and kind is SortedDict):
+        value = chain(value, value.values())
+    elif kind is not list and kind is not tuple:
+        return 9
+    size = 3
+    for item in value:
+        size += weigh(item, is_deep)
+    return size
 
 
 def from_records(records: Iterator[Any]) -> dict[str, Any]:
@@ -495,7 +587,7 @@ def from_records(records: Iterator[Any]) -> dict[str, Any]:
         WireError: these are other records.
     """
     packed: dict[str, Any] = {}
-    for record in records:
+    for record in _join_parts(records):
         match record:
             case [str(name), _Form.GONE, []]:
                 packed[name] = GONE
@@ -516,3 +608,21 @@ def from_records(records: Iterator[Any]) -> dict[str, Any]:
                     "a record of a snapshot that is none of a replicated object's attributes"
                 )
     return {name: unpack(value) for name, value in packed.items()}
+
+
+def _join_parts(records: Iterator[Any]) -> Iterator[Any]:
+    """Put the records together again that `to_records` has split."""
+    parts: list[bytes] = []
+    for record in records:
+        match record:
+            case [str(), _Form.PART, [bytes(part), bool(is_last)]]:
+                parts.append(part)
+                if is_last:
+                    data, parts = b"".join(parts), []
+                    yield decode_value(data)
+            case _ if parts:
+                break
+            case _:
+                yield record
+    if parts:
+        raise WireError("a record of a snapshot lacks its last part")

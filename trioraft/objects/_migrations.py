@@ -1,0 +1,174 @@
+"""`@migration`: changes of the in-memory state that run at the entry that upgrades a group.
+
+`__init__` builds the state of version 1, and migrations lead from there to each later version. So a
+replica that replays an empty log and one that restores a snapshot of any version end up equal.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from .._errors import WireError, explain
+from .._machine import StateMachine
+from ..wire import decode_value, encode_value
+from ._methods import Body, Command, check_version
+from ._state import SortedDict, freeze_attributes, read_attributes, to_records, write_attributes
+
+if TYPE_CHECKING:
+    from ._replicated import Replicated
+
+F = TypeVar("F", bound=Callable[[Any], None])
+
+_MARK: Final = "_trioraft_migrates_to"
+
+
+class MigrationError(Exception):
+    """A migration failed. The caller of `upgrade` gets it as a `CommandFailedError`."""
+
+
+def migration(*, version: int) -> Callable[[F], F]:
+    """Make a method of a `Replicated` class convert the state when the group reaches `version`.
+
+    The method runs once on every replica, at the log entry of `Replicated.upgrade`, and follows the
+    rules for the bodies of commands. It may rename, convert, add and delete attributes:
+
+    .. code-block:: python
+
+        def __init__(self) -> None:
+            self.money = {}  # the state of version 1, from which each log is replayed
+
+        @migration(version=2)
+        def _rename(self) -> None:
+            self.balances = self.money
+            del self.money
+
+    An upgrade over several versions runs their migrations in order. If one raises, or leaves state
+    that no snapshot could hold, `upgrade` raises `CommandFailedError`, and state and version stay
+    as they were. Never add or change a migration for a version that a group has reached.
+
+    Raises:
+        TypeError: `version` is below 2, or the method has parameters other than ``self``.
+    """
+    check_version(version)
+    if version == 1:
+        raise TypeError("`__init__` builds the state of version 1: migrations begin at version 2")
+
+    def mark(function: F) -> F:
+        body = Body(function)
+        if body.names:
+            raise TypeError(f"{body.name}() is a migration, so it takes no parameter but `self`")
+        setattr(function, _MARK, version)
+        return function
+
+    return mark
+
+
+def is_migration(value: object) -> bool:
+    """Whether an attribute of a class is marked by `migration`."""
+    return _MARK in getattr(value, "__dict__", ())
+
+
+class Migrations(NamedTuple):
+    """The migrations of a class, and the command bodies that they make obsolete."""
+
+    steps: list[tuple[int, Callable[[Any], None]]]
+    """Version and function, in the order in which they run."""
+    retired: dict[Body, int]
+    """For each older body, the version from which the state has a layout that it does not know."""
+
+
+def find_migrations(cls: type[Replicated], commands: Iterable[Command[..., Any]]) -> Migrations:
+    """Collect the migrations of a class. Within a version, those of base classes come first.
+
+    Raises:
+        TypeError: the class stores its state by itself.
+    """
+    members = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
+    steps = [(getattr(value, _MARK), value) for value in members.values() if is_migration(value)]
+    steps.sort(key=lambda step: step[0])
+    if steps and cls.store_state is not StateMachine.store_state:
+        raise TypeError(
+            f"{steps[0][1].__qualname__}(): @migration is for state in attributes. Put the"
+            " migrations of a database into `schema`"
+        )
+    retired = {}
+    for method in commands:
+        for older, newer in itertools.pairwise(sorted(method.bodies)):
+            if later := [version for version, _ in steps if version >= newer]:
+                retired[method.bodies[older]] = later[0]
+    return Migrations(steps, retired)
+
+
+def _upgrade(machine: Replicated, version: int) -> int:
+    """Run the migrations up to `version`, all or none. Return the version in use.
+
+    Raises:
+        MigrationError: one has failed. It is the cause of this error.
+    """
+    calls, before = machine._trioraft, machine._trioraft.version
+    steps = [step for step in machine._trioraft_migrations.steps if before < step[0] <= version]
+    if steps:
+        roll_back, doing = None, "copying the state"
+        try:
+            roll_back = _keep_state(machine)
+            for number, function in steps:
+                calls.version = number - 1
+                doing = f"{function.__qualname__}(), the migration to version {number},"
+                function(machine)
+            doing = "checking the migrated state"
+            _check_state(machine)
+        except Exception as error:
+            calls.version = before
+            if roll_back is not None:
+                roll_back()
+            raise MigrationError(
+                f"{doing} failed: {explain(error)}. Nothing was changed, and the group stays at"
+                f" version {before}"
+            ) from error
+        finally:
+            machine._trioraft_replaced()
+    calls.version = max(before, version)
+    return calls.version
+
+
+UPGRADE_BODY: Final = Body(_upgrade)
+"""What replicas run for an upgrade entry. Its errors are results by the rules for any command."""
+
+
+def _keep_state(machine: Replicated) -> Callable[[], None]:
+    """Copy the state, and return a function that puts the copy in its place."""
+    if not machine._trioraft_saves_attributes():
+        records = [encode_value(record) for record in machine.save()]
+        return lambda: machine.load(map(decode_value, records))
+    attributes = read_attributes(machine)
+    # The values in a `SortedDict` never change, so its cheap copy is enough.
+    copies = {id(value): value.copy() for value in attributes.values() if type(value) is SortedDict}
+    return partial(write_attributes, machine, copy.deepcopy(attributes, copies))
+
+
+def _check_state(machine: Replicated) -> None:
+    """Check that a snapshot would bring back the state as it is.
+
+    Raises:
+        WireError: it would not; the text names the attribute.
+    """
+    if not machine._trioraft_saves_attributes():
+        for record in machine.save():
+            encode_value(record)
+        return
+    attributes, owner = read_attributes(machine), type(machine).__name__
+    seen: dict[int, str] = {}
+    for name, value in attributes.items():
+        if type(value) is SortedDict:
+            if seen.setdefault(id(value), name) != name:
+                raise WireError(f"{seen[id(value)]!r} and {name!r} are the same SortedDict")
+            if any(one >= other for one, other in itertools.pairwise(value)):
+                raise WireError(f"the SortedDict {name!r} was built from items that are not sorted")
+    # A `SortedDict` may hold millions of values: the background check of the state covers these.
+    small = {name: value for name, value in attributes.items() if type(value) is not SortedDict}
+    for record in to_records(freeze_attributes(small, owner), owner):
+        encode_value(record)

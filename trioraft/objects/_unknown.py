@@ -1,0 +1,110 @@
+"""Finds attributes in a snapshot that the class no longer sets, such as one that was renamed.
+
+An attribute is known if `__init__` has set it, or if the code of the class assigns to it anywhere:
+commands may create attributes. The bytecode tells which names are assigned.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+from collections.abc import Collection, Iterable, Iterator
+from types import CodeType, FunctionType
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from ._methods import Method
+from ._migrations import is_migration
+
+_SETTERS: Final = frozenset({"setattr", "__setattr__"})
+_NAMESPACES: Final = frozenset({"vars", "__dict__"})
+
+
+class _Assigned(NamedTuple):
+    names: frozenset[str]
+    is_dynamic: bool
+    """Whether the code also sets attributes whose names it computes."""
+
+
+_BY_CLASS: Final = WeakKeyDictionary[type, _Assigned]()
+
+
+def unknown_attributes(
+    kind: type, library: type, initial: Collection[str], found: Collection[str]
+) -> list[str]:
+    """Return the names in `found` that the class does not set.
+
+    Args:
+        library: the base class whose code does not count.
+        initial: the attributes that `__init__` has set.
+        found: the attributes of a snapshot.
+    """
+    extra = {*found} - {*initial}
+    if not extra:
+        return []
+    if kind not in _BY_CLASS:
+        _BY_CLASS[kind] = _scan([base for base in kind.__mro__ if base not in library.__mro__])
+    names, is_dynamic = _BY_CLASS[kind]
+    # With computed names, any attribute may be legitimate. Then only the sign of a rename counts:
+    # the snapshot also lacks an attribute that `__init__` sets.
+    if is_dynamic and {*initial} <= {*found}:
+        return []
+    return sorted(extra - names)
+
+
+def _scan(classes: list[type]) -> _Assigned:
+    members = [item for base in classes for item in vars(base).items()]
+    names = {name for name, value in members if isinstance(value, functools.cached_property)}
+    is_dynamic = False
+    for function in _functions(value for _, value in members):
+        codes = list(_codes(function.__code__))
+        steps = [step for code in codes for step in dis.get_instructions(code)]
+        names |= {step.argval for step in steps if step.opname == "STORE_ATTR"}
+        # A migration uses `vars(self)` to drop an attribute that not every replica may have.
+        markers = _SETTERS if is_migration(function) else _SETTERS | _NAMESPACES
+        is_later = function.__name__ not in {"__init__", "__setattr__"}
+        if is_later and any(markers.intersection(code.co_names) for code in codes):
+            is_dynamic = True
+            names |= {each for code in codes for each in code.co_consts if type(each) is str}
+    return _Assigned(frozenset(names), is_dynamic)
+
+
+def _functions(members: Iterable[object]) -> set[FunctionType]:
+    """Return the functions behind the members of a class, and the global functions that they call
+    within their top-level package.
+    """
+    found: set[FunctionType] = set()
+    todo = list(members)
+    while todo:
+        value = todo.pop()
+        if isinstance(value, Method):
+            todo += [body.function for body in value.bodies.values()]
+        elif isinstance(value, property):
+            todo += [value.fget, value.fset]
+        elif isinstance(value, staticmethod | classmethod):
+            todo.append(value.__func__)
+        elif isinstance(value, FunctionType) and value not in found:
+            found.add(value)
+            todo.append(getattr(value, "__wrapped__", None))
+            used = [
+                value.__globals__.get(name)
+                for code in _codes(value.__code__)
+                for name in code.co_names
+            ]
+            todo += [
+                each
+                for each in used
+                if isinstance(each, FunctionType) and _package(each) == _package(value)
+            ]
+    return found
+
+
+def _package(function: FunctionType) -> str:
+    return str(function.__module__).partition(".")[0]
+
+
+def _codes(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _codes(constant)
