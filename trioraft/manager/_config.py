@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
 
 import attrs
 
-from .._errors import ConfigError, checked_node, repr_of, seconds, whole
+from .._errors import ConfigError, checked_node, repr_of, seconds, truth, whole
 from .._machine import StateMachine
 from .._types import GroupId, NodeId
 from ..core import ENTRY_BYTES_LIMIT, GroupConfig, Timing
@@ -87,6 +87,11 @@ class MultiRaftConfig:
     """Limit for each of three steps of a stop: other nodes take over the groups that this node
     leads (at most one election timeout), a blocking machine finishes its batch, and the peers
     acknowledge that the groups have stopped.
+    """
+
+    ready_after_replay: bool = attrs.field(default=True, validator=truth)
+    """After a start, ``/health/ready`` fails until the open groups have replayed their committed
+    logs, and keeps failing if one of them stopped on the way. False: it ignores the groups.
     """
 
     def __attrs_post_init__(self) -> None:

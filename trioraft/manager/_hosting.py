@@ -40,6 +40,7 @@ from ..wire import RECORD_HEADER_SIZE, PulseLine, RequestKind, encode_value
 from ._address_book import PeerRecords
 from ._config import Given, PlacementConfig
 from ._directory import DIRECTORY_CLASS, Directory
+from ._startup import Startup
 
 _log = logging.getLogger("trioraft.node")
 
@@ -66,6 +67,10 @@ class Hosting:
         """Groups that are being opened or removed at this moment. No message starts them."""
         self.openings: Final = Openings(ring)
         self._unusable: dict[GroupId, Exception] = {}
+        # Why the last attempt of a caller to open a group failed. A caller may try again.
+        self._rejected: dict[GroupId, Exception] = {}
+        self._awaits_replay = given.config.ready_after_replay
+        self.startup: Startup  # since `begin`
         self._home = Home()
         self._host: Host | None = None
         self._nursery: trio.Nursery | None = None
@@ -73,7 +78,9 @@ class Hosting:
     def begin(self, host: Host, nursery: trio.Nursery) -> None:
         """Groups can run from now on, until `nursery` is cancelled."""
         self._host, self._nursery = host, nursery
+        self.startup = Startup(self, host, is_awaited=self._awaits_replay)
         nursery.start_soon(self._close_groups)
+        nursery.start_soon(self.startup.run)
 
     async def _close_groups(self) -> None:
         """Close all groups when the node stops. Most of them have no task that would do it."""
@@ -163,6 +170,26 @@ class Hosting:
             if not self.reserved[group_id]:
                 del self.reserved[group_id]
 
+    @contextmanager
+    def opening(self, group_id: GroupId) -> Iterator[None]:
+        """Report an error of the block, which opens a group, in the status and the readiness of the
+        node: the program may catch the error and run without a replica that its peers count on.
+        """
+        try:
+            yield
+        except Exception as error:
+            if (
+                self._host is not None
+                and not self.is_stopping
+                and self.key_of(group_id) is not None
+                and group_id not in self.opened
+                and group_id not in self.reserved
+            ):
+                self._rejected[group_id] = error
+                self.startup.not_opened(group_id, error)
+                self._host.doubt(group_id)
+            raise
+
     def failure_of(self, group_id: GroupId) -> BaseException | None:
         """Return why a group of this node does not run, although it should; None: it runs, or waits
         until it is needed.
@@ -172,7 +199,7 @@ class Hosting:
         if group_id in self._unusable:
             return self._unusable[group_id]
         found = self._storage.recovered.get(group_id)
-        return None if found is None else found.failure
+        return None if found is None else found.failure or self._rejected.get(group_id)
 
     def find_trouble(self, group_id: GroupId) -> Trouble | None:
         """Return the worst trouble of a group, as far as its replica here knows; None also for a
@@ -238,10 +265,11 @@ class Hosting:
             raise found.failure
         if self.is_stopping:
             raise GroupStoppedError(group_id)
-        self.check_frames(group_id, self.config)
-        machine = self.make_machine(group_id)
-        self.place(found, machine)
-        group = self.start(found, machine, self.config)
+        with self.opening(group_id):
+            self.check_frames(group_id, self.config)
+            machine = self.make_machine(group_id)
+            self.place(found, machine)
+            group = self.start(found, machine, self.config)
         if self._nursery is not None and self.config.entry_bytes_max < self._allowed_before:
             self._nursery.start_soon(self._check_log, group)
         return group
@@ -355,6 +383,8 @@ class Hosting:
         self._host.counters.groups_touched += 1
         self._host.doubt(group.id)  # it has no leader yet
         self.opened[group.id] = self.running[group.id] = group
+        self._rejected.pop(group.id, None)
+        self.startup.opened(group)
         driver.start(self._nursery)
         return group
 
@@ -365,6 +395,9 @@ class Hosting:
         self._unusable.pop(group_id, None)
         if group is not None and self.opened.get(group_id) is group:
             del self.opened[group_id]
+        if group_id not in self.opened:
+            self._rejected.pop(group_id, None)
+            self.startup.removed(group_id)
 
 
 def classes_of(placement: PlacementConfig | None) -> dict[str, type[StateMachine]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from types import MappingProxyType
 from typing import Final, TypeVar, cast
 
@@ -217,6 +218,18 @@ class MultiRaftManager:
             log_memory=self._node.log_memory,
         )
 
+    async def mark_ready(self) -> None:
+        """Let ``/health/ready`` pass although groups have not replayed their logs, or stopped while
+        they did. This lasts until the node stops. The groups stay as they are, and the status still
+        reports them. The other conditions of readiness still apply.
+
+        *Cancellation:* nothing has changed.
+        """
+        self._home.check()
+        await trio.lowlevel.checkpoint()
+        self._hosting.startup.override()
+        self._lookout.chronicle.changed()
+
     async def add_group(
         self,
         group_id: GroupId,
@@ -265,6 +278,20 @@ class MultiRaftManager:
         *Cancellation:* a new group may have been created on disk; calling again opens it.
         """
         self._home.check()
+        # An id of the wrong type may not even be hashable. It is rejected below.
+        with self._hosting.opening(group_id) if type(group_id) is int else nullcontext():
+            return await self._add_group(group_id, machine, members, join, config, incarnation)
+
+    async def _add_group(
+        self,
+        group_id: GroupId,
+        machine: StateMachine | None,
+        members: Iterable[NodeId],
+        join: bool,
+        config: GroupConfig | None,
+        incarnation: int,
+    ) -> RaftGroup:
+        _check_flag("join", join)
         voters = None if join else frozenset(members)
         if join and members:
             raise ConfigError(
@@ -337,6 +364,7 @@ class MultiRaftManager:
         start.
         """
         self._home.check()
+        _check_flag("force", force)
         found, group = self._storage.recovered.get(group_id), self._hosting.opened.get(group_id)
         if found is not None and found.tombstone is not None:
             # The first caller may have been cancelled. Write the tombstone again, so that it is
@@ -725,7 +753,7 @@ class MultiRaftManager:
         voters = None if founders is None else frozenset(founders)
         if voters is not None:
             self._check_members(group_id, voters)
-        with self._hosting.reserve(group_id):
+        with self._hosting.opening(group_id), self._hosting.reserve(group_id):
             await self._open_or_create(key, voters, class_name)
             machine = self._hosting.make_machine(group_id)
             return await self._start(group_id, machine, self._hosting.config)
@@ -776,6 +804,12 @@ class MultiRaftManager:
                     " comes back to the one that is there"
                 )
         await self._storage.create_group(record)
+
+
+def _check_flag(name: str, value: object) -> None:
+    """Reject text in place of a boolean: ``"false"`` from an environment variable is true."""
+    if isinstance(value, str | bytes):
+        raise ConfigError(f"`{name}` must be True or False, not {repr_of(value)}")
 
 
 def _are_node_ids(nodes: object) -> bool:

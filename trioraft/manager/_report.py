@@ -221,7 +221,7 @@ def why_not_ready(manager: MultiRaftManager) -> str | None:
         return f"the disk: {disk}"
     if _is_cut_off(manager, manager._peers.status(manager._clock.now())):
         return "no other node is heard"
-    return None
+    return manager._hosting.startup.why_not_ready()
 
 
 def _is_cut_off(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> bool:
@@ -271,6 +271,13 @@ def _problems(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> Ite
         )
         yield _problem("alone", title, text, is_failure=True)
     yield from _group_problems(manager, "groups-stuck")
+    if stopped := manager._hosting.startup.stopped:
+        text = (
+            f"group {min(stopped)} failed to open or to replay its log after the start, so"
+            " /health/ready fails: if this node runs a new release, roll it back. To continue"
+            " without the group, run `trioraft mark-ready`"
+        )
+        yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
     for node_id, peer in sorted(peers.items()):
         if not peer.live and not is_alone:
             yield _problem("node", *_describe_silence(manager, node_id, peer))
