@@ -33,9 +33,10 @@ The exit code is 0 if all is well, 1 if something is wrong, and 2 for wrong usag
 something cannot be read or reached.
 
 **How to read the files.** `_main` has all commands with their arguments, and turns errors into exit
-codes. `_output` has the functions with which all commands print. Each other file is about some of
-the commands: `_node` about those that ask running nodes, `_backup` about ``backup`` and
-``restore``, and `_inspect`, `_fsck`, `_recover` and `_certificates` about those of their names.
+codes. `_arguments` parses what users type, `_output` has the functions with which all commands
+print, and `_pem` edits certificate files. Each other file is about some of the commands: `_node`
+about those that ask running nodes, `_backup` about ``backup`` and ``restore``, and `_inspect`,
+`_fsck`, `_recover` and `_certificates` about those of their names.
 ``docs/commands.md``, ``docs/tools.md``, ``docs/tls.md`` and ``docs/recovery.md`` are the manuals.
 """
 

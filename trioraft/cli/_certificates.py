@@ -7,10 +7,10 @@ clients. ``docs/tls.md`` is the manual.
   stricter checks of Python 3.13 ask for (`ssl.VERIFY_X509_STRICT`).
 - Renewing keeps key and names. So one file changes, and the key never leaves its machine. A renewed
   authority has the same key too: what it signed before stays good.
-- No file is replaced unless the caller asks for it, and a file is always whole.
+- No file is replaced unless the caller asks for it, and never one that holds something else too.
 
-This is the only file that imports ``cryptography``. The parts, in this order: the commands; the
-authority; how certificates are made; files.
+Only this file and `_pem` import ``cryptography``. The parts, in this order: the commands; the
+authority; how certificates are made; new files.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import os
 import re
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
@@ -38,6 +39,7 @@ from ..transport import PeerName
 from ..wire import check_cluster_id
 from ._node import FILES
 from ._output import tell
+from ._pem import PemFile, check_replaceable, pem_of, read, write
 
 AUTHORITY, AUTHORITY_KEY = "authority.pem", "authority.key"
 CERTIFICATE, KEY, AUTHORITIES = FILES
@@ -50,6 +52,8 @@ _END: Final = "/authority"
 _DAYS_MAX: Final = 36500
 
 _CLIENT: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+
+_HOST: Final = re.compile(r"(\*\.)?[\w-]+(\.[\w-]+)*\.?", re.ASCII)
 
 
 def run(options: Namespace) -> int:
@@ -85,7 +89,7 @@ def _init(options: Namespace) -> Iterator[Made]:
     uri = x509.UniformResourceIdentifier(f"trioraft://{quote(cluster, safe='')}{_END}")
     name = _name(f"authority of {cluster}")
     certificate = _make(key, None, name, key.public_key(), [uri], options.days)
-    files = {directory / AUTHORITY_KEY: _key_bytes(key), directory / AUTHORITY: _pem(certificate)}
+    files = {directory / AUTHORITY_KEY: _key_bytes(key), directory / AUTHORITY: pem_of(certificate)}
     yield _write_new(options, f"authority of cluster {cluster!r}", certificate, files)
 
 
@@ -115,21 +119,46 @@ def _issue(options: Namespace, kind: Any, name: str, hosts: Sequence[str]) -> It
     certificate = authority.sign(key.public_key(), _name(f"{kind} {name}"), names, options.days)
     files = {
         out / KEY: _key_bytes(key),
-        out / AUTHORITIES: _pem(authority.certificate),
-        out / CERTIFICATE: _pem(certificate),
+        out / AUTHORITIES: pem_of(authority.certificate),
+        out / CERTIFICATE: pem_of(certificate),
     }
+    if options.force:
+        with suppress(ConfigError):
+            if authority.certificate in PemFile(out / AUTHORITIES).certificates:
+                del files[out / AUTHORITIES]  # it may list other authorities, too
     yield _write_new(options, str(subject), certificate, files)
 
 
 def _renew(options: Namespace) -> Iterator[Made]:
-    authority = Authority(options.directory)
-    if options.authority:
-        yield from authority.renew_itself(max(options.days, options.authority))
-    paths = options.paths or sorted(options.directory.glob(f"*/{CERTIFICATE}"))
+    """Renew certificates. Nothing is written until all files have been read and accepted."""
+    directory: Path = options.directory
+    authority = Authority(directory)
+    paths = options.paths or sorted(directory.glob(f"*/{CERTIFICATE}"))
     if not paths and not options.authority:
-        raise ConfigError(f"there is no certificate below {options.directory}: name its file")
+        raise ConfigError(f"there is no certificate below {directory}: name its file")
+    paths = [path / CERTIFICATE if path.is_dir() else path for path in paths]
+    files: dict[str, PemFile] = {}
+
+    def opened(path: Path) -> PemFile:
+        # Several names may lead to one file, whose changes have to add up.
+        real = os.path.realpath(path)
+        if real not in files:
+            files[real] = PemFile(path, "name the file of a certificate")
+        return files[real]
+
+    made = list[Made]()
+    if options.authority:
+        authority.renew_itself(max(options.days, options.authority))
+        subject = f"authority of cluster {authority.cluster!r}"
+        for path in (directory / AUTHORITY, *sorted(directory.glob(f"*/{AUTHORITIES}")), *paths):
+            if authority.update_copies(opened(path)):
+                made.append(Made(subject, path, authority.certificate.not_valid_after_utc))
     for path in paths:
-        yield authority.renew(path / CERTIFICATE if path.is_dir() else path, options.days)
+        for name, certificate in authority.renew(opened(path), options.days):
+            made.append(Made(str(name), path, certificate.not_valid_after_utc))
+    for file in files.values():
+        file.save()
+    return iter(made)
 
 
 _COMMANDS: Final = {
@@ -160,18 +189,17 @@ class Authority:
             ConfigError: there is none, or it cannot be read.
         """
         self.directory = directory
-        self.certificate = _read_certificates(directory / AUTHORITY, "run `init` first")[0]
+        certificates = PemFile(directory / AUTHORITY, "run `init` first").certificates
         try:
-            key = serialization.load_pem_private_key(_read(directory / AUTHORITY_KEY), None)
+            key = serialization.load_pem_private_key(read(directory / AUTHORITY_KEY), None)
         except (ValueError, TypeError) as error:
             raise ConfigError(f"{directory / AUTHORITY_KEY} cannot be read: {error}") from error
-        if not isinstance(key, ec.EllipticCurvePrivateKey) or (
-            key.public_key() != self.certificate.public_key()
-        ):
+        own = [each for each in certificates if each.public_key() == key.public_key()]
+        if not isinstance(key, ec.EllipticCurvePrivateKey) or not own:
             raise ConfigError(
                 f"{directory / AUTHORITY_KEY} is not the key of {directory / AUTHORITY}"
             )
-        self._key = key
+        self._key, self.certificate = key, own[0]
 
     @property
     def cluster(self) -> str:
@@ -182,47 +210,48 @@ class Authority:
             f"{self.directory / AUTHORITY} was not made by this command: it names no cluster"
         )
 
-    def renew(self, path: Path, days: int) -> Made:
-        """Replace a certificate by one with the same key and names, and a later end.
+    def renew(self, file: PemFile, days: int) -> Iterator[tuple[PeerName, x509.Certificate]]:
+        """Replace each node or client certificate that this authority has signed by one with the
+        same key and names, and a later end. The caller saves the file.
 
         Raises:
-            ConfigError: it is not of this authority, or cannot be replaced.
+            ConfigError: the file has no such certificate.
         """
-        old = _read_certificates(path, "name the file of a certificate")[0]
-        try:
-            old.verify_directly_issued_by(self.certificate)
-        except (InvalidSignature, ValueError, TypeError):
+        signed = list(filter(self._has_signed, dict.fromkeys(file.certificates)))
+        if not signed:
             raise ConfigError(
-                f"{path} was not signed by the authority in {self.directory}: nothing was changed"
-            ) from None
-        subjects = [name for uri in _uris(old) if (name := PeerName.parse(uri))]
-        if not subjects:
-            raise ConfigError(
-                f"{path} is for no node and no client; `renew --authority` renews an authority"
+                f"{file.path} was not signed by the authority in {self.directory}: nothing was"
+                " changed"
             )
-        certificate = self.sign(old.public_key(), old.subject, _names(old), days)
-        _write(path, _pem(certificate))
-        return Made(str(subjects[0]), path, certificate.not_valid_after_utc)
+        names = {old: name for old in signed for uri in _uris(old) if (name := PeerName.parse(uri))}
+        if not names:
+            raise ConfigError(
+                f"{file.path} is for no node and no client; `renew --authority` renews an authority"
+            )
+        for old, name in names.items():
+            new = self.sign(old.public_key(), old.subject, _names(old), days)
+            file.replace(old, new)
+            yield name, new
 
-    def renew_itself(self, days: int) -> Iterator[Made]:
-        """Replace the authority's certificate by one with the same key and a later end, also in the
-        directories of the nodes and clients that are below its own. Other authorities stay there.
-        """
-        old, cluster = self.certificate, self.cluster
+    def _has_signed(self, certificate: x509.Certificate) -> bool:
+        try:
+            certificate.verify_directly_issued_by(self.certificate)
+        except (InvalidSignature, ValueError, TypeError):
+            return False
+        return True
+
+    def renew_itself(self, days: int) -> None:
+        """Give the authority a certificate with the same key and a later end, in memory."""
+        old = self.certificate
         self.certificate = _make(self._key, None, old.subject, old.public_key(), _names(old), days)
-        own, copies = self.directory / AUTHORITY, self.directory.glob(f"*/{AUTHORITIES}")
-        files = {
-            path: b"".join(
-                _pem(self.certificate if each.public_key() == old.public_key() else each)
-                for each in _read_certificates(path)
-            )
-            for path in (own, *sorted(copies))
-        }
-        for path, data in files.items():
-            _write(path, data)
-            yield Made(
-                f"authority of cluster {cluster!r}", path, self.certificate.not_valid_after_utc
-            )
+
+    def update_copies(self, file: PemFile) -> bool:
+        """Replace earlier certificates of this authority in a file; return whether it has any."""
+        key = self.certificate.public_key()
+        copies = [each for each in file.certificates if each.public_key() == key]
+        for old in copies:
+            file.replace(old, self.certificate)
+        return bool(copies)
 
     def sign(
         self,
@@ -307,9 +336,12 @@ def _host(text: str) -> x509.GeneralName:
     except ValueError:
         pass
     try:
-        return x509.DNSName(text.encode("idna").decode())
+        name = text.encode("idna").decode()
     except ValueError as error:
         raise ConfigError(f"{text!r} is no host name: {error}") from error
+    if not _HOST.fullmatch(name):
+        raise ConfigError(f"{text!r} is no host name: use one --host for each name, without a port")
+    return x509.DNSName(name)
 
 
 def _names(certificate: x509.Certificate) -> list[x509.GeneralName]:
@@ -324,33 +356,12 @@ def _uris(certificate: x509.Certificate) -> list[str]:
     return [name.value for name in names if isinstance(name, x509.UniformResourceIdentifier)]
 
 
-def _pem(certificate: x509.Certificate) -> bytes:
-    return certificate.public_bytes(serialization.Encoding.PEM)
-
-
 def _key_bytes(key: ec.EllipticCurvePrivateKey) -> bytes:
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
-
-
-def _read_certificates(path: Path, advice: str = "") -> list[x509.Certificate]:
-    """Read all certificates of a file. There is at least one."""
-    data = _read(path, advice)
-    try:
-        return x509.load_pem_x509_certificates(data)
-    except ValueError as error:
-        raise ConfigError(f"{path} has no certificate in PEM format") from error
-
-
-def _read(path: Path, advice: str = "") -> bytes:
-    try:
-        return path.read_bytes()
-    except OSError as error:
-        text = f"{path} cannot be read: {error.strerror}"
-        raise ConfigError(f"{text}: {advice}" if advice else text) from error
 
 
 def _write_new(
@@ -366,26 +377,8 @@ def _write_new(
             " is there for good"
         )
     for path, data in files.items():
-        _write(path, data)
+        check_replaceable(path, data)
+    for path, data in files.items():
+        write(path, data)
     key, *_, last = files
     return Made(subject, last, certificate.not_valid_after_utc, key)
-
-
-def _write(path: Path, data: bytes) -> None:
-    is_secret = b"PRIVATE KEY" in data
-    new = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        descriptor = os.open(new, flags, 0o600 if is_secret else 0o644)
-        try:
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(descriptor)
-            new.replace(path)
-        except BaseException:
-            new.unlink(missing_ok=True)
-            raise
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be written: {error.strerror}") from error

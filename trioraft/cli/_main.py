@@ -11,10 +11,8 @@ import os
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction
-from pathlib import Path
 from typing import Final, TypeAlias
 
 import trio
@@ -27,9 +25,19 @@ from .._errors import (
     StorageError,
     TransportError,
 )
-from .._types import NodeId
 from . import _backup, _fsck, _inspect, _node, _recover
-from ._output import FOUND, UNREADABLE, WELL, complain, listed, progress, say
+from ._arguments import (
+    Once,
+    PerNode,
+    count,
+    new_directories,
+    node_ids,
+    pairs,
+    path,
+    path_text,
+    seconds,
+)
+from ._output import FOUND, UNREADABLE, WELL, complain, listed, progress
 
 _NOT_REACHED: Final = (
     ConfigError,
@@ -110,7 +118,7 @@ def _show_completion(options: argparse.Namespace) -> int:
     except ImportError:
         text = "completion needs argcomplete: pip install 'trioraft[completion]'"
         raise ConfigError(text) from None
-    say(shellcode(["trioraft"], shell=options.shell))
+    sys.stdout.write(shellcode(["trioraft"], shell=options.shell) + "\n")
     return WELL
 
 
@@ -169,33 +177,6 @@ def _connection(*names: str) -> argparse.ArgumentParser:
     return parser
 
 
-def _numbers(text: str) -> list[int]:
-    """Read ``1,2,4``. An empty text names none."""
-    try:
-        return [int(part) for part in text.split(",")] if text else []
-    except ValueError:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is no list of node ids, such as 1,2,4"
-        ) from None
-
-
-def _pair(text: str) -> tuple[NodeId, str]:
-    """Read ``NODE=VALUE``."""
-    number, _, value = text.partition("=")
-    if not value or not number.isdecimal() or not 1 <= int(number) < 1 << 32:
-        raise argparse.ArgumentTypeError(
-            f"{text!r} is not NODE=..., such as 4=10.0.0.4:5001 or 4=data-4"
-        )
-    return int(number), value
-
-
-def _seconds(text: str) -> float:
-    with suppress(ValueError):
-        if 0 <= (seconds := float(text)) <= 86400:
-            return seconds
-    raise argparse.ArgumentTypeError(f"{text!r} is no time from 0 to 86400 seconds")
-
-
 # --- the commands ---------------------------------------------------------------------------------
 
 
@@ -203,11 +184,17 @@ def _add_tools(commands: _Commands) -> None:
     """Add the commands that look at directories."""
     add = partial(_add, commands, manual="tools")
     inspect = add("inspect", _inspect.run, "show what is in a node's directory")
-    inspect.add_argument("directory", metavar="DIR", help="a node's directory")
-    inspect.add_argument("--group", type=int, metavar="ID", help="this group only, in detail")
+    inspect.add_argument("directory", metavar="DIR", type=path_text, help="a node's directory")
+    inspect.add_argument(
+        "--group", type=int, action=Once, metavar="ID", help="this group only, in detail"
+    )
     fsck = add("fsck", _fsck.run, "check every byte of directories, and that they agree")
     fsck.add_argument(
-        "directories", metavar="DIR", nargs="+", help="directories of nodes of one cluster"
+        "directories",
+        metavar="DIR",
+        nargs="+",
+        type=path_text,
+        help="directories of nodes of one cluster",
     )
 
 
@@ -229,6 +216,7 @@ def _add_way_back(commands: _Commands) -> None:
         "directories",
         metavar="DIR",
         nargs="+",
+        type=path_text,
         help="the directory of the node that goes on, then those of other survivors, which may have"
         " better logs",
     )
@@ -241,15 +229,16 @@ def _add_way_back(commands: _Commands) -> None:
         "--new-node",
         metavar="NODE=DIR",
         nargs="+",
-        type=_pair,
+        type=new_directories,
+        action=PerNode,
         default=[],
         help="make directories for nodes that join the recovered groups",
     )
     recover.add_argument(
         "--address",
         metavar="NODE=ADDRESS",
-        type=_pair,
-        action="append",
+        type=pairs,
+        action=PerNode,
         default=[],
         help="where to ask for a member, if the directories do not know it",
     )
@@ -272,7 +261,7 @@ def _add_way_back(commands: _Commands) -> None:
         manual="commands",
     )
     backup.add_argument("address", metavar="ADDRESS", help="HOST:PORT or unix:/PATH of a node")
-    backup.add_argument("file", metavar="FILE", type=Path, help="a new file")
+    backup.add_argument("file", metavar="FILE", type=path, help="a new file")
     backup.add_argument(
         "--stale",
         action="store_true",
@@ -284,12 +273,15 @@ def _add_way_back(commands: _Commands) -> None:
     restore = add(
         "restore", _backup.restore, "make the directories of a new cluster from a backup", groups
     )
-    restore.add_argument("file", metavar="FILE", help="what `trioraft backup` has made")
+    restore.add_argument(
+        "file", metavar="FILE", type=path_text, help="what `trioraft backup` has made"
+    )
     restore.add_argument(
         "--into",
         metavar="NODE=DIR",
         nargs="+",
-        type=_pair,
+        type=new_directories,
+        action=PerNode,
         required=True,
         help="a new directory for each node of the new cluster: 1=data-1 2=data-2 3=data-3",
     )
@@ -317,24 +309,32 @@ def _add_node_commands(commands: _Commands) -> None:
 
     add("status", _node.show_status, "show how a running node is, the worst first")
     top = add("top", _node.show_top, "the same, again and again, until Ctrl-C")
-    top.add_argument("--interval", type=_seconds, default=2.0, metavar="SECONDS", help="2")
-    top.add_argument("--times", type=int, metavar="N", help="end after so many")
+    top.add_argument("--interval", type=seconds, default=2.0, metavar="SECONDS", help="2")
+    top.add_argument("--times", type=count, metavar="N", help="end after so many")
     groups = add("groups", _node.show_groups, "list its groups, those in trouble first")
     groups.add_argument("--troubled", action="store_true", help="only those in trouble")
-    groups.add_argument("--count", type=int, default=50, metavar="N", help="so many (50); 0: all")
+    groups.add_argument("--count", type=count, default=50, metavar="N", help="so many (50); 0: all")
     add("members", _node.show_members, "show who is in a group, and who is behind", group)
     add("explain", _node.explain, "say why a group cannot commit or answer", group)
     transfer = add("transfer", _node.transfer, "hand over the leadership of a group", group)
-    transfer.add_argument("--to", type=int, metavar="NODE", help="a voter; else the readiest one")
+    transfer.add_argument(
+        "--to", type=int, action=Once, metavar="NODE", help="a voter; else the readiest one"
+    )
     change = add("change-members", _node.change_members, "change who is in a group", group)
-    change.add_argument("--voters", type=_numbers, metavar="1,2,4", help="all that shall vote")
     change.add_argument(
-        "--learners", type=_numbers, metavar="5", help="all that shall have the log and no vote"
+        "--voters", type=node_ids, action=PerNode, metavar="1,2,4", help="all that shall vote"
+    )
+    change.add_argument(
+        "--learners",
+        type=node_ids,
+        action=PerNode,
+        metavar="5",
+        help="all that shall have the log and no vote",
     )
     change.add_argument(
         "--add",
-        type=_pair,
-        action="append",
+        type=pairs,
+        action=PerNode,
         default=[],
         metavar="4=HOST:PORT",
         help="where a new node is; may be repeated",
@@ -356,7 +356,12 @@ def _add_node_commands(commands: _Commands) -> None:
         add("rebalance", _node.show_moves, "move them"),
     ):
         moving.add_argument(
-            "--without", type=_numbers, default=[], metavar="3", help="nodes that shall have none"
+            "--without",
+            type=node_ids,
+            action=PerNode,
+            default=[],
+            metavar="3",
+            help="nodes that shall have none",
         )
     add("snapshot", _node.take_snapshot, "have the node take a snapshot of a group now", group)
     for forget in (
@@ -376,7 +381,7 @@ def _add_certificates(commands: _Commands) -> None:
     def add(name: str, text: str, days: int = 365) -> argparse.ArgumentParser:
         command = _add(below, name, _make_certificates, text, manual="tls")
         command.add_argument(
-            "directory", type=Path, metavar="DIR", help="the authority's directory"
+            "directory", type=path, metavar="DIR", help="the authority's directory"
         )
         command.add_argument(
             "--days", type=int, default=days, help="how long it is good (default: %(default)s)"
@@ -388,7 +393,9 @@ def _add_certificates(commands: _Commands) -> None:
         "--cluster", required=True, metavar="NAME", help="the cluster id of the nodes"
     )
     node = add("add-node", "make the certificate of a node")
-    node.add_argument("--node", required=True, type=int, metavar="ID", help="the id of the node")
+    node.add_argument(
+        "--node", required=True, type=int, action=Once, metavar="ID", help="the id of the node"
+    )
     node.add_argument(
         "--host",
         action="append",
@@ -396,16 +403,18 @@ def _add_certificates(commands: _Commands) -> None:
         help="a DNS name or address for other programs, such as browsers; may be repeated",
     )
     client = add("add-client", "make the certificate of a program or person")
-    client.add_argument("--name", required=True, help="letters, digits, '.', '_' and '-'")
+    client.add_argument(
+        "--name", required=True, action=Once, help="letters, digits, '.', '_' and '-'"
+    )
     for each in (node, client):
-        each.add_argument("--out", type=Path, metavar="OUT", help="write there, and not below DIR")
+        each.add_argument("--out", type=path, metavar="OUT", help="write there, and not below DIR")
     for each in (init, node, client):
         each.add_argument("--force", action="store_true", help="replace files that are there")
     renew = add("renew", "give certificates a later end; keys and names stay")
     renew.add_argument(
         "paths",
         nargs="*",
-        type=Path,
+        type=path,
         metavar="CERTIFICATE",
         help="files of certificates; without any, all below DIR",
     )

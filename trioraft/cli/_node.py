@@ -27,17 +27,17 @@ from contextlib import (
     suppress,
 )
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import trio
 
-from .._errors import ConfigError, OutcomeUnknownError, RaftError, TransportError
+from .._errors import ConfigError, OutcomeUnknownError, RaftError, TransportError, printable
+from .._paths import absolute_path
 from .._tasks import beside
 from .._types import GroupId, NodeId
 from ..client import Connection, connect_node
-from ..transport import TcpTransportConfig, TlsConfig, parse_address
-from ._output import FOUND, NONE, WELL, complain, counted, listed, say, size, table, tell
+from ..transport import TcpTransportConfig, TlsConfig, check_distinct, parse_address
+from ._output import FOUND, NONE, WELL, complain, counted, listed, remark, say, size, table, tell
 
 NODE: Final = "127.0.0.1:5001"
 """Where a node listens by default."""
@@ -67,7 +67,8 @@ Report: TypeAlias = dict[str, Any]
 
 def certificates_in(directory: str) -> TlsConfig:
     """Return the certificate of a caller, with the files that `trioraft certificates` makes."""
-    return TlsConfig(*(Path(directory) / name for name in FILES))
+    found = absolute_path(directory, "--certificates")
+    return TlsConfig(*(found / name for name in FILES))
 
 
 def connect(
@@ -78,7 +79,7 @@ def connect(
     Raises:
         ConfigError: plain text would go to another machine.
     """
-    address = address or options.node
+    address = address or str(getattr(options, "node", ""))  # `backup` has no such option
     tls = None
     if options.certificates:
         tls = certificates_in(options.certificates)
@@ -245,7 +246,7 @@ class Screen:
         shown = [
             part
             for line in lines
-            for part in textwrap.wrap(line, width - 1, subsequent_indent="  ") or [""]
+            for part in textwrap.wrap(printable(line), width - 1, subsequent_indent="  ") or [""]
         ]
         # Each line clears what is left of the one that stood there, and the end what is below.
         sys.stdout.write("\x1b[H" if self._is_begun else "\x1b[2J\x1b[H")
@@ -280,8 +281,8 @@ async def show_groups(options: Namespace) -> int:
             known = {row["group"] for row in rows}
             others = await read_groups(connection, count=count + 1)
             rows += [row for row in others if row["group"] not in known]
-    more = f"\nthere are more than these {count:,}: --count 0 shows all"
-    lines = [*group_lines(rows[:count]), *([more] if len(rows) > count else [])]
+    more = f"there are more than these {count:,}: --count 0 shows all"
+    lines = [*group_lines(rows[:count]), *(["", more] if len(rows) > count else [])]
     return tell(options, {"groups": rows[:count]}, lines)
 
 
@@ -313,7 +314,8 @@ def group_lines(rows: Sequence[Report]) -> Iterator[str]:
         trouble = row["trouble"]
         if trouble is not None and trouble["kind"] not in explained:
             explained.add(trouble["kind"])
-            yield f"\ngroup {row['group']}: {trouble['text']}"
+            yield ""
+            yield f"group {row['group']}: {trouble['text']}"
 
 
 def _node(node_id: NodeId | None) -> str:
@@ -424,6 +426,7 @@ async def change_members(options: Namespace) -> int:
     voters, learners = options.voters, options.learners
     if voters is None and learners is None:
         raise ConfigError("name who shall be in the group, by --voters, --learners, or both")
+    check_distinct(dict(options.add), "--add")
     async with _at_leader(options) as (connection, _):
         describe = partial(change_text, voters=voters or ())
         async with beside(partial(_tell_progress, connection, options.group, describe)):
@@ -462,7 +465,7 @@ async def _tell_progress(
             text = report["trouble"]["text"] if report["trouble"] else describe(report)
             cause = re.sub(r"\d", "", text)  # the numbers change all the time
             if cause != told:
-                sys.stderr.write(f"{text}\n")
+                remark(text)
                 told = cause
 
 

@@ -15,7 +15,7 @@ from argparse import Namespace
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final
 
-from .._errors import RaftError
+from .._errors import RaftError, printable
 from .._types import EntryId, NodeId
 
 WELL, FOUND, UNREADABLE = 0, 1, 2
@@ -42,7 +42,7 @@ class _Progress:
 
     def __call__(self, path: str, bytes_read: int) -> None:
         if sys.stderr.isatty():
-            text = f"{size(bytes_read)} read; {path}"[-100:]
+            text = f"{size(bytes_read)} read; {printable(path)}"[-100:]
             sys.stderr.write("\r" + text.ljust(self._width))
             sys.stderr.flush()
             self._width = len(text)
@@ -57,13 +57,19 @@ progress: Final = _Progress()
 
 
 def say(text: str = "") -> None:
+    """Print one line. Control characters are escaped, line breaks included."""
     progress.clear()
-    sys.stdout.write(text + "\n")
+    sys.stdout.write(printable(text) + "\n")
+
+
+def remark(text: str) -> None:
+    """Print one line to standard error, escaped as by `say`."""
+    progress.clear()
+    sys.stderr.write(printable(text) + "\n")
 
 
 def complain(text: str) -> None:
-    progress.clear()
-    sys.stderr.write(f"trioraft: {text}\n")
+    remark(f"trioraft: {text}")
 
 
 def tell(
@@ -71,10 +77,10 @@ def tell(
 ) -> int:
     """Print what a command has found or done, as JSON or as text. Return its exit code."""
     if options.json:
-        say(json.dumps({"version": JSON_VERSION, **document}, indent=2))
-    else:
-        for line in lines:
-            say(line)
+        # JSON has its own escapes, and is printable ASCII here, so `say` changes no value.
+        lines = json.dumps({"version": JSON_VERSION, **document}, indent=2).splitlines()
+    for line in lines:
+        say(line)
     return code
 
 
@@ -115,7 +121,7 @@ def table(
     """Return lines with aligned columns. Columns of numbers are aligned to the right."""
     columns = []
     for title, *cells in zip(head, *rows, strict=True):
-        texts = [title, *map(str, cells)]
+        texts = [title, *(printable(str(cell)) for cell in cells)]
         width = max(map(len, texts))
         is_number = bool(cells) and all(isinstance(cell, int) for cell in cells)
         columns.append([text.rjust(width) if is_number else text.ljust(width) for text in texts])

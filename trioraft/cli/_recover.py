@@ -18,12 +18,14 @@ the directories of nodes that join.
 
 from __future__ import annotations
 
+import os
 import secrets
 import sys
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 from zlib import crc32
 
@@ -51,7 +53,7 @@ from ..storage import (
     known_commit,
     make_directories,
 )
-from ..transport import TcpTransportConfig, TlsConfig
+from ..transport import TcpTransportConfig, TlsConfig, check_distinct
 from ._fsck import compare, present_members
 from ._node import certificates_in
 from ._output import FOUND, WELL, RefusedError, counted, nodes, position, progress, say, tell
@@ -65,6 +67,7 @@ GROUPS_SHOWN: Final = 50
 async def run(options: Namespace) -> int:
     if not options.as_only_voter and not options.new_node:
         raise ConfigError("pass --as-only-voter, or --new-node NODE=DIR")
+    check_distinct(dict(options.address), "--address")
     targets = directories_of(options.new_node)
     code = await _recover(options) if options.as_only_voter else WELL
     if targets and code == WELL and not options.dry_run:
@@ -470,11 +473,15 @@ def directories_of(pairs: Sequence[tuple[NodeId, str]]) -> dict[NodeId, str]:
     """Return the new directories by node, in order.
 
     Raises:
-        ConfigError: a node or a directory is named twice.
+        ConfigError: a node or a directory is named twice, or one directory is inside another.
     """
     directories = dict(sorted(pairs))
-    if len(directories) < len(pairs) or len({*directories.values()}) < len(pairs):
+    real = {Path(os.path.realpath(path)) for path in directories.values()}
+    if len(real) < len(pairs):
         raise ConfigError("name each node and each directory once")
+    for path in real:
+        if outer := real.intersection(path.parents):
+            raise ConfigError(f"{path} is inside {min(outer)}: give each node a separate directory")
     return directories
 
 

@@ -1,0 +1,120 @@
+"""Types and actions for command-line arguments. Input is understood or rejected, never guessed."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from .._errors import ConfigError
+from .._paths import expand_home
+from .._types import NodeId
+
+_BETWEEN_PAIRS: Final = re.compile(r"[,;\s]+(?=\d+=)")
+
+
+def path_text(text: str) -> str:
+    """Read a path and expand ``~``. It stays relative, so that output shows it as it was typed."""
+    try:
+        return expand_home(text, "this")
+    except ConfigError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+
+
+def path(text: str) -> Path:
+    return Path(path_text(text))
+
+
+def count(text: str) -> int:
+    with suppress(ValueError):
+        if (number := int(text)) >= 0:
+            return number
+    raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of 0 or more")
+
+
+def seconds(text: str) -> float:
+    with suppress(ValueError):
+        if 0 <= (number := float(text)) <= 86400:
+            return number
+    raise argparse.ArgumentTypeError(f"{text!r} is no time from 0 to 86400 seconds")
+
+
+def node_ids(text: str) -> list[NodeId]:
+    """Read ``1,2,4``. An empty text names none."""
+    try:
+        return [int(part) for part in text.split(",")] if text else []
+    except ValueError:
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is no list of node ids, such as 1,2,4"
+        ) from None
+
+
+def pairs(text: str) -> list[tuple[NodeId, str]]:
+    """Read ``NODE=VALUE``, or several of them separated by commas."""
+    found = []
+    for part in _BETWEEN_PAIRS.split(text):
+        number, _, value = part.partition("=")
+        if not value or not number.isdecimal() or not 1 <= int(number) < 1 << 32:
+            raise argparse.ArgumentTypeError(
+                f"{part!r} is not NODE=..., such as 4=10.0.0.4:5001 or 4=data-4"
+            )
+        found.append((int(number), value))
+    return found
+
+
+def new_directories(text: str) -> list[tuple[NodeId, str]]:
+    """Read ``NODE=DIR`` as `pairs` does."""
+    found = [(node_id, path_text(value)) for node_id, value in pairs(text)]
+    for _, directory in found:
+        # A mistyped list such as "1=a,b" or "1=a, 2=b" must not become the name of a directory.
+        for each in (Path(directory), *Path(directory).parents):
+            if "," in each.name and not os.path.lexists(each):
+                raise argparse.ArgumentTypeError(
+                    f"{directory!r} has a comma: write a list as 1=a,2=b, or create the directory"
+                    " first if that is really its name"
+                )
+    return found
+
+
+class PerNode(argparse.Action):
+    """Collects the node ids or pairs of all uses of an option. A node may appear only once."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: Any,
+        option_string: str | None = None,
+    ) -> None:
+        items = list(getattr(namespace, self.dest) or ())
+        for group in values if self.nargs else [values]:
+            items += group
+        seen = set[NodeId]()
+        for item in items:
+            node_id = item[0] if isinstance(item, tuple) else item
+            if node_id in seen:
+                what = "node and each directory" if self.metavar == "NODE=DIR" else "node"
+                text = f"node {node_id} appears twice: name each {what} once"
+                raise argparse.ArgumentError(self, text)
+            seen.add(node_id)
+        setattr(namespace, self.dest, items)
+
+
+class Once(argparse.Action):
+    """For an option without a default that users may mistake for one that can be repeated. argparse
+    would keep the last value only.
+    """
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: Any,
+        option_string: str | None = None,
+    ) -> None:
+        if getattr(namespace, self.dest) not in (None, values):
+            raise argparse.ArgumentError(self, "takes one value: run the command once for each")
+        setattr(namespace, self.dest, values)
