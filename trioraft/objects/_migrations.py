@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from .._errors import WireError, explain
 from .._machine import StateMachine
 from ..wire import decode_value, encode_value
-from ._methods import Body, Command, check_version
+from ._methods import UPGRADE, Body, Command, check_version
 from ._state import SortedDict, freeze_attributes, read_attributes, to_records, write_attributes
 
 if TYPE_CHECKING:
@@ -137,6 +137,16 @@ def _upgrade(machine: Replicated, version: int) -> int:
 
 UPGRADE_BODY: Final = Body(_upgrade)
 """What replicas run for an upgrade entry. Its errors are results by the rules for any command."""
+
+
+def logged_bodies(cls: type[Replicated]) -> dict[tuple[str, int], Body]:
+    """Return all that a log entry can run, by name and version: commands, and the upgrade."""
+    return {(UPGRADE, 1): UPGRADE_BODY} | {
+        (name, version): body
+        for name, method in cls._trioraft_methods.items()
+        if isinstance(method, Command)
+        for version, body in method.bodies.items()
+    }
 
 
 def _keep_state(machine: Replicated) -> Callable[[], None]:

@@ -29,7 +29,7 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Final, Literal, TypeVar
 
-from .._errors import ConfigError, repr_of
+from .._errors import CommandFailedError, ConfigError, repr_of
 from ..objects import (
     Body,
     Query,
@@ -38,6 +38,7 @@ from ..objects import (
     open_answer,
     pack,
 )
+from ..objects._methods import UPGRADE
 from ..wire import decode_value, encode_value
 from ._tracebacks import show_own_frames
 from .sim._checkers import PropertyViolation
@@ -56,6 +57,11 @@ _SNAPSHOT_EVERY: Final = 3
 
 _HASH_SEEDS: Final = ("1", "2")
 """Of `PYTHONHASHSEED`, one for each process."""
+
+_LAYOUT: Final = (
+    "__init__ must set the state of version 1, and a command or query that uses a migrated"
+    " attribute needs a body for each side of the migration"
+)
 
 _CAUSES: Final = {
     1: "the clock, randomness, `context.node_id`, or addresses in memory (`id`, a default `repr`):"
@@ -85,12 +91,15 @@ def check(
             without arguments.
         commands: name and arguments of each command, such as ``("add", {"job": "a"})``. None:
             `examples` commands, whose arguments are drawn by the annotations of their parameters.
-            Commands with older versions run in all of them, the oldest first.
+            Commands with older versions run in all of them, the oldest first, and migrations run in
+            between. In `commands`, ``("upgrade", {})`` marks where the group leaves version 1 for
+            the newest one; without it, that happens first.
 
     Raises:
         PropertyViolation: replicas would differ, a body does something outside of its object, or a
-            query changes the state. The text names the command, its arguments, the attribute, and
-            what to do.
+            query changes the state; a migration fails, or a body uses an attribute that the state
+            does not have in that version. The text names the command, its arguments, the attribute,
+            and what to do.
         ConfigError: the class cannot be imported, or a value for an argument cannot be thought of.
 
     A command that changes the state and then raises is told by a `UserWarning`: the change stays,
@@ -141,6 +150,8 @@ def _judge(kind: type[Replicated], steps: list[Any], questions: list[Any]) -> li
     replicas = _run_all(kind, steps, questions)
     first: list[Any] = replicas[0]
     for step, row in zip(steps, first, strict=True):
+        if kind._trioraft_migrations.steps:
+            _judge_layout(kind, step, row[0])
         _judge_acts(kind, step, row[3])
     for number, cause in _CAUSES.items():
         for step, row, theirs in zip(steps, first, replicas[number], strict=True):
@@ -155,6 +166,9 @@ def _with_answers(
     known: dict[type, list[Any]] = defaultdict(list)
     again = []
     for (name, version, arguments, time), row in zip(steps, rows, strict=True):
+        if name == UPGRADE:
+            again.append([name, version, arguments, time])
+            continue
         hints = typing.get_type_hints(commands_of(kind)[name].bodies[version].function)
         newest = {
             key: known[type(value)][-_REMEMBERED:]
@@ -189,12 +203,37 @@ def _tell_untouched(kind: type[Replicated], states: list[dict[str, bytes]]) -> N
         print(text, file=sys.stderr)
 
 
+def _judge_layout(kind: type[Replicated], step: list[Any], answer: bytes) -> None:
+    """Raise if a migration has failed, or a command does not fit the attributes of its version."""
+    name, version, arguments, _ = step
+    try:
+        open_answer(answer, kind.declared_errors, name, 0)
+    except CommandFailedError as error:
+        if name == UPGRADE:
+            raise PropertyViolation(
+                "migrations succeed",
+                f"{error.text}. Each log is replayed from what __init__ sets, so that must be the"
+                " state of version 1",
+            ) from None
+        if error.class_name == "AttributeError" and f"'{kind.__name__}' object" in error.text:
+            raise PropertyViolation(
+                "bodies fit the state",
+                f"{_show(kind, name, arguments)} in version {version}: {error.text}. {_LAYOUT}",
+            ) from None
+    except Exception:  # noqa: BLE001  # any declared error is a legitimate result
+        return
+
+
 def _judge_acts(kind: type[Replicated], step: list[Any], acts: list[str]) -> None:
     """Raise if a body has done something outside of its object, or a query changed the state."""
     if not acts:
         return
     name, version, arguments, _ = step
     text = f"{_show(kind, name, arguments)} in version {version}"
+    if acts[0].startswith("queries"):
+        raise PropertyViolation(
+            "bodies fit the state", f"after {text}, a client {acts[0]}. {_LAYOUT}"
+        )
     if acts[0].startswith("asks"):
         raise PropertyViolation(
             "queries change nothing",
@@ -211,7 +250,7 @@ def _judge_acts(kind: type[Replicated], step: list[Any], acts: list[str]) -> Non
 
 def _show(kind: type[Replicated], name: str, arguments: dict[str, Any]) -> str:
     shown = ", ".join(f"{key}={value!r}" for key, value in arguments.items())
-    return f"{kind.__name__}.{name}({shown})"
+    return f"{kind.__name__}.{name or 'upgrade'}({shown})"
 
 
 def _compare(
@@ -288,7 +327,11 @@ def _run_in(
 def _given(
     kind: type[Replicated], commands: Sequence[tuple[str, dict[str, Any]]]
 ) -> list[list[Any]]:
-    steps = []
+    steps: list[list[Any]] = []
+    newest = kind._trioraft_newest
+    in_use = 1 if ("upgrade", {}) in commands else newest
+    if in_use == newest and kind._trioraft_migrations.steps:
+        steps.append([UPGRADE, newest, {}, 0.0])
     for number, command in enumerate(commands):
         match command:
             case [str(name), dict(arguments)]:
@@ -298,10 +341,17 @@ def _given(
                     f'a command is a name and its arguments, as ("add", {{"job": "a"}}), and not'
                     f" {repr_of(command)}"
                 )
+        if name == "upgrade":
+            in_use = newest
+            steps.append([UPGRADE, newest, {}, float(number)])
+            continue
         method = commands_of(kind).get(name)
         if method is None:
             raise ConfigError(f"{kind.__name__} has no command {name!r}")
-        steps.append([name, method.newest, method.body.pack((), arguments), float(number)])
+        version = method.in_use(in_use)
+        if version is None:
+            raise ConfigError(f"{kind.__name__} has no command {name!r} before the upgrade")
+        steps.append([name, version, method.bodies[version].pack((), arguments), float(number)])
     return steps
 
 
@@ -310,12 +360,22 @@ def _draw(kind: type[Replicated], examples: int, rng: random.Random) -> list[lis
     methods = [*commands_of(kind).values()]
     if not methods:
         raise ConfigError(f"{kind.__name__} has no commands")
+    migrations = {version for version, _ in kind._trioraft_migrations.steps}
     versions = sorted({version for method in methods for version in method.bodies})
+    if migrations:
+        later = {
+            version for version in (*migrations, kind._trioraft_newest) if version > versions[0]
+        }
+        versions = sorted({*versions, *later})
     steps: list[list[Any]] = []
-    time = 0.0
+    time, reached = 0.0, 1
     while len(steps) < examples:
         method = rng.choice(methods)
         in_use = versions[len(steps) * len(versions) // examples]
+        if migrations and in_use > reached:
+            reached = in_use
+            steps.append([UPGRADE, in_use, {}, time])
+            continue
         version = method.in_use(in_use)
         if version is None:
             if all(each.in_use(in_use) is None for each in methods):
