@@ -66,6 +66,7 @@ from ..wire import RECORD_HEADER_SIZE, seal
 from ._agreement import Agreement, Healing
 from ._applier import Applier, codec_of
 from ._backlog import ROOM_MIN, Backlog
+from ._checking import StateCheck
 from ._host import Host, Shared
 from ._inbox import Inbox
 from ._leadership import Leadership, Patience
@@ -117,7 +118,7 @@ class Driver:
         *("_memory_high", "_memory_low", "_next_look", "_nursery", "_receiver", "_retries"),
         *("_sender", "_taken", "_turn", "accepted", "applier", "apply", "backlog", "codec"),
         *("core", "failure", "inbox", "key", "leadership", "machine", "next_sequence"),
-        *("patience", "proposals", "requests", "taker"),
+        *("patience", "proposals", "requests", "state_check", "taker"),
     )
 
     def __init__(
@@ -166,6 +167,8 @@ class Driver:
         self.leadership: Final = Leadership(RoleChange(core.role, core.term, None), self)
         self.patience: Final = Patience(shared, self.proposals, self.leadership)
         self.requests: Final = self._make_requests(shared)
+        self.state_check: StateCheck | None = None
+        """Set by the node, for state machines that it checks in the background."""
         # Made when they are first needed, which is never in most groups.
         self._agreement: Agreement | None = None
         self._retries: Retries | None = None
@@ -481,6 +484,8 @@ class Driver:
             self._due_at = agreement.deadline
             if agreement.due_uses != NEVER:
                 self._due_index = applier.applied_index + 1
+        if self.state_check is not None and self.state_check.is_armed:
+            self.state_check.work()
         if not core.has_place and core.is_removed and (self.proposals or applier.waiting):
             # No leader sends its log to this replica now. An entry that is not committed here may
             # be committed elsewhere.
@@ -502,6 +507,10 @@ class Driver:
             self._due_at = 0
         else:
             self._due_at = min(self._due_at, self.patience.next_look)
+
+    def work_at_next_entry(self) -> None:
+        """Have the parts do their work when the next entry is applied, even on the fast path."""
+        self._due_index = min(self._due_index, self.applier.applied_index + 1)
 
     def can_be_asked(self, leader: NodeId) -> bool:
         """Whether a request can be sent to the leader: it was heard lately and is connected."""
@@ -553,6 +562,8 @@ class Driver:
             part.close(stopped)
         if self._receiver is not None:
             self._receiver.close()
+        if self.state_check is not None:
+            self.state_check.close()
         if self.leadership.next_retry != NEVER:
             self.retries.release_all()
         self.inbox.refuse_rest(stopped)

@@ -385,6 +385,14 @@ class SnapshotTaker:
             self._is_distrusted, self.has_work = False, True
             self._bytes_then = self._applier.applied_bytes
 
+    def retry(self) -> None:
+        """Take a snapshot if the last one failed, because the cause may be gone. The pause after a
+        failure still applies.
+        """
+        if self.failure is not None:
+            self._wanted, self.has_work = self._applier.applied_index, True
+            self._inbox.wake()
+
     def distrust(self, at: EntryId) -> None:
         """Note that a snapshot of this replica cannot be read: if it is the newest, take it
         again.

@@ -54,6 +54,8 @@ class Trouble(enum.Enum):
     SNAPSHOT = "snapshot"
 
     # Warnings (`find_warnings`). The group commits and answers in spite of these, too.
+    STATE = "state"
+    """The state cannot be serialized, or a query has changed it."""
     QUOTA = "quota"
     """The state takes `QUOTA_WARNING_PERCENT` of its quota, or more."""
     WARNING = "warning"
@@ -70,7 +72,7 @@ class Trouble(enum.Enum):
         return self in _WARNINGS
 
 
-_WARNINGS = {Trouble.QUOTA, Trouble.WARNING}
+_WARNINGS = {Trouble.STATE, Trouble.QUOTA, Trouble.WARNING}
 _BEARABLE = {
     *_WARNINGS,
     Trouble.MEMBER_BEHIND,
@@ -125,7 +127,20 @@ def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
     """Yield the kind and the text of each warning about this replica, the worst first. Cheap."""
     if driver.leadership.has_stopped:
         return
-    machine = driver.machine
+    machine, check = driver.machine, driver.state_check
+    if check is not None and check.failure is not None:
+        text = (
+            f"{check.failure}; snapshots and backups of the group fail until a command replaces"
+            " that value"
+        )
+        yield Trouble.STATE, text
+    if check is not None and (check.changed_by or check.changed_near):
+        code = check.changed_by or f"{check.changed_near}, or other code outside of a command,"
+        text = (
+            f"{code} changed the state on node {driver.core.me.node_id}, but a query must not: the"
+            " change is in no log. Make it a command or remove the change, and restart the node"
+        )
+        yield Trouble.STATE, text
     if (usage := machine._trioraft_usage()) is not None:
         used, limit = usage
         if 100 * used >= QUOTA_WARNING_PERCENT * limit:

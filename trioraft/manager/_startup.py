@@ -8,7 +8,7 @@ replica has replayed its log when it has applied that index.
 - The startup ends with the first health check that passes. Groups that open later do not count, or
   one bad group could take all nodes out of service.
 - A group that stops before it reaches its target, or cannot be opened, keeps the node unready until
-  an operator overrides that. Corrupt files do not: they say nothing about the code.
+  an operator overrides that. Disk faults do not: they say nothing about the code.
 - Groups that get no target, because they have no quorum or the program does not open them, are
   waited for only for a limited time. Otherwise they would block the release that repairs them.
 - A new replica has no log of its own and sends no request. It only applies what it first hears to
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 import trio
 
-from .._errors import CorruptLogError, CorruptSnapshotError
+from .._errors import StorageError
 from .._types import NEVER, GroupId, Index
 from ..core import Role, age_of
 from ..group import Host, RaftGroup
@@ -42,6 +42,9 @@ _WAKING_MAX: Final = 60
 """The same, counted from the first contact with a peer. Ordinary requests keep opening groups."""
 
 _REQUESTS_AT_ONCE: Final = 1024
+
+_DISK_FAULTS: Final = frozenset({"corrupt", "full", "hung", "io", "missing"})
+"""Kinds of `StorageError`."""
 
 _UNKNOWN: Final = NEVER
 _NEW: Final = NEVER + 1
@@ -83,7 +86,7 @@ class Startup(Instrument):
 
     def not_opened(self, group_id: GroupId, error: BaseException) -> None:
         """Note that a group on the disk could not be opened."""
-        if not self._is_over and not _is_corruption(error):
+        if not self._is_over and not _is_disk_fault(error):
             self.stopped.add(group_id)
 
     def removed(self, group_id: GroupId) -> None:
@@ -98,7 +101,7 @@ class Startup(Instrument):
             return
         group = self._hosting.opened[event.group_id]
         if isinstance(event, GroupFailed):
-            if self._was_replaying(group) and not _is_corruption(event.error):
+            if self._was_replaying(group) and not _is_disk_fault(event.error):
                 self.stopped.add(group.id)
             del self._targets[group.id]
         elif group.driver.applier.applied_index >= self._targets[group.id]:
@@ -229,5 +232,5 @@ class _Request:
         self.startup.answered(self.group, error)
 
 
-def _is_corruption(error: BaseException) -> bool:
-    return isinstance(error, CorruptLogError | CorruptSnapshotError)
+def _is_disk_fault(error: BaseException) -> bool:
+    return isinstance(error, StorageError) and error.kind in _DISK_FAULTS
