@@ -62,6 +62,10 @@ def make_address(host: str, port: int) -> Address:
     try:
         parsed = ipaddress.ip_address(host)
     except ValueError:
+        if host.replace(".", "").isdigit():  # the system would read 127.1, or 010 as octal
+            raise AddressError(
+                f"{host!r}: write an IPv4 address as four numbers without leading zeros"
+            ) from None
         return Address(host, port)
     if parsed.is_unspecified:
         raise AddressError(

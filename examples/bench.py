@@ -44,6 +44,7 @@ from bench_snapshot import run_snapshot
 from bench_throughput import run_throughput
 from bench_tls import run_tls
 from bench_years import run_years
+from paths import typed_path
 from rich.console import Console
 from rich.table import Table
 
@@ -97,7 +98,7 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
         "--check", action="store_true", help="exit with status 1 if a target is missed"
     )
     parser.add_argument(
-        "--data-dir", type=Path, help="where the disk under test is (default: temporary)"
+        "--data-dir", type=typed_path, help="where the disk under test is (default: temporary)"
     )
     given = parser.parse_args(arguments)
     for name, (low, high) in LIMITS.items():
@@ -110,7 +111,7 @@ def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
     """Run one scenario, or the peers; returns the figures, ``targets`` among them."""
     if given.peers is not None:
         return run_peers(
-            given.seconds, given.groups, data_dir, Path(given.peers) if given.peers else None
+            given.seconds, given.groups, data_dir, typed_path(given.peers) if given.peers else None
         )
     match given.scenario:
         case "years":

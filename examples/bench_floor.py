@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from parent import die_with_parent
+from paths import typed_path
 
 _LENGTH = struct.Struct("<I")
 _DONE = b"\x01"
@@ -34,7 +35,7 @@ class SyncedFile:
     """A file that is on disk after each write."""
 
     def __init__(self, path: Path) -> None:
-        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
+        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o600)
 
     def append(self, data: bytes) -> None:
         """Write and sync."""
@@ -116,7 +117,7 @@ def lead(path: Path, ports: Sequence[int]) -> None:
 def main() -> None:
     """Run as a follower, or, if ports of followers are given, as a leader."""
     parser = argparse.ArgumentParser()
-    parser.add_argument("--file", type=Path, required=True)
+    parser.add_argument("--file", type=typed_path, required=True)
     parser.add_argument("--follower", type=int, action="append", default=[], metavar="PORT")
     given = parser.parse_args()
     die_with_parent()

@@ -14,7 +14,6 @@ import os
 import time
 from collections.abc import AsyncIterator, Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import attrs
@@ -24,6 +23,7 @@ from bench_machines import CountingMachine, GeneratedMachine, RingMachine, Store
 from bench_probe import Probe, measure_lateness
 from log_limits import LogLimits, add_limits, read_limits
 from parent import die_with_parent
+from paths import typed_path
 
 from trioraft import (
     Event,
@@ -249,7 +249,7 @@ def main() -> None:
     parser.add_argument(
         "--port", type=int, action="append", required=True, help="of each node, in order"
     )
-    parser.add_argument("--data-dir", type=Path, required=True)
+    parser.add_argument("--data-dir", type=typed_path, required=True)
     parser.add_argument(
         "--groups",
         type=int,
@@ -258,7 +258,7 @@ def main() -> None:
     )
     parser.add_argument("--machine", choices=sorted(MACHINES), default="counting")
     parser.add_argument("--machine-size", type=int, default=1, help="slots or records")
-    parser.add_argument("--certificates", type=Path, help="the directory of the authority")
+    parser.add_argument("--certificates", type=typed_path, help="the directory of the authority")
     add_limits(parser)
     given = parser.parse_args()
     die_with_parent()

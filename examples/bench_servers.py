@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from parent import die_with_parent
+from paths import typed_path
 from ports import free_ports
 
 HOST = "127.0.0.1"
@@ -469,7 +470,7 @@ def main() -> None:
     kinds: dict[str, type[Servers]] = {"etcd": Etcd, "nats": Nats}
     parser = argparse.ArgumentParser()
     parser.add_argument("kind", choices=kinds)
-    parser.add_argument("--data-dir", type=Path, required=True)
+    parser.add_argument("--data-dir", type=typed_path, required=True)
     parser.add_argument("--groups", type=int, required=True)
     parser.add_argument("--synced", action="store_true", help="NATS: sync each write")
     given = parser.parse_args()

@@ -31,6 +31,7 @@ import trio
 from cluster_nodes import ClusterNodes, StartError
 from cluster_run import ClusterOptions, ClusterRun
 from log_limits import add_limits, read_limits
+from paths import typed_path
 from report import Reporter, open_reporter, print_result
 
 EXIT_FAILED, EXIT_USAGE = 1, 2
@@ -110,7 +111,7 @@ def parse_arguments(
     )
     parser.add_argument(
         "--upgrade-from",
-        type=Path,
+        type=typed_path,
         metavar="DIR",
         help=(
             "a checkout of another version: the nodes begin with it, and are upgraded to this one"
@@ -125,7 +126,7 @@ def parse_arguments(
     )
     parser.add_argument(
         "--data-dir",
-        type=Path,
+        type=typed_path,
         help="kept afterwards, and continued next time (default: temporary)",
     )
     parser.add_argument(

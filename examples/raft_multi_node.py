@@ -43,6 +43,7 @@ from http_server import HttpServer
 from kv import KeyValueStore
 from log_limits import LogLimits, add_limits, read_limits
 from parent import die_with_parent, wait_stdin_closed
+from paths import typed_path
 
 from trioraft import (
     GroupExistsError,
@@ -117,7 +118,9 @@ def parse_options(arguments: Sequence[str] | None = None) -> NodeOptions:
         help="another node, once for each; without ids: in address order",
     )
     parser.add_argument(
-        "--data-dir", type=Path, help="where the node keeps its log (default raft-data/node-ID)"
+        "--data-dir",
+        type=typed_path,
+        help="where the node keeps its log (default raft-data/node-ID)",
     )
     parser.add_argument(
         "--cluster-id",

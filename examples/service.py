@@ -11,8 +11,8 @@ TRIORAFT_NODE_ID
 TRIORAFT_NODES
     The nodes that begin the cluster: ``id=host:port``, separated by commas.
 TRIORAFT_JOIN
-    Set on a node that comes later, or again with an empty disk: it joins the others. Then
-    ``trioraft change-members`` lets it vote.
+    ``true`` (or ``1``, ``yes``, ``on``) on a node that comes later, or again with an empty disk: it
+    joins the others. Then ``trioraft change-members`` lets it vote. Default: ``false``.
 TRIORAFT_LISTEN
     Where the node listens for its peers. Default: at its own address in TRIORAFT_NODES.
 TRIORAFT_DATA
@@ -26,6 +26,9 @@ TRIORAFT_HTTP
     Where the page, the health checks and the metrics are served. Default: nowhere.
 TRIORAFT_TOKEN
     What clients of the page have to send. Needed beyond loopback.
+
+An empty variable counts as unset, except for TRIORAFT_TOKEN. ``false``, ``0``, ``no`` and ``off``
+turn off TRIORAFT_JOIN, TRIORAFT_TLS and TRIORAFT_HTTP. ``~`` in a path is expanded.
 
 SIGTERM ends the node in order: it first hands over the groups that it leads. SIGHUP has it read its
 certificates again.
@@ -66,10 +69,49 @@ class Counter(trioraft.Replicated):
         return self.total
 
 
+_ON, _OFF = ("true", "1", "yes", "on"), ("false", "0", "no", "off", "")
+
+
+def optional(environment: Mapping[str, str], name: str) -> str | None:
+    """Return the value of a variable; None if it is unset or turned off."""
+    value = environment.get(name, "").strip()
+    return None if value.lower() in _OFF else value
+
+
+def required(environment: Mapping[str, str], name: str) -> str:
+    """Return the value of a variable, or end the program."""
+    if not (value := environment.get(name, "").strip()):
+        raise SystemExit(f"set {name}: see the top of service.py")
+    return value
+
+
+def joins(environment: Mapping[str, str]) -> bool:
+    """Return whether this node joins an existing group."""
+    value = optional(environment, "TRIORAFT_JOIN")
+    if value is not None and value.lower() not in _ON:
+        raise SystemExit(f"TRIORAFT_JOIN must be true or false, not {value!r}")
+    return value is not None
+
+
+def addresses_of(environment: Mapping[str, str]) -> dict[int, str]:
+    """Return the addresses of the nodes by id."""
+    addresses: dict[int, str] = {}
+    for part in required(environment, "TRIORAFT_NODES").split(","):
+        number, _, address = map(str.strip, part.partition("="))
+        if not number.isdecimal() or not address:
+            raise SystemExit(f"TRIORAFT_NODES: {part!r} is not ID=HOST:PORT")
+        if int(number) in addresses:
+            raise SystemExit(f"TRIORAFT_NODES: node {number} appears twice")
+        addresses[int(number)] = address
+    return addresses
+
+
 def node_of(environment: Mapping[str, str]) -> int:
     """Return this node's id."""
-    if "TRIORAFT_NODE_ID" in environment:
-        return int(environment["TRIORAFT_NODE_ID"])
+    if number := environment.get("TRIORAFT_NODE_ID", "").strip():
+        if not number.isdecimal():
+            raise SystemExit(f"TRIORAFT_NODE_ID must be a number, not {number!r}")
+        return int(number)
     ordinal = re.search(r"-(\d+)$", environment.get("HOSTNAME", socket.gethostname()))
     if ordinal is None:
         raise SystemExit("set TRIORAFT_NODE_ID: the host name does not end with a number")
@@ -85,12 +127,14 @@ def tell_systemd(state: str) -> None:
 
 async def serve(environment: Mapping[str, str]) -> None:
     """Run the node until SIGTERM or SIGINT."""
-    node_id = node_of(environment)
-    nodes = dict(part.split("=") for part in environment["TRIORAFT_NODES"].split(","))
-    addresses = {int(number): address for number, address in nodes.items()}
+    node_id, addresses, join = node_of(environment), addresses_of(environment), joins(environment)
+    data = required(environment, "TRIORAFT_DATA")
+    listen = environment.get("TRIORAFT_LISTEN", "").strip() or addresses.get(node_id)
+    if listen is None:
+        raise SystemExit(f"add node {node_id} to TRIORAFT_NODES, or set TRIORAFT_LISTEN")
     tls = None
-    if "TRIORAFT_TLS" in environment:
-        files = Path(environment["TRIORAFT_TLS"]) / f"node-{node_id}"
+    if certificates := optional(environment, "TRIORAFT_TLS"):
+        files = Path(certificates) / f"node-{node_id}"
         names = ("certificate.pem", "key.pem", "authorities.pem")
         tls = trioraft.TlsConfig(*(files / name for name in names))
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
@@ -98,26 +142,22 @@ async def serve(environment: Mapping[str, str]) -> None:
             manager = await stack.enter_async_context(
                 trioraft.open_manager(
                     node_id=node_id,
-                    cluster_id=environment.get("TRIORAFT_CLUSTER", "counter"),
-                    storage=trioraft.WalStorage(
-                        trioraft.StorageConfig(base_dir=environment["TRIORAFT_DATA"])
-                    ),
+                    cluster_id=environment.get("TRIORAFT_CLUSTER") or "counter",
+                    storage=trioraft.WalStorage(trioraft.StorageConfig(base_dir=data)),
                     transport=trioraft.TcpTransport(),
-                    server=trioraft.RpcServerConfig(
-                        bind_addr=environment.get("TRIORAFT_LISTEN", addresses[node_id])
-                    ),
+                    server=trioraft.RpcServerConfig(bind_addr=listen),
                     addresses=addresses,
                     tls=tls,
                     clients={"ops": trioraft.Rights({"read", "operate"})},
                 )
             )
-            if "TRIORAFT_JOIN" in environment:
+            if join:
                 await manager.add_group(COUNTER, Counter(), join=True)
             else:
                 await manager.add_group(COUNTER, Counter(), members=addresses)
-            if "TRIORAFT_HTTP" in environment:
+            if http := optional(environment, "TRIORAFT_HTTP"):
                 token = environment.get("TRIORAFT_TOKEN")
-                page = trioraft.open_http(manager, environment["TRIORAFT_HTTP"], token=token)
+                page = trioraft.open_http(manager, http, token=token)
                 url = await stack.enter_async_context(page)
                 _log.info("the page of node %d: %s", node_id, url)
             tell_systemd("READY=1")
