@@ -35,7 +35,11 @@ class SyncedFile:
     """A file that is on disk after each write."""
 
     def __init__(self, path: Path) -> None:
-        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o600)
+        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        if os.fstat(self._descriptor).st_size:
+            raise SystemExit(
+                f"error: {path} is not empty and would be overwritten: name a new file"
+            )
 
     def append(self, data: bytes) -> None:
         """Write and sync."""

@@ -286,7 +286,7 @@ class GroupStoppedError(RaftError):
         self.group_id, self.reason = group_id, reason
         super().__init__(
             f"group {group_id} has stopped"
-            + (f": {printable(explain(reason))}" if reason is not None else "")
+            + (f": {explain(reason)}" if reason is not None else "")
             + (fate and f"; {fate}")
         )
 
