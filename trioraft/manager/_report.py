@@ -27,6 +27,7 @@ from .._errors import GroupNotFoundError, explain
 from .._types import GroupId, NodeId
 from ..group import RaftGroup, Trouble
 from ._lookout import Chronicle
+from ._memory import find_shortage
 from ._peers import PeerStatus
 
 if TYPE_CHECKING:
@@ -289,16 +290,23 @@ def _problems(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> Ite
 
 def _node_warnings(manager: MultiRaftManager) -> Iterator[Report]:
     """Yield the warnings that concern the node as a whole."""
+    if (shortage := find_shortage()) is not None:
+        yield _problem("memory", f"Node {manager.node_id} is running out of memory", shortage)
     for difference in manager._peers.differences():
         yield _problem("settings", "Nodes have different settings", str(difference))
 
 
-_WARNING_KINDS: Final = {Trouble.QUOTA: "quota", Trouble.WARNING: "group-warning"}
+_WARNING_KINDS: Final = {
+    Trouble.STATE: "state",
+    Trouble.QUOTA: "quota",
+    Trouble.WARNING: "group-warning",
+}
 """The kind of problem under which the groups with each warning are summed up."""
 
 _GROUP_TITLES: Final = {
     "groups-stuck": ("cannot answer", "cannot answer"),
     "groups-impaired": ("answers, but not all is well there", "answer, but not all is well there"),
+    "state": ("has a problem with its state", "have a problem with their state"),
     "quota": ("is running out of quota", "are running out of quota"),
     "group-warning": ("needs attention", "need attention"),
 }

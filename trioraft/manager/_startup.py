@@ -108,10 +108,13 @@ class Startup(Instrument):
             del self._targets[group.id]
         elif event.leader is not None:
             self._moved_at = self._host.now()
-            if event.role is Role.LEADER:
-                is_first = group.driver.core.log.last_index <= 1  # it has only the leader's entry
-                self._targets[group.id] = 0 if is_first else group.driver.core.log.last_index
-            elif self._targets[group.id] != _NEW:
+            last_index = group.driver.core.log.last_index
+            if self._targets[group.id] == _NEW:
+                if event.role is Role.LEADER and last_index <= 1:  # the group has just begun
+                    del self._targets[group.id]
+            elif event.role is Role.LEADER:
+                self._targets[group.id] = last_index
+            else:
                 self._targets[group.id] = _UNKNOWN  # a former target may have been truncated
                 self._ask_soon(group.id)
 
