@@ -26,6 +26,7 @@ from tests.manager.cluster import (
 from trioraft.group import Trouble, Waiter
 from trioraft.manager import group_report, group_rows, node_report
 from trioraft.manager._hosting import Hosting
+from trioraft.manager._inquiry import Inquiries
 from trioraft.manager._lookout import ANSWER_AGE_MAX, Chronicle, Lookout
 from trioraft.observe import Announcer, Counters, PeerLiveness, RoleChanged
 from trioraft.storage import DiskCall
@@ -284,7 +285,9 @@ async def test_thousands_of_groups_in_doubt_have_their_turn_in_time(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     troubles: dict[int, Trouble | None] = dict.fromkeys(range(10_000), Trouble.NO_LEADER)
-    hosting = SimpleNamespace(damaged=list, find_trouble=troubles.get)
+    hosting = SimpleNamespace(
+        damaged=list, find_trouble=troubles.get, inquiries=Inquiries({}, cast(Any, None))
+    )
     lookout = Lookout(cast(Hosting, hosting), (), Announcer(Counters()))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lookout.run)

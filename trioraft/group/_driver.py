@@ -118,7 +118,7 @@ class Driver:
         *("_memory_high", "_memory_low", "_next_look", "_nursery", "_receiver", "_retries"),
         *("_sender", "_taken", "_turn", "accepted", "applier", "apply", "backlog", "codec"),
         *("core", "failure", "inbox", "key", "leadership", "machine", "next_sequence"),
-        *("patience", "proposals", "requests", "state_check", "taker"),
+        *("patience", "proposals", "requests", "state_check", "stopped_members", "taker"),
     )
 
     def __init__(
@@ -169,6 +169,8 @@ class Driver:
         self.requests: Final = self._make_requests(shared)
         self.state_check: StateCheck | None = None
         """Set by the node, for state machines that it checks in the background."""
+        self.stopped_members: tuple[tuple[NodeId, str], ...] = ()
+        """Other nodes whose replicas have stopped, and why. Known while the group is in trouble."""
         # Made when they are first needed, which is never in most groups.
         self._agreement: Agreement | None = None
         self._retries: Retries | None = None
@@ -538,6 +540,17 @@ class Driver:
         self.failure = error
         self._host.counters.groups_failed += 1
         self._host.announcer.announce(GroupFailed(self.key.group_id, error))
+
+    def why_members_stopped(self) -> str | None:
+        """Return why replicas on other nodes have stopped; None if none is known to have."""
+        if not self.stopped_members:
+            return None
+        first, reason = min(self.stopped_members)
+        nodes = " and ".join(f"node {node_id}" for node_id, _ in sorted(self.stopped_members))
+        return (
+            f"the group has stopped on {nodes}; node {first} reports: {reason}; remove the cause,"
+            " and restart there"
+        )
 
     def stopped_error(self) -> GroupStoppedError:
         return GroupStoppedError(self.key.group_id, self.failure)

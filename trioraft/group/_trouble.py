@@ -17,7 +17,7 @@ import enum
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from .._errors import explain as explain_error
+from .._errors import StateMachineError, explain as explain_error
 from .._types import Millis
 from ..core import Role, age_of, why_behind, why_not_changed, why_not_committed
 from ._leadership import why_not_applied
@@ -159,10 +159,12 @@ def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
     core, agreement = driver.core, driver._agreement
     text: str | None = None
     match trouble:
-        case Trouble.STOPPED if driver.failure is None:
-            text = "it has stopped on this node, which stops or has removed it: ask another node"
         case Trouble.STOPPED:
-            text = f"{driver.stopped_error()}; remove the cause, and start the node again"
+            text = _why_stopped(driver)
+        case Trouble.NO_LEADER | Trouble.NOT_COMMITTED | Trouble.MEMBER_BEHIND if (
+            driver.stopped_members
+        ):
+            text = driver.why_members_stopped()
         case Trouble.DIFFERS:
             text = str(driver.applier.halted)
         case Trouble.NO_MEMBER | Trouble.NO_LEADER:
@@ -196,3 +198,15 @@ def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
         case _ if trouble.is_warning:
             text = next((text for kind, text in find_warnings(driver) if kind is trouble), None)
     return text or "it has just recovered"
+
+
+def _why_stopped(driver: Driver) -> str:
+    if driver.failure is None:
+        return "it has stopped on this node, which stops or has removed it: ask another node"
+    text = f"{driver.stopped_error()}; remove the cause, and start the node again"
+    if isinstance(driver.failure, StateMachineError):
+        return (
+            f"{text}. The entry stays in the log: if other replicas stopped at it too, fix the"
+            " code on all nodes"
+        )
+    return text

@@ -40,6 +40,7 @@ from ..wire import RECORD_HEADER_SIZE, PulseLine, RequestKind, encode_value
 from ._address_book import PeerRecords
 from ._config import Given, PlacementConfig
 from ._directory import DIRECTORY_CLASS, Directory
+from ._inquiry import Inquiries
 from ._startup import Startup
 
 _log = logging.getLogger("trioraft.node")
@@ -77,6 +78,7 @@ class Hosting:
 
     def begin(self, host: Host, nursery: trio.Nursery) -> None:
         """Groups can run from now on, until `nursery` is cancelled."""
+        self.inquiries = Inquiries(self.running, host)
         self._host, self._nursery = host, nursery
         self.startup = Startup(self, host, is_awaited=self._awaits_replay)
         nursery.start_soon(self._close_groups)

@@ -366,6 +366,8 @@ class Lookout(Instrument):
             elif (known := self.troubled.get(group_id)) is None or known.trouble is not trouble:
                 since = now if known is None or known.trouble.is_warning else known.since
                 self.troubled[group_id] = Found(trouble, since)
+            since = now if trouble is None else self.troubled[group_id].since
+            self._hosting.inquiries.follow(group_id, trouble, now - since)
             if trouble is not None and trouble.is_warning:
                 self._in_doubt.discard(group_id)
                 self._warned.add(group_id)
