@@ -41,6 +41,7 @@ from ._answers import (
     encode_failure,
     encode_result,
     encode_unknown,
+    is_refusal,
     is_result,
     is_unknown,
     open_answer,
@@ -364,6 +365,12 @@ def checked(**checks: Callable[[Any], None]) -> Callable[[M], M]:
 UPGRADE: Final = ""
 """Stands in the place of a command's name in the entry that raises the version in use."""
 
+TRIAL: Final = "trial"
+"""The argument of an upgrade entry that runs the migrations and undoes them. Such an entry precedes
+the real one, which is logged only if the trial succeeds. A failed real entry would succeed when it
+is replayed with a corrected migration, and the commands after it would meet another state.
+"""
+
 
 class Call(NamedTuple):
     """A command as it stands in the log."""
@@ -455,6 +462,10 @@ class Calls:
         """The group's feature level, as of the entry that is being applied."""
         self.initial: dict[str, Any] = {}
         """The object's attributes as `__init__` left them, packed."""
+        self.migrating_from = 0
+        """The version of the state that the running migration converts; 0: none runs. Callers in
+        other threads must not see it, because the upgrade may still fail.
+        """
         self.quota: int | None = None
         """The size limit of a built-in collection, in logical bytes. It is replicated state."""
         self.unknown: Sequence[str] = ()
@@ -574,6 +585,12 @@ class Calls:
         The commands of this process go in one session. If the group has forgotten the session, the
         commands that are in no log go in a new one.
         """
+        if call.name == UPGRADE and TRIAL not in call.arguments:
+            steps = self._machine._trioraft_migrations.steps
+            if any(self.version < version <= call.version for version, _ in steps):
+                trial = call._replace(arguments={**call.arguments, TRIAL: True})
+                if is_refusal(outcome := await self.carry_out(group, trial)):
+                    return outcome
         while True:  # noqa: ASYNC913  # each call waits for its answer
             if self._session is None:
                 self._session = group.begin_session()

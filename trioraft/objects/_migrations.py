@@ -103,8 +103,11 @@ def find_migrations(cls: type[Replicated], commands: Iterable[Command[..., Any]]
     return Migrations(steps, retired)
 
 
-def _upgrade(machine: Replicated, version: int) -> int:
+def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
     """Run the migrations up to `version`, all or none. Return the version in use.
+
+    Args:
+        is_trial: undo them even if they succeed; see `TRIAL`.
 
     Raises:
         MigrationError: one has failed. It is the cause of this error.
@@ -116,13 +119,14 @@ def _upgrade(machine: Replicated, version: int) -> int:
         try:
             roll_back = _keep_state(machine)
             for number, function in steps:
-                calls.version = number - 1
+                calls.migrating_from = number - 1
                 doing = f"{function.__qualname__}(), the migration to version {number},"
                 function(machine)
             doing = "checking the migrated state"
             _check_state(machine)
+            if is_trial:
+                roll_back()
         except Exception as error:
-            calls.version = before
             if roll_back is not None:
                 roll_back()
             raise MigrationError(
@@ -130,8 +134,10 @@ def _upgrade(machine: Replicated, version: int) -> int:
                 f" version {before}"
             ) from error
         finally:
+            calls.migrating_from = 0
             machine._trioraft_replaced()
-    calls.version = max(before, version)
+    if not is_trial:
+        calls.version = max(before, version)
     return calls.version
 
 

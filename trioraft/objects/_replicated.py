@@ -37,6 +37,7 @@ from ..group import LedView, refuse_generator
 from ._answers import encode_unknown, open_answer
 from ._limits import limits_at
 from ._methods import (
+    TRIAL,
     UPGRADE,
     Body,
     Call,
@@ -211,8 +212,11 @@ class Replicated(StateMachine):
 
     @property
     def version_in_use(self) -> int:
-        """The version in which this replica proposes commands, as far as it has heard."""
-        return self._trioraft.version
+        """The version in which this replica proposes commands, as far as it has heard. In a body,
+        it is the version of the state, and equal on all replicas.
+        """
+        calls = self._trioraft
+        return calls.migrating_from if calls.migrating_from and calls.running else calls.version
 
     async def upgrade(self) -> int:
         """Have the group use what this code can do, from now on; return the version in use. Call
@@ -322,7 +326,7 @@ class Replicated(StateMachine):
 
     def apply(self, command: Call, context: ApplyContext) -> bytes:
         if command.name == UPGRADE:
-            return _apply_upgrade(self, command.version, context)
+            return _apply_upgrade(self, command, context)
         method = self._trioraft_methods.get(command.name)
         body = method.bodies.get(command.version) if isinstance(method, Command) else None
         if body is None or not body.takes(command.arguments):
@@ -444,20 +448,21 @@ def _freeze(machine: Replicated) -> dict[str, Any]:
 # --- versions -------------------------------------------------------------------------------------
 
 
-def _apply_upgrade(machine: Replicated, version: int, context: ApplyContext) -> bytes:
+def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> bytes:
     """Run the migrations and raise the version in use, if the code of this node can follow.
 
     Raises:
         VersionError: the code is too old, so the group must stop on this node.
     """
-    newest = machine._trioraft_newest
+    version, newest = call.version, machine._trioraft_newest
     if version > newest:
         text = f"the group was upgraded to version {version} of {type(machine).__name__}"
         raise VersionError(
             f"{text}, and the code of this node is at version {newest}: start it with the newer"
             " code"
         )
-    return machine._trioraft.run(UPGRADE_BODY, {"version": version}, context)
+    arguments = {"version": version, "is_trial": TRIAL in call.arguments}
+    return machine._trioraft.run(UPGRADE_BODY, arguments, context)
 
 
 def _unknown(

@@ -59,8 +59,9 @@ class LocalObject(Generic[T]):
         check_whole("version", version, 1, machine._trioraft_newest)
         self.index += 1
         context = ApplyContext(1, self.index, 1, 1, self.time)
+        arguments = {"version": version, "is_trial": False}
         try:
-            reached: int = run_alone(machine, UPGRADE_BODY, {"version": version}, context)
+            reached: int = run_alone(machine, UPGRADE_BODY, arguments, context)
         except MigrationError as error:
             cause = error.__cause__ or error
         else:
