@@ -55,7 +55,7 @@ def find_shortage() -> str | None:
     limit = min(near, key=lambda limit: limit.left)
     return (
         f"{limit.used >> 20:,} of {limit.size >> 20:,} MiB are in use ({limit.name}), and the"
-        " process ends when memory runs out: delete data, set quotas, or give it more memory"
+        " process ends when memory runs out: store less, set quotas, or give it more memory"
     )
 
 
