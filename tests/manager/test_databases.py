@@ -19,7 +19,8 @@ import trio.testing
 import trioraft
 from trioraft import ConfigError, GroupConfig, MultiRaftConfig
 from trioraft.group import _applier
-from trioraft.objects import ReplicatedDatabase, _sqlite, command, query
+from trioraft.objects import ReplicatedDatabase, command, query
+from trioraft.objects._sqlite import _connection, _store
 from trioraft.testing import TimedCall, find_violation
 
 from ..client.kit import connect
@@ -214,8 +215,8 @@ async def test_a_group_waits_for_space(
         with trio.fail_after(60):
             node = await cluster.leader()
             machine, answers = orders(node), list[int | None]()
-            writer = machine._trioraft_database.writer
             await machine.add(0, 0)
+            writer = machine._trioraft_database.writer
             (pages,) = writer.execute("PRAGMA page_count").fetchone()
             writer.execute(f"PRAGMA max_page_count = {pages}")
 
@@ -255,7 +256,7 @@ async def test_a_program_that_is_no_member_uses_the_same_class(
 async def test_another_program_that_writes_holds_up_the_group_and_does_not_stop_it(
     options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_sqlite, "_BUSY_SECONDS", 0.05)
+    monkeypatch.setattr(_connection, "BUSY_SECONDS", 0.05)
     monkeypatch.setattr(_applier, "RETRY_SECONDS", 0.05)
     config = MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.2)
     async with running_cluster(**options, nodes=1, config=config) as cluster:
@@ -383,7 +384,7 @@ async def test_no_caller_has_a_result_before_it_is_stored(
     options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Queries in other threads would not show it."""
-    store = _sqlite.Database.store
+    store = _store.Database.store
 
     def store_slowly(database: Any, *arguments: Any, **named: Any) -> None:
         BEGUN.set()
@@ -401,7 +402,7 @@ async def test_no_caller_has_a_result_before_it_is_stored(
 
             BEGUN.clear()
             GO_ON.clear()
-            monkeypatch.setattr(_sqlite.Database, "store", store_slowly)
+            monkeypatch.setattr(_store.Database, "store", store_slowly)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(call)
                 await trio.to_thread.run_sync(BEGUN.wait, 20)

@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 import pytest
 
 from trioraft import ApplyContext, CommandFailedError, ConfigError, StorageError, VersionError
-from trioraft.objects import ReplicatedDatabase, _sqlite, check_replicated, command, query
+from trioraft.objects import ReplicatedDatabase, check_replicated, command, query
 from trioraft.objects._answers import (
     open_answer,
 )
@@ -25,6 +25,7 @@ from trioraft.objects._methods import (
     UPGRADE,
     Call,
 )
+from trioraft.objects._sqlite import _files, _store
 from trioraft.testing import LocalObject
 from trioraft.wire import decode_value, encode_value
 
@@ -212,9 +213,9 @@ def test_a_state_is_replaced_as_a_whole_or_not_at_all(
 
     with monkeypatch.context() as patch:
         for owner, name in (
-            (_sqlite, "connect"),
-            (_sqlite, "_sync"),
-            (_sqlite, "_write_state"),
+            (_store, "connect"),
+            (_files, "sync"),
+            (_store, "_write_state"),
             (Path, "rename"),
             (Path, "unlink"),
         ):
@@ -334,12 +335,8 @@ def test_replicas_are_equal_whatever_their_batches_and_restarts_are(
             "may not use t:",
         ),
         ("ATTACH ':memory:' AS other", "may not use ATTACH"),
-        ("CREATE TEMP VIEW v AS SELECT 1", "may not use temporary views"),
+        ("CREATE TEMP VIEW v AS SELECT 1", "may not use temporary objects"),
         ("SELECT date('now', 'localtime')", "zones differ"),
-        (
-            "CREATE TABLE t (o REFERENCES orders DEFERRABLE INITIALLY\nDEFERRED)",
-            "t has a constraint that is INITIALLY DEFERRED: use IMMEDIATE",
-        ),
     ],
 )
 def test_what_would_make_replicas_differ_is_refused(
@@ -407,7 +404,7 @@ def test_a_schema_can_be_repaired(tmp_path: Path) -> None:
         Replica(tmp_path / "orders", Slip)
     # A log may keep the error, and with it a connection that would later remove its journal.
     assert caught.value.__traceback__ is not None
-    assert [path.name for path in (tmp_path / "orders").iterdir()] == ["1.part"]
+    assert [path.name for path in (tmp_path / "orders").iterdir()] == []
     assert Replica(tmp_path / "orders").do("add", "Ada", 5) == 1
 
 

@@ -25,13 +25,20 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from time import perf_counter
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 import attrs
 import outcome
 import trio
 
-from .._errors import QueryFailedError, StateMachineError, StorageError, class_of, text_of
+from .._errors import (
+    OutcomeUnknownError,
+    QueryFailedError,
+    StateMachineError,
+    StorageError,
+    class_of,
+    text_of,
+)
 from .._fairness import giving_way
 from .._machine import ApplyContext, Codec, StateMachine
 from .._types import NEVER, EntryId, GroupKey, Index
@@ -99,6 +106,19 @@ class ApplyThreads:
     """
 
 
+@runtime_checkable
+class _Database(Protocol):
+    """What `ReplicatedDatabase` adds to the contract of a machine that stores its state."""
+
+    def _trioraft_must_store(self, payload: bytes) -> bool:
+        """Whether the transaction must end before the entry with this payload."""
+
+    def _trioraft_query_stored(
+        self, query: Any, on_leave: Callable[[Callable[[], None] | None], None]
+    ) -> tuple[Any, Index]:
+        """As `query_stored`. It passes `on_leave` a function that interrupts the query."""
+
+
 class IndexPassedError(Exception):
     """A view of the state at an index was requested, and more than that is applied by now."""
 
@@ -119,6 +139,7 @@ class Applier:
     """Applies entries in order, and each exactly once in the life of a machine."""
 
     __slots__ = (
+        "_database",
         *("_asking", "_closed_error", "_codec", "_commands", "_done", "_failure"),
         *("_has_to_wait", "_host", "_inbox", "_is_busy", "_key", "_log", "_machine"),
         *("_moved_at", "_node_id", "_paces", "_proposals", "_questions", "_reads_stored"),
@@ -168,6 +189,7 @@ class Applier:
         self._told_slow = 0.0
         self._questions = _NO_QUESTIONS
         self._reads_stored = defines(machine, "query_stored")
+        self._database = machine if self._reads_stored and isinstance(machine, _Database) else None
         self._asking = 0  # threads that answer queries beside the machine's own
         self._has_to_wait = False  # the last batch could not be stored
         self._failure: Exception | None = None
@@ -408,9 +430,14 @@ class Applier:
         stored, done = 0, self._done
         if stores := isinstance(self._sessions, StoredSessions):
             done = []  # until it is stored
+        database = self._database
         begun = perf_counter()
         for number, entry in enumerate(batch, 1):
             try:
+                if done and database is not None and database._trioraft_must_store(entry.payload):
+                    self._store(entry.index - 1)
+                    self._done.extend(done)
+                    stored, done = number - 1, []
                 done.append((self._applied, (entry, *self._apply(entry))))
                 is_slow = perf_counter() >= begun + SLICE_SECONDS
                 if stores and (is_slow or number == len(batch)):
@@ -623,11 +650,14 @@ class Applier:
 
     async def _answer_beside(self, asked: list[Question]) -> None:
         tell, loop = self._questions.tell, trio.lowlevel.current_trio_token()
-        shown = self.applied_index
+        shown, database = self.applied_index, self._database
 
-        def ask(query: Any) -> Any:
+        def ask(question: Question, query: Any) -> Any:
             nonlocal shown
-            value, shown = self._machine.query_stored(query)
+            if database is not None:
+                value, shown = database._trioraft_query_stored(query, question.stop_by)
+            else:
+                value, shown = self._machine.query_stored(query)
             return value
 
         def answer() -> None:
@@ -635,7 +665,9 @@ class Applier:
                 if self._is_closed():
                     return
                 # Each answer is told at once: the next one may take long.
-                answers = [self._answer(question, ask)]
+                answers = [self._answer(question, partial(ask, question))]
+                if question.is_abandoned:  # not a failure of the query, which would be logged
+                    answers = [(question, OutcomeUnknownError("the query was cancelled"))]
                 with contextlib.suppress(trio.RunFinishedError):
                     loop.run_sync_soon(tell, answers, shown)
 

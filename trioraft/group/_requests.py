@@ -51,10 +51,11 @@ from ..wire import RequestKind, decode_value, encode_value
 from ._host import Shared, pause
 from ._leadership import Leadership, Patience
 from ._session_table import check_entry
-from ._waiter import Question, Token, Waiter
+from ._waiter import QueryWaiter, Question, Token, Waiter, when_left
 
 # NB: these are needed for each command, and a look-up in the enum takes longer.
 COMMAND: Final = RequestKind.COMMAND
+_QUERY: Final = RequestKind.QUERY
 _ENTRY_KINDS: Final = {COMMAND: EntryKind.COMMAND, RequestKind.SESSION: EntryKind.SESSION}
 
 ELECTION_PATIENCE: Final = 2
@@ -108,10 +109,14 @@ class Requests:
                 await self.wait_for_leader(begun, refusal)
                 continue
             asked = leadership.present
-            waiter = Waiter(begun)
+            waiter = QueryWaiter(begun) if kind is _QUERY else Waiter(begun)
             self.hand_over(kind, payload, waiter)
             try:
                 return await waiter.wait()
+            except trio.Cancelled:
+                if isinstance(waiter, QueryWaiter) and waiter.on_leave is not None:
+                    waiter.on_leave()
+                raise
             except NotLeaderError as error:
                 leadership.refute(asked)
                 refusal = str(error)
@@ -220,7 +225,9 @@ class Requests:
             case RequestKind.READ_INDEX:
                 self._put_read(token)
             case RequestKind.QUERY:
-                self._put_read(Question(decode_value(payload), token, self._applier.ask))
+                question = Question(decode_value(payload), token, self._applier.ask)
+                when_left(token, question.abandon)
+                self._put_read(question)
             case RequestKind.CHANGE_MEMBERS:
                 self._put_request(self._change(decode_value(payload), _ChangeToken(token)))
             case RequestKind.TRANSFER:

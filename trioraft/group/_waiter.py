@@ -23,7 +23,7 @@ import threading
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable
 from operator import itemgetter
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import outcome
 import trio
@@ -331,6 +331,28 @@ class IndexWaiters:
 Answer: TypeAlias = "outcome.Value[Any] | Exception"
 
 
+_STOPPING: Final = threading.Lock()
+"""Keeps a query from being interrupted after its thread has moved on to the next one."""
+
+
+def when_left(token: Token, callback: Callable[[], None]) -> None:
+    """Have `callback` called if the caller of a query leaves. A token that can tell has the
+    attribute ``on_leave``, and calls it.
+    """
+    if hasattr(token, "on_leave"):
+        token.on_leave = callback
+
+
+class QueryWaiter(Waiter):
+    """A caller on this node whose query another node answers."""
+
+    __slots__ = ("on_leave",)
+
+    def __init__(self, begun: float) -> None:
+        super().__init__(begun)
+        self.on_leave: Callable[[], None] | None = None
+
+
 class Question:
     """A query, and the token that gets the answer.
 
@@ -338,7 +360,10 @@ class Question:
     machine.
     """
 
-    __slots__ = ("_ask", "applied_index", "begun", "is_running", "query", "token")
+    __slots__ = (
+        *("_ask", "_stop", "applied_index", "begun"),
+        *("is_abandoned", "is_running", "query", "token"),
+    )
 
     def __init__(self, query: Any, token: Token, ask: Callable[[Index, Question], None]) -> None:
         self.query, self.token, self._ask = query, token, ask
@@ -347,6 +372,22 @@ class Question:
         """The index that the answer shows."""
         self.is_running = False
         """The machine works on the answer, in a thread."""
+        self.is_abandoned = False
+        self._stop: Callable[[], None] | None = None
+
+    def abandon(self) -> None:
+        """Interrupt the query, if the machine can do that: nobody waits for the answer."""
+        with _STOPPING:
+            self.is_abandoned = True
+            if self._stop is not None:
+                self._stop()
+
+    def stop_by(self, stop: Callable[[], None] | None) -> None:
+        """Set the function that interrupts the running query. Called in the query's thread."""
+        with _STOPPING:
+            self._stop = stop
+            if self.is_abandoned and stop is not None:
+                stop()
 
     def succeed(self, index: Index) -> None:
         """Ask the machine as soon as it has applied everything up to `index`."""
@@ -387,9 +428,10 @@ class Questions:
         self.due.append(question)
 
     def forget(self, question: Question) -> None:
-        """Remove a question whose caller has left. If the question is in a thread already, its
-        answer is ignored.
+        """Remove a question whose caller has left. If the question is in a thread already, it is
+        interrupted or its answer is ignored.
         """
+        question.abandon()
         self.due = [due for due in self.due if due is not question]
 
     def take_overdue(self, limit: float) -> list[Question]:
@@ -438,4 +480,5 @@ class Questions:
         """Fail all questions: the machine is not asked again."""
         questions, self._begun, self.due = [*self._begun, *self.due], {}, []
         for question in questions:
+            question.abandon()
             question.fail(error)

@@ -3,25 +3,56 @@
 It is a `Replicated` object, with the same commands, queries, answers and versions. It differs in
 where the state is: the database stores each batch of commands in one transaction, together with the
 index and with what the group knows of its clients (`StateMachine.store_state`). Commands run in one
-thread, and queries in others, each with a connection of its own. `_sqlite.py` has the files.
+thread, and queries in others, each with a connection of its own. `_sqlite` has the rest.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 import sqlite3
+import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, Final, cast
 
-from .._errors import ConfigError, VersionError, repr_of
-from .._machine import ApplyContext, Digest, tells_of_the_process
+import trio
+
+from .._errors import (
+    ConfigError,
+    EntryTooLargeError,
+    RaftError,
+    StorageError,
+    VersionError,
+    check_flag,
+    check_whole,
+    repr_of,
+)
+from .._machine import ApplyContext, Digest
+from .._paths import absolute_path
 from .._types import GroupId, Index
-from ._answers import add_reason, describe_failure, encode_failure, is_refusal
-from ._methods import UPGRADE, Call, Calls
+from ..wire import encode_value
+from ._answers import add_reason, describe_failure, encode_error, encode_failure, is_refusal
+from ._methods import LIBRARY_PREFIX, UPGRADE, Call, Calls, checked, command, of_library, query
+from ._quota import check_quota
 from ._replicated import Replicated
-from ._sqlite import DIGESTED_BYTES_MAX, Connection, Database, begin_reading, run_script
+from ._sqlite import _codes, _import, _level0, _quota, _scripts
+from ._sqlite._connection import Connection, Options
+from ._sqlite._store import Database
+from ._sqlite._view import DIGESTED_BYTES_MAX
+
+_ALONE: Final = (UPGRADE, f"{LIBRARY_PREFIX}_trioraft_vacuum", f"{LIBRARY_PREFIX}_trioraft_import")
+"""Commands that need a transaction of their own."""
+
+_MARKS: Final = (
+    encode_value([UPGRADE, 0, {}])[:2],
+    f"{LIBRARY_PREFIX}_trioraft_".encode(),
+)
+"""One of these is in the entry of each such command. Finding one elsewhere only costs a commit."""
+
+_PIECE_BYTES: Final = 512 << 10
+"""Bytes of an imported file in one entry, unless the group's entries are smaller."""
 
 
 class ReplicatedDatabase(Replicated, is_base=True):
@@ -60,11 +91,18 @@ class ReplicatedDatabase(Replicated, is_base=True):
       its end.
     - The event loop never waits for the database.
 
-    **What a command does must be equal on all replicas.** `datetime('now')` and
-    ``CURRENT_TIMESTAMP`` are the time of the command (`ApplyContext.time`). `random()`, ``PRAGMA``,
-    ``ATTACH``, temporary tables and transactions of its own are refused. Use ``ORDER BY`` where the
-    order of rows counts. Use one version of SQLite on all nodes: another one may choose another
-    order, or sum floats differently.
+    **A command behaves as in SQLite, or is rejected with a reason.** `datetime('now')` and
+    ``CURRENT_TIMESTAMP`` are the time of the command (`ApplyContext.time`). What would differ
+    between replicas is rejected: `random()`, most pragmas, ``ATTACH``, temporary objects, and
+    changes of the connection. Use ``ORDER BY`` where the order of rows counts, and one version of
+    SQLite on all nodes.
+
+    **Class keywords**, which subclasses inherit:
+
+    - ``on_connect``: a function that gets each new `sqlite3.Connection`, to register deterministic
+      functions and collations. Those of base classes run first.
+    - ``result_bytes_max``: the limit for one value, and for the rows of one statement in memory.
+      The default is 64 MiB. It must be equal on all nodes.
 
     **Versions.** `schema` has the statements that bring the database to each version: 1 makes the
     tables, and higher versions change them when ``await orders.upgrade()`` is called. Never change
@@ -76,8 +114,29 @@ class ReplicatedDatabase(Replicated, is_base=True):
     schema: ClassVar[Mapping[int, str]] = {}
     """SQL statements by the version that they lead to, from 1."""
 
-    def __init_subclass__(cls, **arguments: Any) -> None:
+    _trioraft_options: ClassVar[Options] = Options()
+
+    def __init_subclass__(
+        cls,
+        *,
+        on_connect: Callable[[sqlite3.Connection], object] | None = None,
+        result_bytes_max: int | None = None,
+        **arguments: Any,
+    ) -> None:
+        # `attrs` and `dataclass` with slots make the class again, with its attributes.
+        if (options := vars(cls).get("_trioraft_options")) is None:
+            options = _inherit_options(cls)
+        else:
+            del cls._trioraft_options
         super().__init_subclass__(**arguments)
+        if on_connect is not None:
+            if not callable(on_connect):
+                raise TypeError(f"on_connect must be a function, not {repr_of(on_connect)}")
+            options = options._replace(on_connect=(*options.on_connect, on_connect))
+        if result_bytes_max is not None:
+            check_whole("result_bytes_max", result_bytes_max, 1 << 20, 1 << 40, " of bytes")
+            options = options._replace(result_bytes_max=result_bytes_max)
+        cls._trioraft_options = options
         for version, script in cls.schema.items():
             if type(version) is not int or version < 1 or not isinstance(script, str):
                 raise TypeError(
@@ -95,13 +154,15 @@ class ReplicatedDatabase(Replicated, is_base=True):
     def __init__(self, directory: str | os.PathLike[str] | None = None) -> None:
         """
         Args:
-            directory: of this replica alone. It is made if it is missing. None: the node keeps the
-                files in its own directory, and removes them with the group.
+            directory: of this replica alone; ``~`` is expanded. It is made if it is missing. None:
+                the node keeps the files in its own directory, and removes them with the group.
         """
-        self._trioraft_database = Database(directory)
+        given = None if directory is None else absolute_path(directory, "the database's directory")
+        self._trioraft_database = Database(given, self.schema.get(1, ""), self._trioraft_options)
         # Of an object that answers queries. It is there for one connection.
         self._trioraft_reader: Connection | None = None
-        self._trioraft_batch = list[tuple[Call, ApplyContext]]()
+        # The commands in the open transaction, to run them again if a later one rolls it back.
+        self._trioraft_batch = list[tuple[Call, ApplyContext, bool]]()
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name != "_trioraft" and self._trioraft.running is not None:
@@ -127,116 +188,294 @@ class ReplicatedDatabase(Replicated, is_base=True):
     @property
     def database_path(self) -> Path:
         """The file of the database at this moment. Other programs may read it, and must not write
-        to it. The file changes its name when this replica gets its state from another one.
+        to it. It changes its name after a snapshot from another replica, an import or a vacuum. To
+        get a consistent copy, call `copy_to`.
         """
         return self._trioraft_database.path
 
+    # --- maintenance ------------------------------------------------------------------------------
+
+    @of_library(1)
+    @checked(bytes_max=check_quota)
+    @command
+    def set_quota(self, bytes_max: int | None) -> None:
+        """Limit the size of the database, in logical bytes (see `quota`). None removes the limit.
+
+        A command that would grow the database beyond the limit raises `QuotaExceededError` and
+        changes nothing. Other commands, queries and migrations always work. Setting the first limit
+        reads all rows, and other commands wait for that.
+
+        Raises:
+            ConfigError: `bytes_max` is negative or not an integer.
+            VersionError: a member of the group runs a release of trioraft without quotas.
+
+        *Cancellation:* the limit may still be set. Calling again is harmless.
+        """
+        check_quota(bytes_max)
+        guard = self._trioraft_database.guard
+        with guard.db.unguarded():
+            _quota.set_limit(guard.db, bytes_max)
+        guard.invalidate()
+        guard.sync()
+        guard.ledger.begin()  # the tables are counted already
+
+    @of_library(1)
+    @query
+    def quota(self) -> dict[str, Any]:
+        """Return the logical bytes in use (``used``) and the quota (``limit``; None: no limit).
+
+        A row counts 8 bytes, plus 8 for each number and the bytes of each text and blob. Indexes
+        and free pages do not count. Without a limit, this query reads all rows.
+        """
+        db = self._trioraft_reader or self._trioraft_database.writer
+        with db.unguarded():
+            used, limit = _quota.usage(db) or (_quota.count_all(db), None)
+        return {"used": used, "limit": limit}
+
+    @of_library(1)
+    @command
+    def analyze(self) -> None:
+        """Run ``ANALYZE`` on all replicas, so that the query planner knows the data.
+
+        *Cancellation:* it may still run.
+        """
+        self.db.execute("ANALYZE main")
+
+    async def vacuum(self) -> None:
+        """Give free pages back to the file system, on all replicas. Rowids stay as they are.
+
+        Each replica writes a compact copy, and commands wait meanwhile. A replica that has no space
+        for the copy skips it, and reports that in its status. An unfinished import is discarded.
+
+        Raises:
+            VersionError: a member of the group runs a release of trioraft that cannot do this.
+
+        *Cancellation:* it may still run. Calling again is harmless.
+        """
+        await self._trioraft_discard(None)
+        await self._trioraft_vacuum()
+
+    async def import_file(self, path: str | os.PathLike[str], *, replace: bool = False) -> None:
+        """Replace the database by an SQLite file, or by a dump of one in UTF-8.
+
+        The file is read by the calling process and may have any size. It must have the tables,
+        columns, indexes, triggers and views of the version in use. All replicas switch to it at one
+        entry; after any failure, the database is as it was.
+
+        Args:
+            replace: import even if the tables have rows other than those of ``schema[1]``.
+
+        Raises:
+            ConfigError: the file cannot be read, or is neither a database nor a dump.
+            CommandFailedError: the tables have rows; or the file is corrupt, lacks a part of the
+                schema, or violates a foreign key.
+            QuotaExceededError: the file is larger than the quota.
+            VersionError: a member of the group runs a release of trioraft that cannot do this.
+
+        *Cancellation:* the import happens completely or not at all. The pieces of an unfinished one
+        take disk space until the next import or `vacuum`.
+        """
+        self._trioraft.check("import_file").home.check(f"{type(self).__name__}.import_file")
+        source, token = absolute_path(path, "the file to import"), secrets.token_hex(8)
+        check_flag("replace", replace)
+        with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
+            copy = await trio.to_thread.run_sync(
+                _import.prepare, source, Path(directory), self._trioraft_options
+            )
+            await self._trioraft_begin_import(token, replace)
+            try:
+                size = await _send_pieces(self, token, copy)
+                await self._trioraft_import(token, size, replace)
+            except (RaftError, OSError):
+                with contextlib.suppress(RaftError):
+                    await self._trioraft_discard(token)
+                raise
+
+    async def copy_to(self, path: str | os.PathLike[str]) -> None:
+        """Write this member's database to a new file, while commands continue.
+
+        The copy is a plain SQLite file without the library's tables. It shows everything that was
+        acknowledged before the call, and only its owner may read it.
+
+        Raises:
+            ConfigError: the file exists or cannot be written, or the caller is a client.
+
+        *Cancellation:* waits until the copy is complete, if it has begun.
+        """
+        group, database = self._trioraft.check("copy_to"), self._trioraft_database
+        group.home.check(f"{type(self).__name__}.copy_to")
+        target = absolute_path(path, "the path of the copy")
+        await group.insist(group.read_barrier)
+        await trio.to_thread.run_sync(database.copy_to, target)
+
+    @of_library(1)
+    @command
+    def _trioraft_vacuum(self) -> None:
+        self._trioraft_database.vacuum()
+
+    @of_library(1)
+    @command
+    def _trioraft_discard(self, token: str | None) -> None:
+        with (db := self._trioraft_database.writer).unguarded():
+            if token is None or _import.is_present(db, token):
+                _import.discard(db)
+        self._trioraft_database.guard.invalidate()
+
+    @of_library(1)
+    @command
+    def _trioraft_begin_import(self, token: str, replace: bool) -> None:
+        with self._trioraft_database.writer.unguarded():
+            _import.begin(self._trioraft_database, token, replace=replace)
+        self._trioraft_database.guard.invalidate()
+
+    @of_library(1)
+    @command
+    def _trioraft_add_piece(self, token: str, start: int, data: bytes) -> None:
+        with (db := self._trioraft_database.writer).unguarded():
+            _import.add(db, token, start, data)
+
+    @of_library(1)
+    @command
+    def _trioraft_import(self, token: str, size: int, replace: bool) -> None:
+        with self._trioraft_database.writer.unguarded():
+            _import.finish(self._trioraft_database, token, size, replace=replace)
+
+    def _trioraft_usage(self) -> tuple[int, int] | None:
+        return self._trioraft_database.usage
+
+    def _trioraft_warnings(self) -> Sequence[str]:
+        return [warning] if (warning := self._trioraft_database.warning) else []
+
     # --- commands ---------------------------------------------------------------------------------
 
+    def _trioraft_must_store(self, payload: bytes) -> bool:
+        return (
+            self._trioraft_database.must_store(self._trioraft.level)
+            or _MARKS[0] in payload
+            or _MARKS[1] in payload
+        )
+
+    def _trioraft_is_local(self, error: BaseException) -> bool:
+        database = self._trioraft_database
+        if isinstance(error, StorageError) and Path(error.path).is_relative_to(database.directory):
+            return True
+        return database.guard.is_local(error)
+
     def apply(self, command: Call, context: ApplyContext) -> bytes:
+        database = self._trioraft_database
         try:
-            return self._attempt(command, context)
+            try:
+                return self._attempt(command, context)
+            except Exception:
+                if not (database.guard.saw_full and _runs_out_of_rowids(self, command, context)):
+                    raise
+            return self._attempt(command, context, expects_full=True)
         except BaseException as error:
             self._trioraft_batch.clear()
-            self._trioraft_database.abandon()
-            if (explained := self._trioraft_database.explain(error)) is not None:
+            database.abandon()
+            if (explained := _codes.explain(error, database.path)) is not None:
                 raise explained from error  # noqa: ASYNC104  # no checkpoint, so no Cancelled
             raise
 
-    def _attempt(self, command: Call, context: ApplyContext) -> bytes:
-        """Run a command, and take back what it changed if it raised."""
+    def _attempt(self, command: Call, context: ApplyContext, expects_full: bool = False) -> bytes:
+        """Run a command, and roll back what it changed if it failed."""
         database = self._trioraft_database
-        scripts = list[str]()
-        if command.name == UPGRADE and command.version <= self._trioraft_newest:
-            versions = range(database.version + 1, command.version + 1)
-            scripts += [self.schema.get(version, "") for version in versions]
-        database.begin(context.time)
-        answer = self._run(scripts, command, context)
-        fault, is_kept = database.find_fault(), not is_refusal(answer)
-        if database.denied:
-            answer = add_reason(answer, database.denied)
-        if fault is not None and is_kept:
-            is_kept, answer = False, self._fail(command, context, sqlite3.IntegrityError(fault))
+        _begin(self, command, context)
+        guard = database.guard
+        guard.expects_full = expects_full
+        answer = self._run(command, context)
+        is_kept = not is_refusal(answer)
+        if guard.denied and not self._trioraft.level:
+            answer = add_reason(answer, guard.denied)
+        if (fault := guard.finish(is_kept=is_kept)) is not None:
+            is_kept, answer = False, self._fail(command, context, fault)
         if is_kept and command.name == UPGRADE:
             database.set_version(self._trioraft.version)
-        if not database.end(keep=is_kept):
-            # The commands of this batch were taken back as well, and they are to stay.
-            batch, self._trioraft_batch = self._trioraft_batch, []
-            for earlier in batch:
-                self._attempt(*earlier)
+        if (fault := database.end(keep=is_kept)) is not None:
+            if is_kept:
+                is_kept, answer = False, self._fail(command, context, fault)
+            _repeat_batch(self)
         if is_kept:
-            self._trioraft_batch.append((command, context))
+            self._trioraft_batch.append((command, context, expects_full))
         elif command.name == UPGRADE:
             self._trioraft.version = database.version
         return answer
 
-    def _run(self, scripts: list[str], command: Call, context: ApplyContext) -> bytes:
+    def _run(self, command: Call, context: ApplyContext) -> bytes:
+        database = self._trioraft_database
+        if command.name == UPGRADE and command.version <= self._trioraft_newest:
+            migrate = _scripts.migrate if self._trioraft.level else _level0.migrate
+            try:
+                for version in range(database.version + 1, command.version + 1):
+                    migrate(database.writer, self.schema.get(version, ""))
+            except (sqlite3.Error, ValueError) as error:
+                if self._trioraft_is_local(error):
+                    raise
+                return self._fail(command, context, error)
         try:
-            for script in scripts:
-                run_script(self._trioraft_database.writer, script)
-        except sqlite3.Error as error:
-            if tells_of_the_process(error):
-                raise
-            return self._fail(command, context, error)
-        return super().apply(command, context)
+            return super().apply(command, context)
+        except Exception:
+            # The body may have turned an error of the disk into another one.
+            database.guard.raise_local()
+            raise
 
     def _fail(self, command: Call, context: ApplyContext, error: Exception) -> bytes:
+        can_be_declared = self._trioraft.level and command.name != UPGRADE
         method = f"{type(self).__name__}.{command.name or 'upgrade'}"
-        return encode_failure(describe_failure(error, method, context))
+        return encode_error(
+            error, self.declared_errors if can_be_declared else ()
+        ) or encode_failure(describe_failure(error, method, context))
 
     @contextlib.contextmanager
     def _trioraft_alone(self, context: ApplyContext | None) -> Iterator[None]:
         database, is_kept = self._trioraft_database, False
-        database.open(self.schema.get(1, ""))
+        database.open(self._trioraft.level)
+        database.prepare(self._trioraft.level, is_alone=True)
         database.begin(0.0 if context is None else context.time)
         try:
             yield
             is_kept = context is not None
         except sqlite3.Error as error:
-            if database.denied:
-                error.add_note(database.denied)
+            if database.guard.denied:
+                error.add_note(database.guard.denied)
             raise
         finally:
-            fault = database.find_fault()
-            database.end(keep=is_kept and fault is None)
-        if fault is not None:
-            raise sqlite3.IntegrityError(fault)
+            fault = database.guard.finish(is_kept=is_kept)
+            lost = database.end(keep=is_kept and fault is None)
+        if (fault := fault or lost) is not None:
+            raise fault
 
     # --- queries ----------------------------------------------------------------------------------
 
     def query_stored(self, query: Any) -> tuple[bytes, Index]:
-        # NB: the body runs on an object like this one, which only this thread has, with a
-        # connection of its own. Both are kept for further queries, until there is another file.
-        database = self._trioraft_database
-        number, reader, db = database.take_reader() or self._make_reader()
-        reader._trioraft.version = self._trioraft.version
-        try:
-            shown = begin_reading(db)
-            db.is_lent = True
-            answer = reader.query(query)
-            if not db.in_transaction:
-                raise sqlite3.ProgrammingError(
-                    "leave out COMMIT and ROLLBACK: a query is a transaction already"
-                )
-            return answer, shown
-        finally:
-            db.is_lent = False
-            db.close_cursors()
-            db.rollback()
-            db.row_factory, db.text_factory = None, str
-            database.readers.append((number, reader, db))
+        return self._trioraft_query_stored(query, lambda _: None)
 
-    def _make_reader(self) -> tuple[int, ReplicatedDatabase, Connection]:
-        number, db = self._trioraft_database.reader()
-        reader = object.__new__(type(self))
-        reader._trioraft = Calls(reader)
-        vars(reader).update(vars(self), _trioraft_reader=db)
-        return number, reader, db
+    def _trioraft_query_stored(
+        self, query: Any, on_leave: Callable[[Callable[[], None] | None], None]
+    ) -> tuple[bytes, Index]:
+        # The body runs on an object like this one, which only this thread has, with a connection
+        # of its own. Both are kept for further queries.
+        database = self._trioraft_database
+        reader = database.take_reader()
+        try:
+            twin = reader.owner = reader.owner or self._make_reader(reader.db)
+            with reader.lent(on_leave) as shown:
+                calls = self._trioraft
+                twin._trioraft.version, twin._trioraft.level = calls.version, calls.level
+                return twin.query(query), shown
+        finally:
+            database.return_reader(reader)
+
+    def _make_reader(self, db: Connection) -> ReplicatedDatabase:
+        twin = object.__new__(type(self))
+        twin._trioraft = Calls(twin)
+        vars(twin).update(vars(self), _trioraft_reader=db)
+        return twin
 
     # --- the state --------------------------------------------------------------------------------
 
     def stored_index(self) -> Index:
-        self._trioraft_database.open(self.schema.get(1, ""))
+        self._trioraft_database.open(self._trioraft.level)
         version = self._trioraft_database.version
         if version > self._trioraft_newest:
             raise VersionError(
@@ -249,7 +488,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
     def store_state(self, index: Index, sessions: Sequence[bytes], *, replace: bool) -> None:
         self._trioraft_batch.clear()
         try:
-            self._trioraft_database.store(index, sessions, replace=replace)
+            self._trioraft_database.store(index, sessions, self._trioraft.level, replace=replace)
         except BaseException:
             self._trioraft_database.abandon()
             raise
@@ -269,6 +508,75 @@ class ReplicatedDatabase(Replicated, is_base=True):
         return database.view().digest if database.size <= DIGESTED_BYTES_MAX else {}
 
 
+# These came after the first release, so subclasses remain free to use their names.
+ReplicatedDatabase._trioraft_taken -= {"vacuum", "import_file", "copy_to"}
+
+
+def _inherit_options(cls: type[ReplicatedDatabase]) -> Options:
+    inherited = [vars(base).get("_trioraft_options") for base in reversed(cls.__mro__[1:])]
+    functions = [each for options in inherited if options for each in options.on_connect]
+    return cls._trioraft_options._replace(on_connect=tuple(dict.fromkeys(functions)))
+
+
+def _begin(machine: ReplicatedDatabase, command: Call, context: ApplyContext) -> None:
+    database, level = machine._trioraft_database, machine._trioraft.level
+    is_alone = level > 0 and command.name in _ALONE
+    if database.prepare(level, is_alone=is_alone):
+        machine._trioraft_batch.clear()
+    database.begin(context.time, is_migration=is_alone and command.name == UPGRADE)
+
+
+def _repeat_batch(machine: ReplicatedDatabase) -> None:
+    """Run the earlier commands of a transaction again, after it was rolled back."""
+    batch, machine._trioraft_batch = machine._trioraft_batch, []
+    try:
+        for earlier in batch:
+            machine._attempt(*earlier)
+    finally:
+        machine._trioraft_batch = batch
+
+
+def _runs_out_of_rowids(machine: ReplicatedDatabase, command: Call, context: ApplyContext) -> bool:
+    """Find out whether a command got SQLITE_FULL from AUTOINCREMENT, and not from the disk.
+
+    The error has rolled back the evidence. So this runs the command again, with triggers that watch
+    the sequences. They cannot always be there, because they change how much SQLite rolls back.
+    """
+    database = machine._trioraft_database
+    database.abandon()
+    _repeat_batch(machine)
+    _begin(machine, command, context)
+    guard = database.guard
+    guard.expects_full, guard.watches_sequences = False, True
+    guard.invalidate()
+    with contextlib.suppress(Exception):
+        machine._run(command, context)
+    is_exhausted = guard.saw_full and guard.is_exhausted
+    guard.watches_sequences = False
+    database.abandon()
+    machine._trioraft.version = database.version
+    if is_exhausted:
+        _repeat_batch(machine)
+    return is_exhausted
+
+
+async def _send_pieces(machine: ReplicatedDatabase, token: str, path: Path) -> int:
+    """Send a file through the log, and return its size."""
+    start, size = 0, _PIECE_BYTES
+    async with await trio.open_file(path, "rb") as file:
+        while data := await file.read(size):
+            try:
+                await machine._trioraft_add_piece(token, start, data)
+            except EntryTooLargeError:
+                if size == 1:
+                    raise
+                size //= 2
+                await file.seek(start)
+            else:
+                start += len(data)
+    return start
+
+
 def place_database(
     group_id: GroupId, machine: ReplicatedDatabase, directory: str | None, *, is_new: bool
 ) -> None:
@@ -281,6 +589,7 @@ def place_database(
     Raises:
         ConfigError: there is no place for the files.
     """
+    machine._trioraft_database.has_history = not is_new
     if machine._trioraft_database.given is not None:
         return
     if directory is None:
@@ -289,5 +598,5 @@ def place_database(
             f"the {name} of group {group_id} has no place for its files, because the storage of"
             f" this node is not on a real disk: pass a directory, {name}(directory)"
         )
-    machine._trioraft_database.directory = Path(directory)
+    machine._trioraft_database.directory = Path(directory).absolute()
     machine._trioraft_database.begins_anew = is_new

@@ -1,0 +1,115 @@
+"""Which errors of SQLite are the result of a command, and which are local to one replica.
+
+An error is a result only if a rule here excludes local causes. docs/databases.md lists the rules by
+result code. Three codes need evidence that `Guard` collects: FULL, CORRUPT_VTAB and CORRUPT_INDEX.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from pathlib import Path
+from typing import Final
+
+from ..._errors import StorageError
+from ._connection import Connection
+from ._schema import PREFIX, Schema, quote, words
+
+_OF_THE_STATEMENT: Final = frozenset(
+    {
+        *(sqlite3.SQLITE_ERROR, sqlite3.SQLITE_ABORT, sqlite3.SQLITE_TOOBIG),
+        *(sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_MISMATCH, sqlite3.SQLITE_AUTH),
+        *(sqlite3.SQLITE_RANGE, sqlite3.SQLITE_MISUSE),
+        sqlite3.SQLITE_LOCKED,  # the cache is private, so the conflict is within the connection
+    }
+)
+_EXCEPT: Final = frozenset({769, sqlite3.SQLITE_LOCKED_SHAREDCACHE})  # 769 is ERROR_SNAPSHOT
+
+CORRUPT_INDEX: Final = 779
+"""Python has this constant only if it was built with SQLite 3.32 or later."""
+
+
+def code_of(error: BaseException) -> int:
+    """Return the extended result code; 0 if SQLite did not raise the error."""
+    code = vars(error).get("sqlite_errorcode")
+    return code if isinstance(code, int) else 0
+
+
+def is_of_the_statement(error: BaseException) -> bool:
+    """Whether the code of an error shows, without further evidence, that it has no local cause."""
+    code = code_of(error)
+    if code == sqlite3.SQLITE_BUSY:
+        # A savepoint while the connection's own write is unfinished. No lock is involved.
+        return "SQL statements in progress" in str(error)
+    return code & 0xFF in _OF_THE_STATEMENT and code not in _EXCEPT
+
+
+def has_external_content(schema: Schema) -> bool:
+    """Whether statements can put a full-text index at odds with the text that it indexes."""
+    return any(_is_external(schema, name) for name in schema.virtual)
+
+
+def _is_external(schema: Schema, name: str) -> bool:
+    found = words(schema.objects[name][1])
+    has_option = ("content", "=") in zip(found, found[1:], strict=False)  # noqa: RUF007
+    return schema.virtual[name] in {"fts4", "fts5"} and has_option
+
+
+def check_virtual_tables(db: Connection, schema: Schema) -> None:
+    """Verify the structure of each full-text index and R-tree, but not against external content.
+
+    Raises:
+        sqlite3.DatabaseError: one is corrupt, which no wrong delete can cause.
+    """
+    for name, module in schema.virtual.items():
+        table = quote(name)
+        if module == "fts4" and _is_external(schema, name):
+            # Its 'integrity-check' always compares with the content, so read all terms instead.
+            db.run(f"CREATE VIRTUAL TABLE temp.{PREFIX}_terms USING fts4aux(main, {table})")
+            db.run(f"SELECT count(*) FROM temp.{PREFIX}_terms").fetchall()  # noqa: S608
+            db.run(f"DROP TABLE temp.{PREFIX}_terms")
+        elif module.startswith("fts") and module[3:].isdecimal():
+            db.run(f"INSERT INTO {table} ({table}) VALUES ('integrity-check')")  # noqa: S608
+        elif module.startswith("rtree") and (found := db.value("SELECT rtreecheck(?)", (name,))):
+            _check(found)
+
+
+def check_pages(db: Connection) -> None:
+    """Verify the structure of the file.
+
+    Raises:
+        sqlite3.DatabaseError: it is corrupt.
+    """
+    # A constraint that compares with the present time held when its command ran.
+    db.run("PRAGMA ignore_check_constraints = ON")
+    try:
+        findings = db.run("PRAGMA main.quick_check").fetchall()
+    finally:
+        db.run("PRAGMA ignore_check_constraints = OFF")
+    for (found,) in findings:
+        # From 3.44 on, SQLite compares FTS4 with external content, which statements can change.
+        if not found.startswith("malformed inverted index for FTS4"):
+            _check(found)
+
+
+def _check(found: str) -> None:
+    if found != "ok":
+        error = sqlite3.DatabaseError(found)
+        error.sqlite_errorcode = sqlite3.SQLITE_CORRUPT
+        raise error
+
+
+def explain(error: BaseException, path: Path) -> StorageError | None:
+    """Translate an error of the file or the disk into one that says what to do; None: another."""
+    code = code_of(error) & 0xFF
+    if code == sqlite3.SQLITE_FULL:
+        return StorageError("full", str(path), "there is no space for the database")
+    if code == sqlite3.SQLITE_BUSY:
+        text = "another program writes to the database, and it may only read it"
+        return StorageError("busy", str(path), text)
+    if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
+        text = (
+            f"the database is damaged ({error}): stop the node, move {path.parent} away, and start"
+            " the node again; it takes the state from the group's snapshot and log"
+        )
+        return StorageError("corrupt", str(path), text)
+    return None

@@ -1,0 +1,403 @@
+"""The connection and cursors that method bodies get.
+
+While a body runs, `Connection.rules` sees each statement before it runs, and each error even if the
+body catches it. It also limits the size of results.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import sqlite3
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from itertools import islice
+from operator import length_hint
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Self
+
+from ._files import Locks
+from ._schema import PREFIX
+
+BUSY_SECONDS: Final = 5.0
+"""How long a commit waits for another program that writes to the file."""
+
+_STATEMENTS: Final = 256
+"""Prepared statements that a connection keeps."""
+
+_ROW_BYTES: Final = 56
+_VALUE_BYTES: Final = 40
+"""About the memory that Python needs. These are constants so that all replicas count alike."""
+
+_SAMPLES: Final = 64
+_END: Final = object()
+
+
+class Options(NamedTuple):
+    """The class keywords of a `ReplicatedDatabase`."""
+
+    on_connect: tuple[Callable[[sqlite3.Connection], object], ...] = ()
+    result_bytes_max: int = 64 << 20
+
+
+class Rules:
+    """What applies to a connection while it is lent to a body."""
+
+    statement = ""
+    """The first keyword of the statement that is being prepared or started."""
+
+    result_bytes_max: int | None = None
+
+    allows_streaming = False
+    """Whether rows that the body no longer refers to are exempt from `result_bytes_max`."""
+
+    def before(self, sql: str) -> None:
+        """Check a statement, and raise a `sqlite3.Error` to reject it."""
+
+    def before_blob(self, table: str, schema: str) -> None:
+        """Check a call of `blobopen` in the same way."""
+
+    def reconfigure(self, method: str) -> None:
+        """Check a call that changes or exposes the state of the connection in the same way."""
+
+    def failed(self, error: BaseException) -> None:
+        """Note an error of SQLite before the body sees it."""
+
+    def too_large(self) -> sqlite3.Error:
+        return sqlite3.DataError(
+            f"{'a query' if self.allows_streaming else 'a command'} may not read a result of more"
+            f" than {self.result_bytes_max} bytes: read it in pages with LIMIT, or raise the class"
+            " keyword result_bytes_max"
+        )
+
+
+class Cursor(sqlite3.Cursor):
+    """Reports to the rules of its connection."""
+
+    connection: Connection
+    _trioraft_bytes = 0
+    _trioraft_kept: _Kept | None = None
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        return self._trioraft_start(sqlite3.Cursor.execute, sql, parameters)
+
+    def executemany(self, sql: str, parameters: Any, /) -> Self:
+        return self._trioraft_start(sqlite3.Cursor.executemany, sql, parameters)
+
+    def _trioraft_start(self, start: Callable[..., Any], sql: str, parameters: Any) -> Self:
+        rules = self.connection.rules or _NO_RULES
+        self._trioraft_bytes, self._trioraft_kept = 0, None
+        try:
+            if isinstance(sql, str):
+                rules.before(sql)
+            start(self, sql, parameters)
+        except (sqlite3.Error, MemoryError) as error:
+            rules.failed(error)
+            raise
+        finally:
+            rules.statement = ""
+        return self
+
+    def __next__(self) -> Any:
+        rules = self.connection.rules or _NO_RULES
+        try:
+            row = sqlite3.Cursor.__next__(self)
+        except (sqlite3.Error, MemoryError) as error:
+            rules.failed(error)
+            raise
+        if (limit := rules.result_bytes_max) is not None:
+            values = row if type(row) is tuple else _values_of(row)
+            self._trioraft_bytes += (
+                _ROW_BYTES + _VALUE_BYTES * len(values) + sum(map(length_hint, values))
+            )
+            if rules.allows_streaming and self._trioraft_bytes > limit // _SAMPLES:
+                kept = self._trioraft_kept = self._trioraft_kept or _Kept()
+                size, self._trioraft_bytes = self._trioraft_bytes, 0
+                if kept.size() > limit:
+                    raise rules.too_large()
+                kept.add(size, row)
+            elif self._trioraft_bytes > limit:
+                raise rules.too_large()
+        return row
+
+    def fetchone(self) -> Any:
+        try:
+            return Cursor.__next__(self)
+        except StopIteration:
+            return None
+
+    def fetchmany(self, size: int | None = None) -> list[Any]:
+        size = self.arraysize if size is None else size
+        # What a size of 0 or less means differs between versions of Python; this is the older rule.
+        return list(islice(self._trioraft_rows(), size if size > 0 else None))
+
+    def fetchall(self) -> list[Any]:
+        return list(self._trioraft_rows())
+
+    def _trioraft_rows(self) -> Iterator[Any]:
+        return iter(functools.partial(Cursor.__next__, self), _END)
+
+
+_NO_RULES: Final = Rules()
+
+
+def _values_of(row: Any) -> Any:
+    """Return the values in what a `row_factory` has made."""
+    if isinstance(row, tuple | list | sqlite3.Row):
+        return row
+    if isinstance(row, dict):
+        return row.values()
+    return vars(row).values() if hasattr(row, "__dict__") else (row,)
+
+
+class _Kept:
+    """Estimates how much of a result the body holds on to, from a sample of its rows.
+
+    A report may loop over a table of any size, but `list(cursor)` must not exhaust the memory. The
+    cursor sees the same calls in both cases, so only reference counts tell them apart.
+    """
+
+    def __init__(self) -> None:
+        self._samples = list[tuple[int, list[Any]]]()
+
+    def add(self, size: int, row: Any) -> None:
+        """Let `row` stand for the last `size` bytes."""
+        parts = [object(), row, *_values_of(row)]
+        unused, _, *counts = map(sys.getrefcount, parts)
+        # Values such as None and small numbers are shared with the whole process.
+        own = [value for value, count in zip(parts[2:], counts, strict=True) if count == unused + 1]
+        self._samples.append((size, [object(), row, *own]))
+
+    def size(self) -> int:
+        self._samples = [sample for sample in self._samples if self._is_held(sample[1])]
+        return sum(size for size, _ in self._samples)
+
+    @staticmethod
+    def _is_held(parts: list[Any]) -> bool:
+        unused, row, *values = map(sys.getrefcount, parts)
+        return row > unused or any(count > unused + 1 for count in values)
+
+
+class _Blob:
+    """Stands for a `sqlite3.Blob`, which cannot be subclassed, and reports its errors."""
+
+    def __init__(self, blob: sqlite3.Blob, rules: Rules, *, is_readonly: bool) -> None:
+        self._blob, self._rules, self._is_readonly = blob, rules, is_readonly
+
+    def _call(self, name: str, *arguments: Any) -> Any:
+        if self._is_readonly and name in {"write", "__setitem__"}:
+            # SQLite's code for this, READONLY, also stands for a file that cannot be written.
+            raise sqlite3.OperationalError("attempt to write a readonly database")
+        try:
+            return getattr(self._blob, name)(*arguments)
+        except sqlite3.Error as error:
+            self._rules.failed(error)
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    __exit__ = functools.partialmethod(_call, "__exit__")
+    __len__ = functools.partialmethod(_call, "__len__")
+    __getitem__ = functools.partialmethod(_call, "__getitem__")
+    __setitem__ = functools.partialmethod(_call, "__setitem__")
+    close = functools.partialmethod(_call, "close")
+    read = functools.partialmethod(_call, "read")
+    write = functools.partialmethod(_call, "write")
+    seek = functools.partialmethod(_call, "seek")
+    tell = functools.partialmethod(_call, "tell")
+
+
+def _for_the_library(name: str, shown: str = "") -> Any:
+    """Make a method that bodies may not call, because it would end their transaction."""
+    plain = getattr(sqlite3.Connection, name)
+
+    def method(db: Connection, *arguments: Any) -> Any:
+        if db.rules is not None:
+            raise sqlite3.ProgrammingError(
+                f"leave out {shown or f'{name}()'}: a command or query is a transaction already,"
+                " which the library begins and ends"
+            )
+        return plain(db, *arguments)
+
+    return method
+
+
+class Connection(sqlite3.Connection):
+    """A connection that can be lent to a body, and is closed when it is no longer used."""
+
+    rules: Rules | None = None
+    """None: the library is using the connection."""
+
+    locks: Locks | None = None
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._opened = list[weakref.ref[Any]]()
+        self._factories: tuple[Any, Any] = (None, str)
+        self._changes = 0
+        self.failures = list[BaseException]()
+        """What the functions and collations of `Options.on_connect` have raised."""
+
+    def __del__(self) -> None:
+        # At the end of the interpreter, the names of modules may be gone.
+        try:
+            if self.locks is not None:
+                self.locks.release()
+            super().close()
+        except sqlite3.Error:
+            pass  # it was never opened
+
+    def run(self, sql: str, parameters: Any = ()) -> sqlite3.Cursor:
+        """Execute a statement of the library."""
+        # Python caches prepared statements by their text, and a cached one is not authorized again.
+        # The comment keeps a body from getting one of ours.
+        return sqlite3.Connection.execute(self, f"/* {PREFIX} */ {sql}", parameters)
+
+    def value(self, sql: str, parameters: Any = ()) -> Any:
+        """Return the first value that a statement of the library yields, or None."""
+        row = self.run(sql, parameters).fetchone()
+        return None if row is None else row[0]
+
+    def set_up(self, options: Options) -> None:
+        """Call the application's `on_connect` functions."""
+        for function in options.on_connect:
+            function(self)
+        self._factories = self.row_factory, self.text_factory
+        self.row_factory, self.text_factory = None, str
+
+    # --- lending ----------------------------------------------------------------------------------
+
+    def lend(self, rules: Rules) -> None:
+        self.row_factory, self.text_factory = self._factories
+        self.rules, self._changes = rules, super().total_changes
+
+    def take_back(self) -> None:
+        """End the loan, and close what the body has left open.
+
+        A cursor that is not read to its end holds its transaction. An exception may refer to it,
+        and a log or a caller may keep the exception.
+        """
+        self.rules, self.row_factory, self.text_factory = None, None, str
+        opened, self._opened = self._opened, []
+        for reference in opened:
+            if (handle := reference()) is not None:
+                sqlite3.Cursor.close(handle) if isinstance(handle, Cursor) else handle.close()
+
+    def close_stray_cursors(self) -> None:
+        """Close cursors that were made by ``sqlite3.Cursor(db)``. This is slow."""
+        for each in gc.get_referrers(self):
+            if isinstance(each, sqlite3.Cursor):
+                sqlite3.Cursor.close(each)
+
+    @contextlib.contextmanager
+    def unguarded(self) -> Iterator[None]:
+        """Suspend the loan, for statements of the library."""
+        before = self.rules, self.row_factory, self.text_factory
+        self.rules, self.row_factory, self.text_factory = None, None, str
+        try:
+            yield
+        finally:
+            self.rules, self.row_factory, self.text_factory = before
+
+    # --- what bodies call -------------------------------------------------------------------------
+
+    close: Any = _for_the_library("close")
+    commit: Any = _for_the_library("commit")
+    rollback: Any = _for_the_library("rollback")
+    executescript: Any = _for_the_library("executescript")
+    __enter__: Any = _for_the_library("__enter__", "`with self.db`")
+
+    def cursor(self, factory: Any = Cursor) -> Any:
+        cursor = super().cursor(factory if factory is Cursor else _with_rules(factory))
+        if self.rules is not None:
+            self._opened.append(weakref.ref(cursor))
+        return cursor
+
+    # The methods of the base class make their cursors without calling `cursor`.
+    def execute(self, sql: str, parameters: Any = ()) -> sqlite3.Cursor:
+        return self.cursor().execute(sql, parameters)  # type: ignore[no-any-return]  # it is one
+
+    def executemany(self, sql: str, parameters: Any) -> sqlite3.Cursor:
+        return self.cursor().executemany(sql, parameters)  # type: ignore[no-any-return]  # as above
+
+    def blobopen(
+        self, table: str, column: str, row: int, /, *, readonly: bool = False, name: str = "main"
+    ) -> Any:
+        rules = self.rules or _NO_RULES
+        try:
+            rules.before_blob(table, name)
+            blob = super().blobopen(table, column, row, readonly=readonly, name=name)
+        except sqlite3.Error as error:
+            rules.failed(error)
+            raise
+        self._opened.append(weakref.ref(blob))
+        return _Blob(blob, rules, is_readonly=readonly)
+
+    @property
+    def total_changes(self) -> int:
+        """The rows that were changed since this command began."""
+        return super().total_changes - self._changes
+
+
+@functools.lru_cache(maxsize=64)
+def _with_rules(factory: Any) -> Any:
+    """Add the behavior of `Cursor` to an application's cursor class."""
+    if not isinstance(factory, type) or issubclass(factory, Cursor):
+        return factory
+    return Cursor if factory is sqlite3.Cursor else type(factory.__name__, (factory, Cursor), {})
+
+
+def _watched(function: Callable[..., Any], failures: list[BaseException]) -> Callable[..., Any]:
+    """Record what a callback raises. Python reports it as a plain SQL error, or not at all."""
+
+    def call(*arguments: Any) -> Any:
+        try:
+            return function(*arguments)
+        except BaseException as error:
+            if len(failures) < _SAMPLES:
+                failures.append(error)
+            raise
+
+    return call
+
+
+def _report_calls(name: str) -> None:
+    """Make a method or attribute of `Connection` ask `Rules.reconfigure` first."""
+    plain = getattr(sqlite3.Connection, name)
+
+    def method(db: Connection, *arguments: Any, **options: Any) -> Any:
+        if db.rules is not None:
+            db.rules.reconfigure(name)
+        if name in {"create_function", "create_collation"}:
+            arguments = tuple(_watched(a, db.failures) if callable(a) else a for a in arguments)
+        return (plain if callable(plain) else plain.__set__)(db, *arguments, **options)
+
+    setattr(Connection, name, method if callable(plain) else property(plain.__get__, method))
+
+
+for _name in (
+    *("create_function", "create_aggregate", "create_window_function", "create_collation"),
+    *("set_authorizer", "set_progress_handler", "setlimit", "setconfig", "interrupt"),
+    *("enable_load_extension", "load_extension", "serialize", "deserialize", "backup"),
+    *("isolation_level", "autocommit"),
+):
+    if hasattr(sqlite3.Connection, _name):  # it depends on the version and build of Python
+        _report_calls(_name)
+
+
+def connect(path: Path | None, *settings: str, mode: str = "rw") -> Connection:
+    """Open an existing file, or with None a scratch database that is deleted when it is closed."""
+    db = sqlite3.connect(
+        "" if path is None else f"{path.as_uri()}?mode={mode}&cache=private",
+        uri=True,
+        timeout=BUSY_SECONDS,
+        check_same_thread=False,
+        cached_statements=_STATEMENTS,
+        factory=Connection,
+    )
+    for setting in settings:
+        db.run(f"PRAGMA {setting}")
+    return db

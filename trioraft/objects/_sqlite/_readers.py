@@ -1,0 +1,98 @@
+"""Connections for queries. Each is used by one thread at a time, and kept for further queries."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from ..._types import Index
+from ._connection import Connection, Options, Rules
+from ._guard import READING_PRAGMAS
+
+_CHECK_STEPS: Final = 1_000_000
+"""SQLite forgets an interrupt that comes just before a statement starts. So a statement also checks
+after this many instructions: seldom, because each check waits for the interpreter's lock.
+"""
+
+_NOT_IN_QUERIES: Final = frozenset(
+    {"query_only", "journal_mode", "locking_mode", "hard_heap_limit", "temp_store_directory"}
+)
+"""Pragmas that would let a query change the file, or affect the commands."""
+
+
+def begin_reading(db: Connection) -> Index:
+    """Pin the state until the end of the transaction, and return the index that it shows."""
+    db.run("BEGIN")
+    shown: Index = db.value("SELECT applied FROM trioraft_state")
+    return shown
+
+
+class Reader(Rules):
+    """A read-only connection, and its rules."""
+
+    allows_streaming = True
+
+    def __init__(self, db: Connection, generation: int, options: Options) -> None:
+        self.db: Final = db
+        self.generation: Final = generation
+        """Of the writer whose file and statistics this connection has."""
+        self.owner: Any = None
+        """What the caller keeps with the connection."""
+        self.is_spent = False
+        """A query has changed the connection or was interrupted, so no other query may get it."""
+        self._is_interrupted = False
+        self.result_bytes_max = options.result_bytes_max
+        db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, min(options.result_bytes_max, 2**31 - 1))
+        db.set_authorizer(self._authorize)
+        db.set_progress_handler(lambda: self._is_interrupted, _CHECK_STEPS)
+
+    @contextlib.contextmanager
+    def lent(self, on_leave: Callable[[Callable[[], None] | None], None]) -> Iterator[Index]:
+        """Lend the connection to a query, and yield the index that it sees.
+
+        Args:
+            on_leave: sets the function that another thread calls if the query's caller leaves.
+        """
+        db = self.db
+        try:
+            shown = begin_reading(db)
+            on_leave(self._interrupt)
+            db.lend(self)
+            yield shown
+            if not db.in_transaction:
+                raise sqlite3.ProgrammingError(
+                    "leave out COMMIT and ROLLBACK: a query is a transaction already"
+                )
+        finally:
+            on_leave(None)
+            db.take_back()
+            db.failures.clear()
+            if self.is_spent:
+                db.close()
+            else:
+                db.rollback()
+
+    def _interrupt(self) -> None:
+        self._is_interrupted = self.is_spent = True
+        sqlite3.Connection.interrupt(self.db)
+
+    def before(self, sql: str) -> None:
+        if self._is_interrupted:
+            raise sqlite3.OperationalError("interrupted")
+
+    def reconfigure(self, method: str) -> None:
+        self.is_spent = True
+
+    def failed(self, error: BaseException) -> None:
+        if vars(error).get("sqlite_errorcode") == sqlite3.SQLITE_TOOBIG:
+            error.args = (f"{error} ({self.too_large()})",)
+
+    def _authorize(self, action: int, first: str | None, value: str | None, *_: object) -> int:
+        if action == sqlite3.SQLITE_PRAGMA and value is not None:
+            if (first or "").lower() in _NOT_IN_QUERIES:
+                return sqlite3.SQLITE_DENY
+            self.is_spent |= (first or "").lower() not in READING_PRAGMAS
+        self.is_spent |= action == sqlite3.SQLITE_ATTACH
+        return sqlite3.SQLITE_OK

@@ -1,0 +1,509 @@
+"""The state of one replica.
+
+- **One transaction holds a batch of commands**, and each command has a savepoint in it. So a
+  command that raises leaves nothing, and a batch costs one commit. Where batches end differs
+  between replicas, so it must never show in a result: see `Database.must_store`.
+- **The write-ahead log is synced before its pages go into the file, not at each commit.** A power
+  cut may take the last transactions, and the group's log has their commands.
+- **A new file replaces the old one in one rename**, together with its index: after a restore, an
+  import or a vacuum.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import shutil
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from ..._errors import ConfigError, StorageError, WireError
+from ..._types import Index
+from . import _codes, _files, _level0, _quota, _scripts
+from ._connection import Connection, Options, connect
+from ._guard import ROLLED_BACK, Guard, set_up
+from ._readers import Reader
+from ._schema import PREFIX
+from ._view import View
+
+_PRAGMAS: Final = (
+    # The defaults of these differ between builds of SQLite.
+    "foreign_keys = ON",
+    "recursive_triggers = OFF",
+    "trusted_schema = ON",
+)
+
+_WAL_BYTES: Final = 64 << 20
+"""A write-ahead log that has grown beyond this is truncated when it can be."""
+
+_SHRINK_BYTES: Final = 1 << 20
+"""With auto_vacuum, a commit that frees more than this is followed by a checkpoint."""
+
+_HOW_TO_IMPORT: Final = "To begin with an existing SQLite file, call import_file() on a new group"
+
+
+class Database:
+    """Its methods are called by one thread at a time, except those for readers."""
+
+    def __init__(self, directory: Path | None, script: str, options: Options) -> None:
+        """
+        Args:
+            directory: where the program wants the files. None: the node chooses a place.
+            script: makes the first state.
+        """
+        self.given: Final = directory
+        self.directory = directory or Path()
+        self.script: Final = script
+        self.options: Final = options
+        self.begins_anew = False
+        """What is in the directory is of another incarnation of the group, and is removed."""
+        self.has_history = False
+        """The replica has a log or snapshot, so it is too late to reject the first script."""
+        self.applied: Index = 0
+        """The index up to which the state is stored."""
+        self.number = 0
+        """Of the present file."""
+        self.usage: tuple[int, int] | None = None
+        """The stored logical bytes and the quota; None if there is no quota."""
+        self.warning = ""
+        self.guard: Guard
+        """Since `open`."""
+        self._level = -1  # of `guard`
+        self._generation = 0
+        self._readers = list[Reader]()
+        self._next: Path | None = None  # the file that the next `store` makes the present one
+        self._copies = itertools.count()
+        self._size = 0  # at the last commit, if the file has auto_vacuum
+        self._lacks_statement = False
+
+    @property
+    def path(self) -> Path:
+        """The present file."""
+        return self.directory / f"{self.number}.db"
+
+    @property
+    def writer(self) -> Connection:
+        return self.guard.db
+
+    # --- opening ----------------------------------------------------------------------------------
+
+    def open(self, level: int) -> None:
+        """Open the state, or make a new one. Does nothing if it is open.
+
+        Raises:
+            StorageError: ``corrupt``, ``full`` or ``io``.
+            ConfigError: the first script is rejected, or the directory cannot be used.
+        """
+        if self._level >= 0:
+            return
+        if not self.directory.is_absolute():
+            raise ConfigError("a database that is in no group needs a directory: pass one")
+        with self.explained():
+            if self.directory.is_file():
+                raise ConfigError(f"{self.directory} is a file, not a directory. {_HOW_TO_IMPORT}")
+            if self.begins_anew and self.directory.exists():
+                shutil.rmtree(self.directory)
+            _files.make_directory(self.directory)
+            self.number = _files.newest_number(self.directory)
+            if self.number:
+                self._take_stock()
+            _files.remove_leftovers(self.directory, self.number)
+            if not self.number:
+                if not self.has_history:
+                    _scripts.check_first(self.script, self.options)
+                self._name(self._build(_level0.statements(self.script)))
+            self._connect(level)
+
+    def _take_stock(self) -> None:
+        """Check that the present file is ours, before anything is changed, and make it private."""
+        with contextlib.closing(connect(self.path, mode="ro")) as db:
+            if not db.value("SELECT 1 FROM sqlite_master WHERE name = 'trioraft_state'"):
+                raise ConfigError(
+                    f"{self.path} is not a file of a replicated database: move it away."
+                    f" {_HOW_TO_IMPORT}"
+                )
+        for ending in ("", "-wal", "-shm"):
+            _files.restrict(Path(f"{self.path}{ending}"))
+        if self.given is None:
+            _files.restrict(self.directory)
+            _files.restrict(self.directory.parent)
+
+    def new_part(self) -> Path:
+        """Make the empty file for the next state."""
+        return _files.create(self.directory / f"{self.number + 1}.part")
+
+    def _build(self, statements: list[str]) -> Path:
+        # A connection that is closed late would remove the journal of the next file of this name.
+        with contextlib.closing(connect(part := self.new_part())) as db:
+            _scripts.build(db, statements, self.options)
+        return part
+
+    def _connect(self, level: int) -> None:
+        """Replace the writer by a new connection to the present file."""
+        db = connect(
+            self.path,
+            "journal_mode = WAL",
+            "synchronous = NORMAL",
+            f"journal_size_limit = {_WAL_BYTES}",
+            *_PRAGMAS,
+            *(() if level else _level0.PRAGMAS),
+        )
+        self.applied = db.value("SELECT applied FROM trioraft_state")
+        db.locks = _files.Locks(self.path)
+        set_up(db, self.options)
+        guard = (Guard if level else _level0.OldGuard)(db, self.options)
+        self.usage = _quota.usage(db)
+        self._lacks_statement = _scripts.lost_a_statement(self.script) and not _quota.read_setting(
+            db, "whole script"
+        )
+        if self._level >= 0:
+            self._disconnect()
+        self.guard, self._level = guard, level
+        self._size = self.size if db.value("PRAGMA auto_vacuum") else 0
+        self._generation += 1
+        self._readers = []
+
+    def _disconnect(self) -> None:
+        self.writer.close()
+        if self.writer.locks is not None:
+            self.writer.locks.release()
+
+    def _name(self, part: Path) -> None:
+        """Make a complete state the present one."""
+        _files.sync(part)
+        number = int(part.stem)
+        part.rename(self.directory / f"{number}.db")
+        _files.sync(self.directory)
+        self.number = number
+
+    @contextlib.contextmanager
+    def explained(self) -> Iterator[None]:
+        """Turn errors of SQLite and of the system into errors that say what to do."""
+        try:
+            yield
+        except sqlite3.Error as error:
+            if (explained := _codes.explain(error, self.path)) is None:
+                raise
+            raise explained from error
+        except OSError as error:
+            kind = "full" if error.errno == errno.ENOSPC else "io"
+            raise StorageError(kind, str(self.directory), error.strerror or str(error)) from error
+
+    def _complete_first_script(self) -> None:
+        """Make up for the end of the first script, which level 0 skips (`_level0.statements`).
+
+        This happens once, on reaching level 1, and only if nothing has changed the database. In a
+        database that is in use, a late statement could do harm.
+        """
+        db, part = self.writer, None
+        if _scripts.is_as_built(db, _level0.statements(self.script), self.options):
+            with contextlib.suppress(ConfigError):
+                _scripts.check_first(self.script, self.options)
+                part = self._build(_scripts.statements(self.script))
+        if part is None or self.version > 1:
+            _quota.write_setting(db, "whole script", 1)
+            db.commit()
+            self._lacks_statement = False
+            return
+        with contextlib.closing(connect(part)) as new:
+            self.copy_library_state(new)
+            _quota.write_setting(new, "whole script", 1)
+            new.commit()
+        self._take_over(part, self.applied, (), replace=False)
+
+    # --- commands ---------------------------------------------------------------------------------
+
+    @property
+    def version(self) -> int:
+        """The version of the object that the state is of."""
+        with self.writer.unguarded():
+            return int(self.writer.value("SELECT version FROM trioraft_state"))
+
+    def set_version(self, version: int) -> None:
+        self.writer.run("UPDATE trioraft_state SET version = ?", (version,))
+
+    def must_store(self, level: int) -> bool:
+        """Whether the transaction must end before the next command.
+
+        That includes a change of the schema: after one, ROLLBACK TO aborts all open cursors until
+        the transaction ends, so a command would depend on the others in its batch.
+        """
+        return self._needs_new_connection(level) or self.guard.changed_schema
+
+    def _needs_new_connection(self, level: int) -> bool:
+        return level != self._level or self.guard.is_spent or self._next is not None
+
+    def prepare(self, level: int, *, is_alone: bool) -> bool:
+        """Get the connection ready for a command. Return whether the batch had to be committed,
+        which happens only if the caller ignores `must_store`, as `LocalObject` does.
+
+        Args:
+            is_alone: the command needs a transaction of its own.
+        """
+        is_due = is_alone or self._needs_new_connection(level)
+        if not (is_due or (level and self._lacks_statement)):
+            return False
+        with self.explained():
+            if was_open := self.writer.in_transaction or self._next is not None:
+                self._commit(self.applied, (), replace=False)
+            if self._needs_new_connection(level):
+                self._check_applied()
+                self._connect(level)
+            if level and self._lacks_statement:
+                self._complete_first_script()
+        return was_open
+
+    def begin(self, now: float, *, is_migration: bool = False) -> None:
+        """Begin a command: what follows can be rolled back.
+
+        Args:
+            now: the time of the command, in seconds since 1970.
+            is_migration: turn foreign keys off. That works only outside of a transaction.
+        """
+        db, guard = self.writer, self.guard
+        if is_migration:
+            guard.is_migrating = guard.is_spent = True
+            db.run("PRAGMA foreign_keys = OFF")
+        if not db.in_transaction:
+            self._begin_batch()
+        db.run(f"SAVEPOINT {PREFIX}")
+        guard.begin(now)
+
+    def _begin_batch(self) -> None:
+        self.writer.run("BEGIN IMMEDIATE")
+        self._check_applied()
+
+    def _check_applied(self) -> None:
+        applied = self.writer.value("SELECT applied FROM trioraft_state")
+        if applied != self.applied:
+            text = f"the state is as of index {applied}, and this replica left it at {self.applied}"
+            raise StorageError(
+                "foreign",
+                str(self.path),
+                f"{text}: another replica writes to this directory, and each needs its own",
+            )
+
+    def end(self, *, keep: bool) -> Exception | None:
+        """End a command. An error means that the whole batch was rolled back, because of it."""
+        db = self.writer
+        fault: Exception | None = None
+        if not db.in_transaction:
+            fault = sqlite3.IntegrityError(ROLLED_BACK)
+        else:
+            try:
+                self._release(keep=keep)
+            except sqlite3.Error as error:
+                # The savepoint is gone, or a full-text index has failed to write its changes.
+                self.guard.failed(error)
+                if self.guard.is_local(error):
+                    raise
+                fault = error
+        if fault is not None:
+            self.abandon()
+        elif not keep:
+            self.guard.rolled_back()
+        self.guard.verify()
+        if fault is not None:
+            db.rollback()
+        return fault
+
+    def _release(self, *, keep: bool) -> None:
+        db = self.writer
+        if not keep:
+            db.run(f"ROLLBACK TO {PREFIX}")
+        try:
+            db.run(f"RELEASE {PREFIX}")
+        except sqlite3.OperationalError as error:
+            if _codes.code_of(error) != sqlite3.SQLITE_BUSY:
+                raise
+            db.close_stray_cursors()
+            db.run(f"RELEASE {PREFIX}")
+
+    def abandon(self) -> None:
+        """Return to what was stored last."""
+        with contextlib.suppress(sqlite3.Error):
+            self.writer.take_back()
+        with contextlib.suppress(sqlite3.Error):  # SQLite may have done it by itself
+            self.writer.rollback()
+        self.guard.rolled_back()
+        self._next = None
+
+    def store(
+        self, applied: Index, sessions: Sequence[bytes], level: int, *, replace: bool
+    ) -> None:
+        """See `StateMachine.store_state`."""
+        with self.explained():
+            self._commit(applied, sessions, replace=replace)
+        # The batch is stored, so no error may suggest otherwise. `prepare` tries again.
+        with contextlib.suppress(StorageError, sqlite3.Error):
+            if self._size:
+                self._shrink()
+            if self.guard.is_spent or (level and self._lacks_statement):
+                self.prepare(level, is_alone=False)
+
+    def _commit(self, applied: Index, sessions: Sequence[bytes], *, replace: bool) -> None:
+        db, guard = self.writer, self.guard
+        if self._next is not None:
+            part, self._next = self._next, None
+            self._take_over(part, applied, sessions, replace=replace)
+            return
+        if not db.in_transaction:
+            self._begin_batch()
+        _write_state(db, applied, sessions, replace=replace)
+        usage = _quota.usage(db) if self.usage or guard.changed_schema else None
+        db.run("COMMIT")
+        self.applied, self.usage, guard.changed_schema = applied, usage, False
+
+    def _shrink(self) -> None:
+        """Only a checkpoint truncates the file, and SQLite runs one only after 1000 pages."""
+        before, self._size = self._size, self.size
+        if before - self._size > _SHRINK_BYTES:
+            self.writer.run("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+
+    def stored_sessions(self) -> list[bytes]:
+        with self.writer.unguarded():
+            rows = self.writer.run("SELECT record FROM trioraft_sessions ORDER BY number")
+            return [record for (record,) in rows]
+
+    @property
+    def size(self) -> int:
+        """Bytes of the database."""
+        return int(self.writer.value("PRAGMA page_count") * self.writer.value("PRAGMA page_size"))
+
+    # --- readers ----------------------------------------------------------------------------------
+
+    def _connect_reader(self, *settings: str) -> Connection:
+        """Return a new connection that sees what is stored."""
+        while True:
+            path = self.path
+            try:
+                db = connect(path, *_PRAGMAS, *settings)
+                db.value("SELECT applied FROM trioraft_state")  # opens the write-ahead log
+            except sqlite3.OperationalError:
+                if path == self.path:
+                    raise
+            else:
+                if path == self.path:  # otherwise the file was replaced meanwhile
+                    set_up(db, self.options)
+                    return db
+
+    def take_reader(self) -> Reader:
+        generation = self._generation
+        with contextlib.suppress(IndexError):
+            while True:
+                if (reader := self._readers.pop()).generation == generation:
+                    return reader
+        return Reader(self._connect_reader("query_only = ON"), generation, self.options)
+
+    def return_reader(self, reader: Reader) -> None:
+        if not reader.is_spent and reader.generation == self._generation:
+            self._readers.append(reader)
+        else:
+            reader.db.close()
+
+    def view(self) -> View:
+        """Pin the state as it is stored now."""
+        copy = self.directory / f"copy-{next(self._copies)}"
+        return View(self._connect_reader("query_only = ON"), copy, self.options)
+
+    def copy_to(self, path: Path) -> None:
+        """See `ReplicatedDatabase.copy_to`."""
+        if self._level < 0:
+            raise ConfigError("copy_to() is for members: a client has no database to copy")
+        try:
+            if path.exists():
+                raise ConfigError(f"{path} exists: give copy_to() the name of a new file")
+            if path.parent.samefile(self.directory):
+                raise ConfigError(f"{path} is in the database's own directory: choose another")
+            self.view().copy_to(path)
+        except (sqlite3.Error, OSError) as error:
+            raise ConfigError(f"the database cannot be copied to {path}: {error}") from error
+
+    # --- another file -----------------------------------------------------------------------------
+
+    def receive(self, pieces: Iterable[Any]) -> None:
+        """Write down a state that takes the place of the present one at the next `store`."""
+        self._next = self.write_part(pieces)
+
+    def write_part(self, pieces: Iterable[Any]) -> Path:
+        with self.explained():
+            part = self.new_part()
+            try:
+                with part.open("wb") as file:
+                    for piece in pieces:
+                        if type(piece) is not bytes:
+                            raise WireError(
+                                "this snapshot has attributes, and no database: it is of another"
+                                " class"
+                            )
+                        file.write(piece)
+            except BaseException:
+                part.unlink(missing_ok=True)
+                raise
+        return part
+
+    def replace_by(self, part: Path) -> None:
+        """Have a file that includes the library's tables take over at the next `store`."""
+        self._next = part
+
+    def copy_library_state(self, new: Connection) -> None:
+        """Copy index, version, sessions and quota into a database that has fresh library tables."""
+        new.run("UPDATE trioraft_state SET version = ?", (self.version,))
+        _write_state(new, self.applied, self.stored_sessions(), replace=True)
+        if (limit := _quota.read_setting(self.writer, "quota")) is not None:
+            _quota.set_limit(new, limit)
+
+    def vacuum(self) -> None:
+        """Have a compact copy of what is stored take over at the next `store`.
+
+        Unlike VACUUM, VACUUM INTO keeps all rowids. So a replica without space can skip it.
+        """
+        part = self.directory / f"{self.number + 1}.part"
+        try:
+            with self.explained(), contextlib.closing(self._connect_reader()) as db:
+                db.run("VACUUM INTO ?", (str(self.new_part()),))
+        except StorageError as error:
+            part.unlink(missing_ok=True)
+            if error.kind != "full":
+                raise
+            self.warning = (
+                "vacuum() was skipped on this node, because its disk has no space for a copy of the"
+                " database: free some, and call it again"
+            )
+        else:
+            self._next, self.warning = part, ""
+
+    def _take_over(
+        self, part: Path, applied: Index, sessions: Sequence[bytes], *, replace: bool
+    ) -> None:
+        # Without a write-ahead log, the file is complete when it is closed.
+        with contextlib.closing(connect(part, "journal_mode = MEMORY")) as db:
+            _write_state(db, applied, sessions, replace=replace)
+            db.commit()
+        try:
+            self._disconnect()
+            self._name(part)
+            _files.remove_leftovers(self.directory, self.number)
+            self._connect(self._level)
+        except (sqlite3.Error, OSError) as error:
+            # Not "full" or "busy": the group would apply again what the new file may have already.
+            text = f"the new file cannot be opened ({error}): fix the cause, and restart the node"
+            raise StorageError("io", str(self.path), text) from error
+
+
+def _write_state(
+    db: Connection, applied: Index, sessions: Sequence[bytes], *, replace: bool
+) -> None:
+    db.run("UPDATE trioraft_state SET applied = ?", (applied,))
+    if replace:
+        db.run("DELETE FROM trioraft_sessions")
+    # A result that a session keeps is not bound by the limit on values.
+    limit = db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 2**31 - 1)
+    try:
+        for record in sessions:
+            db.run("INSERT INTO trioraft_sessions (record) VALUES (?)", (record,))
+    finally:
+        db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, limit)
