@@ -244,7 +244,7 @@ class Guard(Rules):
         self._was_scanned = False
         self.db.run(f"INSERT INTO temp.{PREFIX}_parent VALUES ('parent')")
         was_scanned = self._was_scanned
-        self.db.run(f"DELETE FROM temp.{PREFIX}_parent")
+        self.db.run("DELETE FROM temp.trioraft_parent")
         return was_scanned
 
     def _note_scan(self, left: str, right: str) -> int:
@@ -505,7 +505,7 @@ class Guard(Rules):
     def _deny_rowid(self, table: str) -> NoReturn:
         self.deny(
             f"an automatic rowid in {table}, which has the largest one: SQLite would choose at"
-            " random. Give the rowid, or delete that row"
+            " random. Give the rowid explicitly"
         )
 
     def _note_rowid(self, table: str, rowid: int, is_at_end: int) -> None:

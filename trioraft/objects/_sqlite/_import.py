@@ -122,7 +122,7 @@ def _check_target(database: Database, *, replace: bool) -> None:
     script = _scripts.statements(database.script)
     if used and not _scripts.is_as_built(db, script, database.options):
         raise ImportRejectedError(
-            f"the table {used[0]} has rows that the import would delete: import into a new group,"
+            f"the table {used[0]} has rows, which an import would not keep: use a new group,"
             " or pass replace=True"
         )
 

@@ -48,7 +48,7 @@ def set_limit(db: Connection, limit: int | None) -> None:
     write_setting(db, "quota", limit)
     db.run(f"CREATE TABLE IF NOT EXISTS {PREFIX}_usage (name PRIMARY KEY, bytes) WITHOUT ROWID")
     if had_none and limit is not None:
-        db.run(f"DELETE FROM {PREFIX}_usage")
+        db.run("DELETE FROM trioraft_usage")
         for table in Schema(db).tables:
             _store_count(db, table)
 
@@ -66,7 +66,7 @@ def count_all(db: Connection) -> int:
 
 def exceeded(used: int, limit: int) -> QuotaExceededError:
     return QuotaExceededError(
-        f"the database would have {used} bytes, and its quota is {limit}: delete rows, or raise the"
+        f"the database would have {used} bytes, and its quota is {limit}: free space, or raise the"
         " quota with set_quota()"
     )
 
@@ -194,7 +194,7 @@ class Ledger:
         if self._schema_changed:
             for (name,) in db.run(f"SELECT name FROM {PREFIX}_usage").fetchall():
                 if name not in self._tables:
-                    db.run(f"DELETE FROM {PREFIX}_usage WHERE name = ?", (name,))
+                    db.run("DELETE FROM trioraft_usage WHERE name = ?", (name,))
         for name in sorted((recount | self._touched.keys()) & self._tables.keys()):
             if name in recount:
                 _store_count(db, self._tables[name])
