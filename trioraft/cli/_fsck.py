@@ -572,6 +572,7 @@ def _document(
             {
                 "directory": report.base_dir,
                 "node_id": None if report.node is None else report.node.node_id,
+                "legacy_release": report.legacy_release,
                 "in_use_by": report.user,
                 "groups": sum(group.found.tombstone is None for group in report.groups.values()),
                 "entries": sum(len(group.digests) for group in report.groups.values()),

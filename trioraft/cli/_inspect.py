@@ -61,6 +61,7 @@ def _document(report: DirectoryReport) -> dict[str, Any]:
     return {
         "directory": report.base_dir,
         "storage": "wal" if report.has_shared_log else "files",
+        "legacy_release": report.legacy_release,
         "in_use_by": report.user,
         "node": None if report.node is None else attrs.asdict(report.node),
         "peers": [attrs.asdict(peer) for _, peer in sorted(report.peers.items())],

@@ -46,7 +46,7 @@ How to read the files:
 5. `_cleaner`: keeping the log short. `_node_home`: the lock and `node.toml`.
 6. `_disk`, `_disk_thread`, `_indirect_disks`: all file operations.
 7. Beside all this: `_file_storage`, `_memory` (with a simulated disk that has faults), and
-   `_inspection` and `_renewal` for tools.
+   `_inspection` and `_renewal` for tools. `_legacy` migrates directories of an earlier format.
 
 What is not here: when an entry is committed (`core`), what a snapshot contains and when one is made
 (`group`), the encoding of a single entry (`wire`), the specification of the disk format

@@ -80,7 +80,7 @@ class FileStorage(DirectoryStorage):
 
     async def _open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:
         base_dir = self.config.base_dir
-        found, names = await self._take(node_id, cluster_id)
+        found, names = await self._take(node_id, cluster_id, has_shared_log=False)
         if LOG_DIRECTORY in names or (found is not None and None in found.logs):
             raise StorageError(
                 "foreign",

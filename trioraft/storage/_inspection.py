@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Final, NoReturn, Self
 
 import attrs
+import trio
 
 from .._errors import CorruptLogError, CorruptSnapshotError, InvariantError, StorageError, WireError
 from .._types import NOTHING, EntryId, GroupId, GroupKey, Index, NodeId, Term
@@ -42,10 +43,12 @@ from ._at_rest import (
     group_directory_name,
     group_of_directory,
 )
+from ._base_dir import locate
 from ._contract import NodeRecord, PeerRecord, RecoveredGroup
 from ._disk import TEMPORARY_SUFFIX, Disk, DiskFile, RealDisk
 from ._file_storage import own_log_directory, own_log_ends
 from ._folder import DIFFERENCE_NAME, SNAPSHOT_DIRECTORY, snapshot_id, snapshot_name
+from ._legacy import RELEASE, LegacyDirectory, find_legacy
 from ._log_file import (
     AHEAD_BYTES_MAX,
     FIRST_FILE,
@@ -60,6 +63,7 @@ from ._log_file import (
 from ._node_home import NODE_FILE_NAME, NodeFile, check_finished, find_user, read_node_file
 from ._recovery import LogBytes, LogWalk, Recovery, recover
 from ._row import Extent, Row
+from ._table import Table
 
 
 @attrs.frozen
@@ -184,6 +188,8 @@ class DirectoryReport:
     """What is wrong."""
     notes: list[Finding] = attrs.Factory(list)
     """What is worth a note, but no damage."""
+    legacy_release: str | None = None
+    """The release that wrote the directory, if the next start has to migrate it."""
 
 
 def _measure(path: str) -> tuple[int, int]:
@@ -306,6 +312,12 @@ class Look:
     rows: dict[GroupId, Row] = attrs.Factory(dict)
     log_paths: list[str] = attrs.Factory(list)
     """The log files that were read."""
+    legacy: dict[GroupId | None, Table] = attrs.Factory(dict)
+    """The logs in an earlier format, each by its group. None: the shared log."""
+
+    def is_deep(self, group_id: GroupId | None) -> bool:
+        """Whether to check every byte of a group's files in the current format."""
+        return self.deep and None not in self.legacy and group_id not in self.legacy
 
     def progress(self, path: str) -> None:
         self.on_progress(path, self.disk.bytes_read)
@@ -591,7 +603,7 @@ class GroupDirectoriesLook:
                 )
             if size is not None:
                 group.at_rest.append(AtRestReport(path, size, first, last))
-                if self.look.deep:
+                if self.look.is_deep(row.group_id):
                     await self._check_at_rest(row, path, name)
         for name in counting.keys() - set(names):
             path = posixpath.join(directory, name)
@@ -669,7 +681,9 @@ class GroupDirectoriesLook:
                     at,
                     path,
                     size,
-                    await self._check_snapshot(row, path, at) if self.look.deep else None,
+                    await self._check_snapshot(row, path, at)
+                    if self.look.is_deep(row.group_id)
+                    else None,
                 )
             )
         group.snapshots.sort(key=lambda each: each.at.index)
@@ -737,10 +751,13 @@ async def inspect_directory(
 
     Raises:
         StorageError: ``foreign``: this is not a node's directory; ``format``: a later version wrote
-            it; ``unreadable``: a file or directory cannot be read; ``changing``: a node that uses
+            it; ``unfinished``: its migration was interrupted;
+            ``unreadable``: a file or directory cannot be read; ``changing``: a node that uses
             the directory removes files faster than they are read.
     """
     path = None
+    if os.fspath(base_dir).startswith("~"):
+        base_dir = locate(os.fspath(base_dir))
     for _ in range(TRIES_MAX):
         inspector = _Inspector(base_dir, deep, progress)
         try:
@@ -784,17 +801,25 @@ class _Inspector:
         node_file = await self._read_node_file()
         store_id = await self._store_id(node_file, group_ids)
         known = {} if node_file is None else node_file.logs
+        old = None
+        if node_file is not None:
+            old = await find_legacy(self.disk, self.base_dir, node_file, names)
         own_logs = dict[GroupId, LogEnd]()
-        is_shared = LOG_DIRECTORY in names or None in known
+        is_shared = LOG_DIRECTORY in names or None in known or bool(old and old.has_shared_log)
         if not is_shared:
             own_logs = await own_log_ends(self.disk, self.base_dir, names, known)
-        report.has_shared_log = is_shared or not own_logs
+        report.has_shared_log = is_shared or not (own_logs or old)
         self.look.note_leftovers(self.base_dir, names)
         try:
             await check_finished(self.disk, self.base_dir, names, sync=False)
         except StorageError as error:
             self.look.add(error)
-        if is_shared:
+        if old is not None:
+            await self._read_legacy(old)
+            for group_id in own_logs.keys() - set(old.logs):
+                directory = own_log_directory(self.base_dir, group_id)
+                await self._read_log(directory, store_id, own_logs[group_id], group_id)
+        elif is_shared:
             directory = posixpath.join(self.base_dir, LOG_DIRECTORY)
             await self._read_log(directory, store_id, known.get(None, LogEnd()))
         elif not own_logs:
@@ -804,6 +829,8 @@ class _Inspector:
                 directory = own_log_directory(self.base_dir, group_id)
                 await self._read_log(directory, store_id, end, group_id)
         await GroupDirectoriesLook(self.look).read(group_ids)
+        if old is not None and self.deep:
+            await self._verify_legacy(old)
         await self.look.note_changes()
         self.look.report.findings.sort(key=_order)
         self.look.report.bytes_read = self.disk.bytes_read
@@ -833,6 +860,12 @@ class _Inspector:
                 "the file is missing: it says whose log this is, so a node refuses to start here",
             )
             return None
+        if node_file.journal is not None:
+            text = (
+                f"the migration from version {RELEASE} is running or was interrupted. No data is"
+                " lost: start the node, which finishes it, and do not remove temporary files"
+            )
+            raise StorageError("unfinished", self.base_dir, text)
         report.node, report.peers = node_file.record, dict(node_file.peers)
         report.store_id = node_file.record.store_id
         return node_file
@@ -865,7 +898,10 @@ class _Inspector:
         recovery = await recover(
             self.disk, directory, store_id, least=least, only=only, settle=False
         )
-        table = recovery.table
+        await self._take_log(recovery, only)
+
+    async def _take_log(self, recovery: Recovery, only: GroupId | None) -> None:
+        table, directory = recovery.table, recovery.table.files.directory
         for row in table.rows.values():
             self._take_row(row)
         self.look.note_leftovers(directory, await self.look.names(directory))
@@ -894,7 +930,7 @@ class _Inspector:
         path, is_newest = files.path_of(number), number == files.numbers[-1]
         cut = recovery.cut if is_newest else None
         self.look.progress(path)
-        search = EntrySearch(self.look, path, number, rows) if self.deep else None
+        search = EntrySearch(self.look, path, number, rows) if self.look.is_deep(group_id) else None
         walk = LogWalk(
             LogBytes(self.disk, path), cut, None if search is None else search.take, is_newest
         )
@@ -928,6 +964,43 @@ class _Inspector:
                 cut,
             )
         return {(path, offset) for offset, _ in walk.findings}
+
+    # -- logs in an earlier format -----------------------------------------------------------------
+
+    async def _read_legacy(self, old: LegacyDirectory) -> None:
+        self.look.report.legacy_release = RELEASE
+        text = f"written by version {RELEASE}: the next start migrates it to the current format"
+        self.look.note(self.base_dir, text)
+        for only in old.logs:
+            recovery = await old.recover(only, settle=False)
+            self.look.legacy[only] = recovery.table
+            await self._take_log(recovery, only)
+
+    async def _verify_legacy(self, old: LegacyDirectory) -> None:
+        """Read all that the migration will read. Digests are those of the migrated entries."""
+        groups = self.look.report.groups
+
+        async def take(key: GroupKey, entries: list[Entry]) -> None:
+            await trio.lowlevel.checkpoint()
+            group = groups[key.group_id]
+            place = entries[0].index - group.found.durable.outline.start.index - 1
+            group.digests[place : place + len(entries)] = array("Q", map(digest_of, entries))
+
+        for table in self.look.legacy.values():
+            for row in table.rows.values():
+                group = groups[row.group_id]
+                if not row.is_living or group.is_damaged:
+                    continue
+                try:
+                    await old.read_entries(table, take, row)
+                    for place, snapshot in enumerate(group.snapshots):
+                        if snapshot.at == row.snapshot:
+                            self.look.progress(snapshot.path)
+                            manifest = await old.read_snapshot(row)
+                            group.snapshots[place] = attrs.evolve(snapshot, manifest=manifest)
+                except StorageError as error:
+                    group.is_damaged = True
+                    self.look.add(error, row.group_id)
 
     # -- groups ------------------------------------------------------------------------------------
 

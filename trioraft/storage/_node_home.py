@@ -19,10 +19,10 @@ import re
 import tomllib
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 import trio
@@ -30,7 +30,7 @@ import trio
 from .._errors import ConfigError, CorruptLogError, InvariantError, StorageError
 from .._types import GroupId, NodeId
 from ._contract import NodeRecord, PeerRecord
-from ._disk import TEMPORARY_SUFFIX, Disk, DiskFile, NoSpaceError, read_holder
+from ._disk import LOCK_NAME, TEMPORARY_SUFFIX, Disk, DiskFile, NoSpaceError, read_holder
 from ._log_file import LogEnd
 
 NODE_FILE_NAME = "node.toml"
@@ -38,12 +38,24 @@ NODE_FILE_NAME = "node.toml"
 NODE_FORMAT = 1
 """The version of the whole directory: of this file, and of what may lie beside it."""
 
+MIGRATING_FORMAT = 2
+"""The version of a file with a `Journal`. Earlier releases reject it without touching anything."""
+
 UNFINISHED = "unfinished"
 """A directory in the node's directory. While a file is in it that has its final name, a recovery or
 a restore is not finished (`_renewal`), and no node may start.
 """
 
 _CHECKSUM_LINE = re.compile(rb'^checksum = "([0-9a-f]{8})"\n\Z', re.MULTILINE)
+
+
+class Journal(NamedTuple):
+    """The remaining steps of a migration (`_legacy`). Paths are relative to the directory."""
+
+    renames: Sequence[str]
+    """Files that are replaced by their converted copies."""
+    removals: Sequence[str]
+    """Files, and directories with a trailing slash, that are removed afterwards."""
 
 
 @attrs.frozen
@@ -56,6 +68,9 @@ class NodeFile:
     """For each log, by its group, its newest file and a batch that was confirmed. If the log ends
     before them now, a part was lost. None: the log of all groups.
     """
+    legacy_end: LogEnd | None = None
+    """What b8069af wrote instead of `logs`. It is read, and never written."""
+    journal: Journal | None = None
 
 
 async def read_node_file(disk: Disk, base_dir: str) -> NodeFile | None:
@@ -86,7 +101,7 @@ def render_node_file(node_file: NodeFile) -> bytes:
     record = node_file.record
     lines = [
         "# Written by trioraft. A changed line makes the node refuse to start.",
-        f"format = {NODE_FORMAT}",
+        f"format = {NODE_FORMAT if node_file.journal is None else MIGRATING_FORMAT}",
         f"node_id = {record.node_id}",
         f"cluster_id = {_quoted(record.cluster_id)}",
         f"store_id = {_quoted(record.store_id)}",
@@ -108,6 +123,10 @@ def render_node_file(node_file: NodeFile) -> bytes:
     for group_id, end in sorted(node_file.logs.items(), key=lambda log: log[0] or 0):
         lines += ["", "[[logs]]", *([] if group_id is None else [f"group_id = {group_id}"])]
         lines += [f"log_file = {end.number}", f"log_batch = {end.sequence}"]
+    if node_file.journal is not None:
+        lines += ["", "[migration]"]
+        for key, paths in node_file.journal._asdict().items():
+            lines += [f"{key} = [", *(f"  {_quoted(path)}," for path in paths), "]"]
     text = "\n".join([*lines, "", "[end]", ""]).encode()
     return text + f'checksum = "{zlib.crc32(text):08x}"\n'.encode()
 
@@ -118,7 +137,8 @@ def parse_node_file(data: bytes, path: str) -> NodeFile:
         # another way.
         document = tomllib.loads(data.decode())
         version = document["format"]
-        if type(version) is int and version > NODE_FORMAT:
+        known = MIGRATING_FORMAT if "migration" in document else NODE_FORMAT
+        if type(version) is int and version > known:
             text = (
                 f"written by a later version (format {version}, this one knows {NODE_FORMAT});"
                 " nothing was touched"
@@ -154,7 +174,13 @@ def _node_file(document: dict[str, Any]) -> NodeFile:
         log.get("group_id"): LogEnd(log["log_batch"], log["log_file"])
         for log in document.get("logs", ())
     }
-    return NodeFile(record, {peer.node_id: peer for peer in peers}, logs)
+    return NodeFile(
+        record,
+        {peer.node_id: peer for peer in peers},
+        logs,
+        LogEnd(document["log_batch"], document["log_file"]) if "log_file" in document else None,
+        Journal(**document["migration"]) if "migration" in document else None,
+    )
 
 
 def _quoted(text: str) -> str:
@@ -384,7 +410,12 @@ def find_user(base_dir: str) -> str | None:
         status, listed = Path(base_dir).stat(), _SYSTEM_LOCKS.read_text("ascii", "replace")
     except OSError:
         return name if holder and _is_alive(int(holder)) else None
-    return name if _is_listed(listed, status, holder) else None
+    if _is_listed(listed, status, holder):
+        return name
+    with suppress(OSError):  # b8069af locks this file instead of the directory
+        if _is_listed(listed, Path(base_dir, LOCK_NAME).stat(), holder):
+            return name
+    return None
 
 
 def _is_listed(listed: str, status: os.stat_result, holder: str) -> bool:

@@ -155,6 +155,7 @@ async def recover(
     least: LogEnd,
     only: GroupId | None = None,
     settle: bool = True,
+    table: Table | None = None,
 ) -> Recovery:
     """Read the whole log.
 
@@ -164,12 +165,13 @@ async def recover(
             so. If the log is of another group, this one is refused.
         settle: sync the newest file before it is read, because new batches will build upon what is
             found. False for an inspection, which changes nothing.
+        table: an empty table to fill, for a log in an earlier format.
 
     Raises:
         StorageError: ``format``: a later version wrote a file.
         OSError: a file cannot be read.
     """
-    reader = _Reader(directory, store_id, Table(directory))
+    reader = _Reader(directory, store_id, table or Table(directory))
     try:
         names = await disk.list_directory(directory)
     except FileNotFoundError:

@@ -45,6 +45,7 @@ from ._contract import (
 from ._disk import Disk, RealDisk, remove_leftovers
 from ._group_log import GroupLog, LogReader
 from ._indirect_disks import BoundedDisk, Shutdown
+from ._legacy import RELEASE, find_legacy, finish_migration, migrate
 from ._log_file import IDENTITY_BYTES, LOG_DIRECTORY, LogEnd, LogFile, Remember
 from ._node_home import (
     NODE_FILE_NAME,
@@ -366,9 +367,11 @@ class DirectoryStorage(MultiRaftStorage):
         version stays as it is.
         """
 
-    async def _take(self, node_id: NodeId, cluster_id: str) -> tuple[NodeFile | None, list[str]]:
-        """Lock the directory. Return the content of ``node.toml``, None if there is none, and the
-        names in the directory.
+    async def _take(
+        self, node_id: NodeId, cluster_id: str, *, has_shared_log: bool
+    ) -> tuple[NodeFile | None, list[str]]:
+        """Lock the directory, and migrate it if this kind of storage wrote it in an earlier format.
+        Return the content of ``node.toml``, None if there is none, and the names in the directory.
 
         Raises:
             StorageError: there is data, and no ``node.toml`` that says whose it is; or a recovery
@@ -376,9 +379,19 @@ class DirectoryStorage(MultiRaftStorage):
         """
         base_dir = self.config.base_dir
         found = await self._home.take(node_id, cluster_id)
+        if found is not None:
+            found = await finish_migration(self._disk, base_dir, found)
         names = await self._disk.list_directory(base_dir)
         if not self.finishes:
             await check_finished(self._disk, base_dir, names)
+        old = None if found is None else await find_legacy(self._disk, base_dir, found, names)
+        if old is not None:
+            if old.has_shared_log != has_shared_log:
+                kind = "WalStorage" if old.has_shared_log else "FileStorage"
+                text = f"the {kind} of version {RELEASE} wrote this directory: open it with {kind}"
+                raise StorageError("foreign", base_dir, text)
+            found = await migrate(old, self._random_bytes)
+            names = await self._disk.list_directory(base_dir)
         data = [
             name for name in names if name == LOG_DIRECTORY or group_of_directory(name) is not None
         ]
@@ -539,7 +552,7 @@ class WalStorage(DirectoryStorage):
     async def _open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:
         base_dir = self.config.base_dir
         directory = posixpath.join(base_dir, LOG_DIRECTORY)
-        found, _ = await self._take(node_id, cluster_id)
+        found, _ = await self._take(node_id, cluster_id, has_shared_log=True)
         if found is not None and found.record.incarnation > 0 and None not in found.logs:
             # A directory of `WalStorage` has a shared log from the first start on. If a missing log
             # were opened as an empty one, the votes of all groups would be forgotten.

@@ -1,0 +1,1 @@
+"""Tests of the two promises in docs/support.md, against the code of each release."""

@@ -1,0 +1,46 @@
+"""A cluster that a release wrote, and that was then killed, continues under the current code."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from .releases import RELEASES, ROOT, environment, run
+
+pytestmark = pytest.mark.processes
+
+
+def fsck(base: Path) -> Any:
+    command = [sys.executable, "-m", "trioraft", "fsck", "--json", *sorted(base.iterdir())]
+    done = subprocess.run(
+        command, env=environment(ROOT), capture_output=True, timeout=60, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+@pytest.mark.parametrize("kind", ["WalStorage", "FileStorage"])
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_cluster_continues(
+    commit: str, kind: str, release: Callable[[str], Path], tmp_path: Path
+) -> None:
+    written = run(release(commit), "cluster", tmp_path, kind, "write")
+    if commit == "b8069af":
+        if kind == "FileStorage":
+            # 39edcf2 cannot read this directory, but rewrites its node.toml.
+            run(release("39edcf2"), "cluster", tmp_path, kind, "open")
+            assert "[[logs]]" in (tmp_path / "1/node.toml").read_text()
+        for directory in fsck(tmp_path)["directories"]:
+            assert directory["legacy_release"] == commit
+            assert f"written by version {commit}" in directory["notes"][0]["text"]
+    resumed = run(ROOT, "cluster", tmp_path, kind, "resume", json.dumps(written["sessions"]))
+    assert resumed["before"] == written["after"]
+    assert resumed["sessions"] == written["sessions"]
+    assert all(resumed["after"][f"account {node}"].startswith("((111,") for node in (1, 2, 4))
+    assert [each["legacy_release"] for each in fsck(tmp_path)["directories"]] == [None] * 4
