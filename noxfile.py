@@ -261,6 +261,15 @@ def fuzz(session: nox.Session) -> None:
 
 
 @nox.session
+def sql(session: nox.Session) -> None:
+    """Run generated SQL programs on three replicas and on plain sqlite3, and compare them:
+    ``nox -s sql -- --programs 2000``. ``-- --faults`` shows that known bugs are found.
+    """
+    install(session, "test")
+    session.run("python", "-m", "tests.sql_oracle", *session.posargs)
+
+
+@nox.session
 def build(session: nox.Session) -> None:
     """Pack the project, install the wheel where the sources are out of reach, and use it there."""
     install(session, "build", project=False)

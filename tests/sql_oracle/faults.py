@@ -1,0 +1,70 @@
+"""Bugs that `ReplicatedDatabase` once had, put back one at a time into a copy of the library."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from ..mutants import ROOT, Mutant
+
+FAULTS = (
+    Mutant(
+        "locked-stops-the-replica",
+        "DROP TABLE under an open cursor is taken for a local error",
+        "objects/_sqlite/_codes.py",
+        "        sqlite3.SQLITE_LOCKED,  #",
+        "        #",
+    ),
+    Mutant(
+        "foreign-keys-on-in-migrations",
+        "a table rebuild deletes the rows that refer to the table",
+        "objects/_sqlite/_store.py",
+        'db.run("PRAGMA foreign_keys = OFF")',
+        "pass",
+    ),
+    Mutant(
+        "recursive-triggers",
+        "the usual updated_at trigger fires itself",
+        "objects/_sqlite/_store.py",
+        '"recursive_triggers = OFF"',
+        '"recursive_triggers = ON"',
+    ),
+    Mutant(
+        "random-in-a-default",
+        "DEFAULT (random()) gives each replica another value",
+        "objects/_sqlite/_guard.py",
+        "sqlite3.Connection.create_function(self.db, name, count, deny)",
+        "pass",
+    ),
+    Mutant(
+        "last-statement-dropped",
+        "a migration loses a statement that is followed by a comment",
+        "objects/_sqlite/_scripts.py",
+        "    for statement in statements(script):\n        is_done",
+        "    for statement in _level0.statements(script):\n        is_done",
+    ),
+)
+
+
+def run_with(fault: Mutant, *options: str) -> str:
+    """Run the test on a library with a fault. Return the failure that it prints, if any."""
+    with tempfile.TemporaryDirectory() as name:
+        tree = Path(name)
+        for folder in ("trioraft", "tests"):
+            shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("*.pyc"))
+        file = tree / "trioraft" / fault.path
+        file.write_text(fault.apply(file.read_text()))
+        run = subprocess.run(
+            [sys.executable, "-m", "tests.sql_oracle", *options],
+            cwd=tree,
+            stdout=subprocess.PIPE,
+            text=True,
+            timeout=3600,
+            check=False,  # a failure is what is looked for
+        )
+    # A crash also has the status 1, and finds nothing.
+    return run.stdout if run.returncode == 1 and re.match(r"seed \d+: ", run.stdout) else ""

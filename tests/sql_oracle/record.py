@@ -1,0 +1,40 @@
+"""What the replicas did with a program."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Literal
+
+import attrs
+
+from .program import Method, Outcome
+
+
+@attrs.define
+class Call:
+    kind: Literal["schema", "migration", "command", "query", "vacuum"]
+    method: Method
+    number: int = 0
+    outcome: Outcome = Outcome("", "")  # noqa: RUF009  # immutable
+    """What the caller got."""
+    runs: list[tuple[int, list[Outcome]]] = attrs.Factory(list)
+    """For each time that a node ran the method, the outcomes of its statements."""
+    index: int = 0
+    time: float = 0.0
+    shared_a_batch: bool = False
+
+
+@attrs.frozen
+class Contents:
+    by_node: dict[int, dict[str, str]]
+
+
+@attrs.define
+class Record:
+    schema: Outcome = Outcome("", "")  # noqa: RUF009  # immutable
+    """What became of ``schema[1]``."""
+    history: list[Call | Contents] = attrs.Factory(list)
+    """In the order of the log."""
+    failure: tuple[str, str] | None = None
+    """Why the program did not run to its end: the kind, and details."""
+    counts: Counter[str] = attrs.Factory(Counter)
