@@ -112,6 +112,7 @@ PUBLIC = {
     "connect",
     "http_app",
     "open_http",
+    "migration",
     "open_manager",
     "query",
     "serve_manager",

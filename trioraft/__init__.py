@@ -63,7 +63,12 @@ from .manager import (
     Rights as Rights,
     serve_manager as serve_manager,
 )
-from .objects import Replicated as Replicated, command as command, query as query
+from .objects import (
+    Replicated as Replicated,
+    command as command,
+    migration as migration,
+    query as query,
+)
 from .observe import (
     CallsDelayed as CallsDelayed,
     CertificateExpires as CertificateExpires,

@@ -35,15 +35,18 @@ runs the body in `Replicated.query`.
 **How to read the files**: in this order; at run time, each imports only from those after it.
 
 - `_replicated.py`: the class `Replicated`, its checks, its snapshots and its versions.
+- `_unknown.py`: attributes of a snapshot that the class no longer sets.
+- `_migrations.py`: `@migration`, and what replicas do at an upgrade entry.
 - `_methods.py`: `@command` and `@query`, and the way between object and group.
 - `_answers.py`: what a body returned or raised, as bytes.
 - `_state.py`: plain values, `SortedDict` for large states, and the attributes as records of a
   snapshot and as digests.
+- `_limits.py`: how deep values may nest, and the limits of feature level 0.
 
 Objects whose state is an SQLite database have `_database.py`, and `_sqlite.py` for the files.
 
 The ready-made objects are replicated objects like those of users: `_collections.py`, `_lock.py` and
-`_queue.py`.
+`_queue.py`. `_quota.py` limits their size.
 
 Sessions, repeated requests, snapshots and the comparison of replicas are in `group`.
 """
@@ -76,6 +79,7 @@ from ._methods import (
     command as command,
     query as query,
 )
+from ._migrations import logged_bodies as logged_bodies, migration as migration
 from ._queue import Job as Job, Queue as Queue, QueueFullError as QueueFullError
 from ._replicated import (
     Replicated as Replicated,

@@ -35,6 +35,7 @@ from ..objects import (
     open_answer,
     read_attributes,
 )
+from ..objects._methods import UPGRADE
 from ..wire import decode_value, encode_value
 
 _FOREIGN: Final = frozenset(
@@ -140,7 +141,7 @@ def _functions_of(value: Any) -> list[FunctionType]:
     """Return the functions behind an attribute of a class."""
     parts = [value, getattr(value, "fget", None), getattr(value, "__func__", None)]
     if isinstance(value, Method):
-        parts.append(value.body.function)
+        parts += [body.function for body in value.bodies.values()]
     return [part for part in parts if isinstance(part, FunctionType)]
 
 
@@ -231,7 +232,11 @@ def ask_all(machine: Replicated, questions: list[Any], index: int) -> list[str]:
     for name, arguments in questions:
         before = digest_state(machine, index)
         with contextlib.suppress(Exception):  # an error is an answer, too
-            machine.query([name, arguments])
+            try:
+                machine.query([name, arguments])
+            except AttributeError as error:
+                if error.obj is machine and machine._trioraft_migrations.steps:
+                    acts.append(f"queries {name}(), which raises AttributeError: {error}")
         after = digest_state(machine, index)
         changed = [each for each in {*before, *after} if before.get(each) != after.get(each)]
         acts += [f"asks {name}(), and that query changes attribute {each!r}" for each in changed]
@@ -271,7 +276,9 @@ def run_commands(
                 answer = machine.apply(Call(name, version, arguments), context)
             finally:
                 sys.setprofile(None)
-        if number % _ASKED_EVERY == 0 and not isinstance(machine, ReplicatedDatabase):
+        if (number % _ASKED_EVERY == 0 or name == UPGRADE) and not isinstance(
+            machine, ReplicatedDatabase
+        ):
             acts += ask_all(machine, questions, number + 1)
         state, half_change = digest_state(machine, number + 1), ""
         if rows and state != rows[-1][1] and (error := _error_of(machine, name, answer)):

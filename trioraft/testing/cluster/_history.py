@@ -16,7 +16,7 @@ import trio
 from ..._errors import OutcomeUnknownError, RaftError, ResultError, explain
 from ..._machine import ApplyContext
 from ..._types import Index, NodeId
-from ...objects import Body, Call, Query, Replicated, calls_of, commands_of
+from ...objects import Body, Call, Query, Replicated, calls_of, logged_bodies
 from ..sim._checkers import PropertyViolation
 
 
@@ -125,11 +125,7 @@ class History:
 
     def watch(self, node_id: NodeId, machine: Replicated) -> None:
         """Note each command that a replica applies, and the calls that are made on it."""
-        bodies = {
-            body: (method.name, version)
-            for method in commands_of(type(machine)).values()
-            for version, body in method.bodies.items()
-        }
+        bodies = {body: key for key, body in logged_bodies(type(machine)).items()}
         calls = calls_of(machine)
         run = calls.run
 

@@ -30,7 +30,7 @@ from typing import Any, Final, TypeVar
 from ..._errors import explain
 from ..._machine import Digest
 from ..._types import Index, NodeId
-from ...objects import Call, Replicated, calls_of, commands_of, open_answer
+from ...objects import Call, Replicated, calls_of, logged_bodies, open_answer
 from ...wire import encode_value
 from .._histories import Placeable, find_misplaced
 from ._history import ALWAYS, NEVER, Applied, Asked, History, Moment, advise
@@ -49,7 +49,7 @@ def judge(history: History, make: Callable[[], T], replicas: Mapping[NodeId, T])
     """
     history.check()
     entries = [history.applied[index] for index in sorted(history.applied)]
-    indexes = _match(history, entries)
+    indexes = _match(history, [entry for entry in entries if entry.call.name])  # no upgrades
     replay = _Replay(history, make(), indexes)
     for entry in entries:
         replay.apply(entry)
@@ -165,7 +165,7 @@ class _Replay:
 
     def __init__(self, history: History, machine: Replicated, places: dict[int, Index]) -> None:
         self.machine: Final = machine
-        self._commands = commands_of(type(machine))
+        self._bodies = logged_bodies(type(machine))
         self._history = history
         self._possible: dict[int, list[Index]] = defaultdict(list)
         """The indexes at which a query would have had its answer, by the `id` of the query."""
@@ -200,7 +200,7 @@ class _Replay:
     def apply(self, entry: Applied) -> None:
         """Run the next command."""
         machine, call = self.machine, entry.call
-        body = self._commands[call.name].bodies[call.version]
+        body = self._bodies[call.name, call.version]
         answer = calls_of(machine).run(body, call.arguments, entry.context)
         if answer != entry.answer:
             self._history.violate(
