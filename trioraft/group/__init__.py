@@ -40,7 +40,7 @@ Read `_group`, `_driver`, `_turn`, `_inbox` and `_applier` first, in this order.
 
 - callers: `_requests`, `_waiter`, `_leadership`, `_backlog`, `_session`, `_session_table`
 - snapshots: `_taking`, `_sending`, `_receiving`, `_restoring`
-- replicas that differ: `_agreement`
+- replicas that differ: `_agreement`; states that cannot be serialized: `_checking`
 - what users see: `_status`, with the stream of applied entries; `_trouble`, why a group cannot
   answer
 - what the parts work with: `_host`, the node and what they share
@@ -55,6 +55,7 @@ from typing import TYPE_CHECKING
 
 from ._agreement import ComparisonPace as ComparisonPace
 from ._applier import ApplyThreads as ApplyThreads
+from ._checking import SIZE_CLASSES as SIZE_CLASSES, StateCheck as StateCheck
 from ._driver import Driver as Driver, check_limit as check_limit
 from ._group import RaftGroup as RaftGroup
 from ._host import Host as Host, SnapshotTraffic as SnapshotTraffic
@@ -77,7 +78,7 @@ from ._session_table import (
 )
 from ._status import AppliedEntry as AppliedEntry, GroupStatus as GroupStatus, Reset as Reset
 from ._taking import judge as judge
-from ._trouble import Trouble as Trouble
+from ._trouble import Trouble as Trouble, find_warnings as find_warnings
 from ._turn import Engine as Engine
 from ._waiter import Home as Home, Token as Token, Waiter as Waiter
 

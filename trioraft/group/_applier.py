@@ -145,7 +145,7 @@ class Applier:
         *("_moved_at", "_node_id", "_paces", "_proposals", "_questions", "_reads_stored"),
         *("_restore_scope", "_sessions", "_snapshot", "_thread_scope", "_threads", "_told_slow"),
         *("_view_requests", "_waiting", "applied_bytes", "applied_index", "halted"),
-        *("is_restoring", "queue", "uses"),
+        *("is_restoring", "queue", "run_query", "uses"),
     )
 
     def __init__(
@@ -188,6 +188,8 @@ class Applier:
         # Up to this time it was reported that the machine held up the event loop.
         self._told_slow = 0.0
         self._questions = _NO_QUESTIONS
+        self.run_query: Callable[[Any], Any] | None = None
+        """Called in place of `StateMachine.query`, to check that queries change nothing."""
         self._reads_stored = defines(machine, "query_stored")
         self._database = machine if self._reads_stored and isinstance(machine, _Database) else None
         self._asking = 0  # threads that answer queries beside the machine's own
@@ -625,7 +627,7 @@ class Applier:
     def _query(self, query: Any, ask: Callable[[Any], Any] | None = None) -> Any:
         machine, begun = self._machine, perf_counter()
         try:
-            return machine.query(query) if ask is None else ask(query)
+            return (ask or self.run_query or machine.query)(query)
         except machine.declared_errors:
             raise
         except (KeyboardInterrupt, trio.Cancelled):
