@@ -15,7 +15,7 @@ PACKAGE = Path(__file__).parent.parent / "trioraft"
 ROOF = {"__init__", "__main__", "blocking"}
 """Modules that only show what floors have."""
 
-GROUND = {"_types", "_errors", "_machine", "_fairness", "_features", "_paths", "_process", "_tasks"}
+GROUND = {"_types", "_errors", "_machine", "_fairness", "_features", "_paths", "_tasks"}
 
 BELOW_GROUPS = {"core", "wire", "observe", "storage", "transport"}
 BELOW_NODES = BELOW_GROUPS | {"group", "objects", "client"}

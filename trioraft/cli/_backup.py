@@ -113,9 +113,7 @@ async def back_up(
         RaftError: as the node has raised it. What was copied stays, and the next call goes on.
     """
     wanted = list(group_ids) or [row["group"] for row in await read_groups(connection)]
-    if await trio.Path(path).exists():
-        text = "there is such a file: name another one, or move this one away"
-        raise StorageError("exists", str(path), text)
+    _check_absent(path)
     file = await _File.open(path.with_name(path.name + PART_SUFFIX))
     try:
         done = {copy.key.group_id: copy for copy in file.copies}
@@ -222,6 +220,7 @@ class _File:
         await self.write(self.writer.finish())
         await trio.to_thread.run_sync(os.fsync, self.file.fileno())
         disk = RealDisk()
+        _check_absent(path)  # it may have been created while the backup ran
         await disk.rename(str(self.path), str(path))
         await disk.sync_directory(str(path.parent))
 
@@ -229,10 +228,16 @@ class _File:
         self.file.close()
 
 
+def _check_absent(path: Path) -> None:
+    if os.path.lexists(path):
+        text = "there is such a file: name another one, or move this one away"
+        raise StorageError("exists", str(path), text)
+
+
 def _open(path: Path) -> Any:
     """Open the file for this process alone."""
     try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         # NB: without a buffer, what was written survives the end of this process.
         file = os.fdopen(descriptor, "r+b", 0)
         try:

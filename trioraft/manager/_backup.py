@@ -13,7 +13,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from .._errors import ConfigError, StorageError
+from .._errors import ConfigError, StorageError, check_flag
 from .._types import NOTHING, EntryId, GroupId
 from ..storage import SnapshotReader
 from ..transport import SendPiece
@@ -53,6 +53,7 @@ async def send_backup(
         SnapshotError: the machine takes no snapshots.
         StorageError: the snapshot cannot be read.
     """
+    check_flag("stale", stale)
     group = manager.get_group(group_id)
     at = NOTHING if snapshot is None else _entry(snapshot)
     reader = None if at == NOTHING else await _open(group, at)

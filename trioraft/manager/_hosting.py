@@ -28,7 +28,7 @@ from typing import Final
 import attrs
 import trio
 
-from .._errors import ConfigError, GroupStoppedError, RaftError, StorageError, repr_of
+from .._errors import ConfigError, GroupStoppedError, RaftError, StorageError, check_flag, repr_of
 from .._machine import StateMachine
 from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import GroupConfig
@@ -420,6 +420,7 @@ def check_machine(group_id: GroupId, machine: object) -> None:
             f"the machine of group {group_id} must be an instance of a StateMachine, not"
             f" {repr_of(machine)}"
         )
+    check_flag(f"{type(machine).__name__}.blocking", machine.blocking)
     if not machine.blocking and defines(machine, "store_state"):
         raise ConfigError(
             f"the {type(machine).__name__} of group {group_id} needs `blocking = True`, because it"

@@ -21,6 +21,7 @@ from .._errors import (
     GroupNotFoundError,
     GroupStoppedError,
     RaftError,
+    check_flag,
     class_of,
     repr_of,
 )
@@ -291,7 +292,7 @@ class MultiRaftManager:
         config: GroupConfig | None,
         incarnation: int,
     ) -> RaftGroup:
-        _check_flag("join", join)
+        check_flag("join", join)
         voters = None if join else frozenset(members)
         if join and members:
             raise ConfigError(
@@ -364,7 +365,7 @@ class MultiRaftManager:
         start.
         """
         self._home.check()
-        _check_flag("force", force)
+        check_flag("force", force)
         found, group = self._storage.recovered.get(group_id), self._hosting.opened.get(group_id)
         if found is not None and found.tombstone is not None:
             # The first caller may have been cancelled. Write the tombstone again, so that it is
@@ -804,12 +805,6 @@ class MultiRaftManager:
                     " comes back to the one that is there"
                 )
         await self._storage.create_group(record)
-
-
-def _check_flag(name: str, value: object) -> None:
-    """Reject text in place of a boolean: ``"false"`` from an environment variable is true."""
-    if isinstance(value, str | bytes):
-        raise ConfigError(f"`{name}` must be True or False, not {repr_of(value)}")
 
 
 def _are_node_ids(nodes: object) -> bool:

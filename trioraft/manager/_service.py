@@ -27,6 +27,7 @@ from .._errors import (
     GroupNotFoundError,
     NotAllowedError,
     RaftError,
+    check_flag,
     repr_of,
 )
 from .._types import GroupId, GroupKey, Index, NodeId
@@ -57,6 +58,7 @@ def _groups(
 ) -> list[dict[str, Any]]:
     if type(after) is not int or type(count) is not int or not 1 <= count <= ROWS_MAX:
         raise ConfigError(f"a list of groups has 1 to {ROWS_MAX} rows, and begins after a group id")
+    check_flag("troubled", troubled)
     return group_rows(manager, troubled=bool(troubled), after=after, count=count)
 
 

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
+from .._errors import ConfigError
+from .._paths import absolute_path
 from ._histories import Timed
 from .sim._checkers import PropertyViolation
 
@@ -24,6 +26,8 @@ if TYPE_CHECKING:
 
 RECORD: Final = "TRIORAFT_RECORD"
 """The variable of the environment that names the page of a cluster under test."""
+
+_OFF: Final = ("false", "0", "no", "off", "")
 
 WIDTH = 1200
 ROW = 22
@@ -185,11 +189,32 @@ class _Call:
         return str(self.asked)
 
 
+def page_path(given: str | Path) -> Path:
+    """Return the absolute path to which a time line is to be written.
+
+    Raises:
+        ConfigError: writing would destroy a file, as after ``pytest --record test_jobs.py``.
+    """
+    if str(given).lower() in ("true", "1", "yes", "on", *_OFF):
+        raise ConfigError(f"the time line needs a file name such as run.html, not {str(given)!r}")
+    path = absolute_path(given, "the file for the time line")
+    start = b""
+    if path.is_file():
+        with path.open("rb") as file:
+            start = file.read(200)
+    is_ours = start.startswith(b"<!doctype html>") and b"<title>trioraft: " in start
+    if path.is_dir() or (start and not is_ours):
+        raise ConfigError(
+            f"{path} exists and is not a time line: name a new file, such as run.html"
+        )
+    return path
+
+
 def write_record(cluster: RaftCluster[Any], error: BaseException | None) -> None:
     """Write what has happened in a cluster, if a page for it is named."""
-    page = os.environ.get(RECORD)
-    if page:
-        Path(page).write_text(render([_record_of(cluster, error)], "A cluster under test"))
+    page = os.environ.get(RECORD, "")
+    if page.lower() not in _OFF:
+        page_path(page).write_text(render([_record_of(cluster, error)], "A cluster under test"))
 
 
 def _record_of(cluster: RaftCluster[Any], error: BaseException | None) -> Record:

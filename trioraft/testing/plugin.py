@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from ._timeline import RECORD
+from .._errors import ConfigError
+from ._timeline import RECORD, page_path
 from .cluster import RaftCluster, raft_cluster as _raft_cluster
 
 
@@ -27,7 +28,10 @@ def pytest_configure(config: pytest.Config) -> None:
     """Hand the option on to the clusters."""
     page = config.getoption("raft_record", None)
     if page:
-        os.environ[RECORD] = str(page)
+        try:
+            os.environ[RECORD] = str(page_path(page))
+        except ConfigError as error:
+            raise pytest.UsageError(f"--record: {error}") from None
 
 
 @pytest.hookimpl(tryfirst=True)

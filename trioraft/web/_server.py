@@ -28,11 +28,11 @@ from urllib.parse import unquote, urlsplit
 import attrs
 import trio
 
-from .._errors import ConfigError, TransportError
+from .._errors import ConfigError, TransportError, check_flag
 from .._types import NodeId
 from ..group import Home
 from ..manager import MultiRaftManager
-from ..transport import Address
+from ..transport import Address, close_in_children
 from ._site import Request, Response, Site
 
 if TYPE_CHECKING:
@@ -94,6 +94,7 @@ async def open_http(
         import h11  # noqa: F401  # here, so that a program without it learns that at once
     except ImportError as error:
         raise ImportError("open_http needs h11: pip install 'trioraft[http]'") from error
+    check_flag("insecure", insecure)
     bound = Address.parse(address, low=0)
     has_certificates = ssl_context is not None and ssl_context.verify_mode == ssl.CERT_REQUIRED
     if not (bound.is_loopback or insecure or token is not None or has_certificates):
@@ -107,6 +108,8 @@ async def open_http(
         listeners = await trio.open_tcp_listeners(bound.port, host=host)
     except OSError as error:
         raise TransportError("bind", None, f"cannot listen on {address}: {error}") from error
+    for listener in listeners:
+        close_in_children(listener)
     is_open = token is not None or insecure or has_certificates
     server = _Server(site, ssl_context, answers_any_host=is_open)
     body_error: BaseException | None = None

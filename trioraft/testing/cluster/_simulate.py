@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import random
+import re
 import shlex
 import sys
 import time
@@ -26,7 +27,7 @@ import trio.testing
 from ..._errors import ConfigError
 from ...core import GroupConfig
 from ...objects import Replicated
-from .._timeline import RECORD
+from .._timeline import RECORD, page_path
 from .._tracebacks import show_own_frames
 from ..sim._checkers import PropertyViolation
 from ._cluster import RaftCluster, raft_cluster
@@ -112,8 +113,11 @@ def simulate(
     __tracebackhide__ = True  # pytest shows the test instead
     if type(seeds) is not int or seeds < 1:
         raise ConfigError(f"`seeds` is the number of runs, at least 1, and not {seeds!r}")
+    given_faults: object = faults
+    if isinstance(given_faults, str):
+        raise ConfigError(f"`faults` must be a list, such as [{faults!r}], not a string")
     runs = _Runs(make, workload, clients, nodes, groups, tuple(faults), config)
-    with patch.dict(os.environ, {} if record is None else {RECORD: str(record)}):
+    with patch.dict(os.environ, {} if record is None else {RECORD: str(page_path(record))}):
         error = _run_all(runs, range(first_seed, first_seed + seeds))
     if error is not None:
         raise error
@@ -124,6 +128,10 @@ def _run_all(runs: _Runs[Any], seeds: range) -> BaseException | None:
     """Do all runs, or the one that is to be repeated. Return why one failed; None: none did."""
     replay = os.environ.get(REPLAY)
     if replay:
+        if not re.fullmatch(r"-?\d+(:[\d,]*)?", replay):
+            raise ConfigError(
+                f"{REPLAY} must be a seed, such as 17 or 17:3, not {replay!r}: unset it to run all"
+            )
         number, _, faults_only = replay.partition(":")
         only = frozenset(map(int, filter(None, faults_only.split(","))))
         failure = runs.run(int(number), only if ":" in replay else None)
