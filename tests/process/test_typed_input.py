@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
+import trio
 
 import trioraft
 from tests.cli.kit import run
+from tests.process.kit import node
 from trioraft import ConfigError, TransportError
 from trioraft._paths import absolute_path
 from trioraft.cli._main import _parser
+from trioraft.client import connect_node
+from trioraft.objects import Counter
+from trioraft.testing import simulate
 from trioraft.transport import check_distinct, parse_address
 
 ROOT = Path(__file__).parents[2]
@@ -130,6 +136,63 @@ async def test_a_repeated_address_does_not_hide_that_no_node_answers() -> None:
     with pytest.raises(TransportError, match="no node can be reached"):
         async with trioraft.connect(["unix:~/s", "unix:~/s"], cluster_id="test"):
             pass
+
+
+async def test_strings_are_not_booleans_and_addresses_are_distinct() -> None:
+    class Odd(Counter):
+        blocking: Any = "false"
+
+    false: Any = "false"
+    with pytest.raises(ConfigError, match="address of its own"):
+        async with trioraft.open_manager(
+            **node("data", addresses={1: "localhost:1", 2: "127.0.0.1:1"})
+        ):
+            pass
+    async with (
+        trioraft.open_manager(**node("data")) as manager,
+        connect_node(manager.bound_addresses[0]) as connection,
+    ):
+        group = await manager.add_group(1, Counter(), members={1})
+        for call in (
+            trioraft.open_http(manager, "127.0.0.1:0", insecure=false).__aenter__,
+            lambda: manager.add_group(2, Counter(), join=false),
+            lambda: manager.add_group(2, Odd(), members={1}),
+            lambda: manager.remove_group(1, force=false),
+            lambda: connection.call("groups", false),
+        ):
+            with pytest.raises(ConfigError, match="must be True or False"):
+                await call()
+        with pytest.raises(ConfigError, match="must be True or False"):
+            async with connection.stream("backup", 1, false) as parts:
+                await anext(parts)
+        with pytest.raises(ConfigError, match="address of its own"):
+            await group.change_membership(
+                voters={1, 2, 3}, addresses=dict.fromkeys((2, 3), "unix:~/s")
+            )
+
+
+async def test_a_backup_replaces_no_link_and_writes_through_none(tmp_path: Path) -> None:
+    (tmp_path / "dangling").symlink_to("nowhere")
+    (tmp_path / "other").touch()
+    (tmp_path / "new.part").symlink_to("other")
+    async with trioraft.open_manager(**node("data")) as manager:
+        await manager.add_group(1, Counter(), members={1})
+        for name in ("dangling", "new"):
+            ran = await trio.to_thread.run_sync(run, "backup", manager.bound_addresses[0], name)
+            assert ran.code != 0
+    assert (tmp_path / "dangling").is_symlink()
+    assert (tmp_path / "other").read_bytes() == b""
+
+
+def test_a_time_line_replaces_no_other_file(tmp_path: Path) -> None:
+    async def work(counter: Counter, _random: object) -> None:
+        await counter.add(1)
+
+    (tmp_path / "test_jobs.py").write_text("precious")
+    for name in ("test_jobs.py", "false"):
+        with pytest.raises(ConfigError, match=r"such as run\.html"):
+            simulate(Counter, work, seeds=1, record=name)
+    assert (tmp_path / "test_jobs.py").read_text() == "precious"
 
 
 def test_the_variables_of_the_example_service(monkeypatch: pytest.MonkeyPatch) -> None:
