@@ -38,6 +38,7 @@ from ..observe import GroupFailed
 from ..storage import RecoveredGroup
 from ..wire import RECORD_HEADER_SIZE, PulseLine, RequestKind, encode_value
 from ._address_book import PeerRecords
+from ._checker import StateChecker
 from ._config import Given, PlacementConfig
 from ._directory import DIRECTORY_CLASS, Directory
 from ._inquiry import Inquiries
@@ -71,7 +72,8 @@ class Hosting:
         # Why the last attempt of a caller to open a group failed. A caller may try again.
         self._rejected: dict[GroupId, Exception] = {}
         self._awaits_replay = given.config.ready_after_replay
-        self.startup: Startup  # since `begin`
+        self.startup: Startup  # since `begin`, like the next one
+        self.checker: StateChecker
         self._home = Home()
         self._host: Host | None = None
         self._nursery: trio.Nursery | None = None
@@ -81,8 +83,10 @@ class Hosting:
         self.inquiries = Inquiries(self.running, host)
         self._host, self._nursery = host, nursery
         self.startup = Startup(self, host, is_awaited=self._awaits_replay)
+        self.checker = StateChecker(self.running, host)
         nursery.start_soon(self._close_groups)
         nursery.start_soon(self.startup.run)
+        nursery.start_soon(self.checker.run)
 
     async def _close_groups(self) -> None:
         """Close all groups when the node stops. Most of them have no task that would do it."""
@@ -387,6 +391,7 @@ class Hosting:
         self.opened[group.id] = self.running[group.id] = group
         self._rejected.pop(group.id, None)
         self.startup.opened(group)
+        self.checker.attach(driver)
         driver.start(self._nursery)
         return group
 

@@ -50,6 +50,7 @@ _PASSING: Final = 3.0
 def node_report(manager: MultiRaftManager) -> Report:
     """Describe a node: is all well, what is wrong, and how it does."""
     lookout, hosting, storage = manager._lookout, manager._hosting, manager._storage
+    hosting.checker.look()
     lookout.watch()
     peers = manager._peers.status(manager._clock.now())
     problems = list(_problems(manager, peers))
