@@ -208,8 +208,8 @@ class Connection:
         async with self._request(method, arguments, _WINDOW, parts) as parts.number:
             yield parts
 
-    async def ask(self, group: GroupKey, kind: RequestKind, payload: bytes, reply: Reply) -> None:
-        """Pass a request on to a group. `reply` gets the answer later.
+    async def ask(self, group: GroupKey, kind: RequestKind, payload: bytes, reply: Reply) -> int:
+        """Pass a request on to a group, and return its number. `reply` gets the answer later.
 
         Raises:
             EntryTooLargeError, TransportError: as `call`. Nothing has happened.
@@ -218,6 +218,12 @@ class Connection:
         """
         await self._link.wait_room()
         self._send(Ask(self._newest + 1, group, kind, payload), reply)
+        return self._newest
+
+    def cancel(self, number: int) -> None:
+        """Tell the node that nobody waits for the answer to a request, unless it has come."""
+        if self._replies.pop(number, None) is not None:
+            self._link.put(encode_call(Cancel(number)))
 
     @property
     def has_ended(self) -> bool:
@@ -237,8 +243,7 @@ class Connection:
         try:
             yield number
         finally:
-            if self._replies.pop(number, None) is not None:
-                self._link.put(encode_call(Cancel(number)))
+            self.cancel(number)
 
     def _send(self, request: Request | Ask, reply: Reply) -> None:
         """Send a request with the next number."""

@@ -233,8 +233,13 @@ class RemoteGroup:
     async def ask(self, way: Way, kind: RequestKind, payload: bytes) -> Any:
         """Send a request to the leader once, and return the answer."""
         waiter = Waiter()
-        await way.connection.ask(way.key, kind, payload, waiter)
-        answer = await waiter.wait()
+        number = await way.connection.ask(way.key, kind, payload, waiter)
+        try:
+            answer = await waiter.wait()
+        except trio.Cancelled:
+            if kind is RequestKind.QUERY:
+                way.connection.cancel(number)
+            raise
         self._is_delay_told = False
         return answer
 

@@ -26,7 +26,7 @@ from ..wire import RequestKind
 from ._host import Shared
 from ._leadership import Leadership, Patience
 from ._requests import Requests
-from ._waiter import Token
+from ._waiter import Token, when_left
 
 _TRACE_BYTES: Final = 16
 _SPAN_BYTES: Final = 8
@@ -39,6 +39,14 @@ class TracedToken:
 
     def __init__(self, token: Token, span: Span) -> None:
         self._token, self.begun, self.span = token, token.begun, span
+
+    @property
+    def on_leave(self) -> Callable[[], None] | None:
+        return getattr(self._token, "on_leave", None)
+
+    @on_leave.setter
+    def on_leave(self, callback: Callable[[], None]) -> None:
+        when_left(self._token, callback)
 
     def succeed(self, result: Any) -> None:
         self.span.end()

@@ -52,6 +52,7 @@ from ..wire import (
     FrameReader,
     Part,
     Request,
+    RequestKind,
     Taken,
     decode_call,
     encode_call,
@@ -252,12 +253,18 @@ class _UnderWay:
 class _Reply:
     """The way for the answer of a group to a caller: see `Reply`."""
 
-    __slots__ = ("_calls", "_number", "_size", "begun")
+    __slots__ = ("_calls", "_number", "_size", "begun", "on_leave")
 
     def __init__(self, calls: InboundCalls, number: int, size: int) -> None:
         self._calls: InboundCalls | None = calls
         self._number, self._size = number, size
         self.begun = trio.current_time()
+        self.on_leave: Callable[[], None] | None = None
+        """Set by the group: interrupts a query whose caller has cancelled it or is gone."""
+
+    def leave(self) -> None:
+        if self.on_leave is not None:
+            self.on_leave()
 
     def succeed(self, result: Any) -> None:
         calls, self._calls = self._calls, None
@@ -292,11 +299,16 @@ class InboundCalls:
         self._node_id, self._config, self._repeats = node_id, config, repeats
         self._total, self._own = total, Load()
         self._under_way: dict[int, _UnderWay] = {}
+        self._queries: dict[int, _Reply] = {}
         self._newest = 0
 
     async def run(self) -> TransportError:
         """Serve the connection until it ends, and return why it has ended."""
-        return await self._link.run(self._read)
+        try:
+            return await self._link.run(self._read)
+        finally:
+            for reply in [*self._queries.values()]:
+                reply.leave()
 
     async def _read(self, nursery: trio.Nursery) -> None:
         link = self._link
@@ -320,6 +332,8 @@ class InboundCalls:
                     self._under_way[number].has_room.set()
                 case Cancel(number) if number in self._under_way:
                     self._under_way[number].scope.cancel()
+                case Cancel(number) if number in self._queries:
+                    self._queries[number].leave()
                 case Taken() | Cancel():
                     pass  # The answer was on its way.
                 case _:
@@ -333,10 +347,14 @@ class InboundCalls:
             self._link.put(encode_call(Failure(request.number, BusyError(reason))))
             return
         self._load(1, size)
-        self._service.ask(self._caller, request, _Reply(self, request.number, size))
+        reply = _Reply(self, request.number, size)
+        if request.kind is RequestKind.QUERY:
+            self._queries[request.number] = reply
+        self._service.ask(self._caller, request, reply)
 
     def answer(self, number: int, size: int, result: Any) -> None:
         """Send the answer of a group to a request of `size` bytes."""
+        self._queries.pop(number, None)
         try:
             frame = encode_call(Answer(number, result))
             self._check_size(frame, "the answer")
@@ -350,6 +368,7 @@ class InboundCalls:
 
     def refuse(self, number: int, size: int, error: Exception) -> None:
         """Tell the caller why there is no answer."""
+        self._queries.pop(number, None)
         self._load(-1, -size)
         if not isinstance(error, RaftError):
             error = RaftError(explain(error))
