@@ -6,6 +6,8 @@ leader's node.
   seen of this process, so a request that arrives twice is taken once.
 - Each request that is taken is answered. An answer that cannot travel becomes "unknown" and never
   "dropped", because the request may have been applied.
+- A query that nobody waits for any more is cancelled by a further request, so that a database can
+  interrupt it.
 
 The parts in order:
 
@@ -19,6 +21,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -55,6 +58,12 @@ _ADVICE: Final = {
     RequestKind.TRANSFER: "look at who leads the group",
 }
 """What to do when the answer was lost, for requests that are not proposals."""
+
+
+_CANCEL: Final = b"\xff"
+"""Begins a query that cancels the request whose number follows. It is not CBOR, so an older node
+rejects it without effect.
+"""
 
 
 def reply_with_result(request: Forward, result: Any) -> ForwardReply:
@@ -194,6 +203,7 @@ class _Pending:
     kind: RequestKind
     token: Token
     expires: float
+    cancel: Callable[[], None] | None = None
 
 
 class Forwards:
@@ -205,6 +215,8 @@ class Forwards:
         self._timeout = timeout
         self._numbers: dict[NodeId, int] = {}
         self._pending: dict[NodeId, dict[int, _Pending]] = {}
+        self._served: dict[tuple[NodeId, int, int], RemoteToken] = {}
+        """Queries of peers that have no answer yet, by peer, incarnation and number."""
 
     def add(
         self,
@@ -227,6 +239,35 @@ class Forwards:
         number = self._numbers[peer] = self._numbers.get(peer, 0) + 1
         waiting[number] = _Pending(group, kind, token, min(token.begun, now) + self._timeout)
         return Forward(self._incarnation, number, payload, kind)
+
+    def cancel_later(self, peer: NodeId, query: Forward, send: Callable[[Forward], None]) -> None:
+        """Have a query that was just added cancelled at the peer if its caller stops waiting."""
+        pending = self._pending[peer][query.number]
+
+        def cancel() -> None:
+            number = self._numbers[peer] = self._numbers[peer] + 1
+            payload = _CANCEL + query.number.to_bytes(8, "little")
+            send(Forward(self._incarnation, number, payload, RequestKind.QUERY))
+
+        def leave() -> None:
+            if self._pending.get(peer, {}).pop(query.number, None) is not None:
+                self._give_up(query.number, pending, "the query was cancelled")
+
+        pending.cancel = cancel
+        if hasattr(pending.token, "on_leave"):
+            pending.token.on_leave = leave
+
+    def serve_query(self, peer: NodeId, request: Forward, token: RemoteToken) -> bool:
+        """Note a peer's query so that it can be cancelled. False: it was a cancellation."""
+        if request.payload.startswith(_CANCEL):
+            number = int.from_bytes(request.payload[1:9], "little")
+            if (cancelled := self._served.get((peer, request.incarnation, number))) is not None:
+                cancelled.leave()
+            token.succeed(None)
+            return False
+        key = peer, request.incarnation, request.number
+        self._served[key], token.on_answer = token, partial(self._served.pop, key, None)
+        return True
 
     def answer(self, peer: NodeId, reply: ForwardReply) -> None:
         """Give an answer to the token that waits for it. An answer to no waiting request is
@@ -259,15 +300,25 @@ class Forwards:
     def silent(self, peer: NodeId) -> None:
         """The peer's node is no longer live, so its answers may never come."""
         self._abandon(peer, f"node {peer} fell silent, or its disk hangs, while it had the request")
+        for (asker, _, _), token in [*self._served.items()]:
+            if asker == peer:
+                token.leave()
 
     def close(self) -> None:
         """This node stops and will hear no further answer."""
         for peer in list(self._pending):
+            for pending in self._pending[peer].values():
+                pending.cancel = None  # nothing can be sent; the peer will notice the silence
             self._abandon(peer, f"this node stopped while node {peer} had the request")
 
     def _abandon(self, peer: NodeId, reason: str) -> None:
         for number, pending in self._pending.pop(peer, {}).items():
-            pending.token.fail(self._unknown(number, pending, reason))
+            self._give_up(number, pending, reason)
+
+    def _give_up(self, number: int, pending: _Pending, reason: str) -> None:
+        pending.token.fail(self._unknown(number, pending, reason))
+        if pending.cancel is not None:
+            pending.cancel()
 
     def expire(self, now: float) -> None:
         """Give up on requests that have waited too long: the leader's node should have answered
@@ -279,12 +330,8 @@ class Forwards:
                 number = next(iter(waiting))
                 if waiting[number].expires > now:
                     break
-                pending = waiting.pop(number)
-                pending.token.fail(
-                    self._unknown(
-                        number, pending, f"node {peer} did not answer within {self._timeout:g} s"
-                    )
-                )
+                reason = f"node {peer} did not answer within {self._timeout:g} s"
+                self._give_up(number, waiting.pop(number), reason)
 
     def _unknown(self, number: int, pending: _Pending, reason: str) -> OutcomeUnknownError:
         return unknown_outcome(
@@ -330,7 +377,7 @@ class SeenRequests:
 class RemoteToken:
     """Takes the answer for a caller on another node, and sends it there once."""
 
-    __slots__ = ("_announcer", "_declared", "_request", "_send", "begun")
+    __slots__ = ("_announcer", "_declared", "_request", "_send", "begun", "on_answer", "on_leave")
 
     def __init__(
         self,
@@ -349,6 +396,13 @@ class RemoteToken:
         self._announcer = announcer
         self._request, self._declared, self.begun = request, declared, begun
         self._send: Callable[[ForwardReply], None] | None = send
+        self.on_answer: Callable[[], object] | None = None
+        self.on_leave: Callable[[], None] | None = None
+
+    def leave(self) -> None:
+        """Interrupt the query, because its caller no longer waits."""
+        if self.on_leave is not None:
+            self.on_leave()
 
     def succeed(self, result: Any) -> None:
         if self._send is not None:
@@ -362,4 +416,6 @@ class RemoteToken:
 
     def _answer(self, send: Callable[[ForwardReply], None], reply: ForwardReply) -> None:
         self._send = None  # only the first answer is sent
+        if self.on_answer is not None:
+            self.on_answer()
         send(reply)

@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, ClassVar, Final, NoReturn
 
 from ._connection import Connection, Rules
 from ._schema import PREFIX, Table, enclosed_after, key_of, literal, matches, quote, trigger
@@ -28,6 +28,12 @@ _SUBSEC: Final = {"subsec", "subsecond"} if sqlite3.sqlite_version_info >= (3, 4
 class Clock:
     """Replaces the time functions of one connection."""
 
+    undefined: ClassVar = frozenset(
+        name
+        for name, since in (("unixepoch", (3, 38)), ("timediff", (3, 43)))
+        if sqlite3.sqlite_version_info < since
+    )
+
     def __init__(self, db: Connection, rules: Rules, deny: Callable[[str], NoReturn]) -> None:
         self.now = 0.0
         """In seconds since 1970."""
@@ -43,11 +49,13 @@ class Clock:
             define(name, 0, lambda start=start, end=end: self.text()[start:end])
         # They must count as deterministic, or no index could use them. So SQLite cannot reject
         # 'now' in an index, and `triggers` does that.
-        for name in FUNCTIONS:
+        for name in FUNCTIONS - self.undefined:
             define(name, -1, partial(self._call, name), deterministic=True)
         define(f"{PREFIX}_timeless", -1, self._check_timeless)
 
     def text(self) -> str:
+        if self._rules.statement == "REINDEX":  # or CREATE INDEX
+            self._deny(_NOW_IS_STORED)
         self.was_read = True
         moment = datetime.fromtimestamp(self.now, UTC)
         return moment.replace(tzinfo=None).isoformat(" ", "milliseconds")
@@ -64,8 +72,6 @@ class Clock:
             self._deny(ZONES_DIFFER)
         for place in places:
             if _is_now(word := _word(values[place])):
-                if self._rules.statement == "REINDEX":  # or CREATE INDEX
-                    self._deny(_NOW_IS_STORED)
                 values[place] = self.text()
                 if word in _SUBSEC and name != "timediff":
                     values.insert(place + 1, word)

@@ -302,6 +302,15 @@ class Connection(sqlite3.Connection):
         finally:
             self.rules, self.row_factory, self.text_factory = before
 
+    @contextlib.contextmanager
+    def unlimited(self) -> Iterator[None]:
+        """Lift the limit on the size of a value, which is meant for bodies only."""
+        limit = sqlite3.Connection.setlimit(self, sqlite3.SQLITE_LIMIT_LENGTH, 2**31 - 1)
+        try:
+            yield
+        finally:
+            sqlite3.Connection.setlimit(self, sqlite3.SQLITE_LIMIT_LENGTH, limit)
+
     # --- what bodies call -------------------------------------------------------------------------
 
     close: Any = _for_the_library("close")

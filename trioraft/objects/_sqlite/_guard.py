@@ -41,6 +41,8 @@ REJECTED: Final = "a command may not use"
 DIFFER: Final = "replicas would differ"
 ROLLED_BACK: Final = "it ended the transaction of several commands: use no ROLLBACK, but ABORT"
 
+_AFTER_ROLLBACK: Final = "the database after its transaction was rolled back"
+
 _LAST_ROWID: Final = 2**63 - 1
 
 _FUNCTIONS: Final = {
@@ -133,6 +135,7 @@ class Guard(Rules):
 
     clock_class: ClassVar = _clock.Clock
     allows_analyze: ClassVar = True
+    needs_transaction: ClassVar = True
 
     def __init__(self, db: Connection, options: Options) -> None:
         """Take over a connection that is not in a transaction."""
@@ -196,14 +199,18 @@ class Guard(Rules):
         """Lend the connection to a command whose time is `now`."""
         if self._version is None or self._is_dirty:
             self.sync()
-        # A command must not see the one before it in last_insert_rowid() and changes().
-        self.db.run(f"REPLACE INTO temp.{PREFIX}_forget (rowid) VALUES (0)")
+        self.forget()
         self.clock.now, self.clock.was_read = now, False
         self.denied, self._local, self.is_exhausted = "", None, False
         self._excused.clear()
         self.db.failures.clear()
         self.ledger.begin()
         self.db.lend(self)
+
+    def forget(self) -> None:
+        """Reset last_insert_rowid() and changes(), so that they do not show the last command."""
+        self.db.run("REPLACE INTO temp.trioraft_forget (rowid) VALUES (0)")
+        self.db.run("UPDATE temp.trioraft_forget SET unused = 0 WHERE 0")
 
     def finish(self, *, is_kept: bool) -> Exception | None:
         """Take the connection back. Return why the command cannot be kept, or None.
@@ -337,7 +344,7 @@ class Guard(Rules):
 
     def _check_transaction(self) -> None:
         if not self.db.in_transaction:
-            self.deny("the database after its transaction was rolled back")
+            self.deny(_AFTER_ROLLBACK)
 
     def before(self, sql: str) -> None:
         self.denied = ""
@@ -410,6 +417,8 @@ class Guard(Rules):
 
     def judge(self, action: int, first: str, second: str, schema: str | None) -> str | None:
         """Return what is rejected and why, or None. The arguments are those of an authorizer."""
+        if self.needs_transaction and not self.db.in_transaction:
+            return _AFTER_ROLLBACK  # for statements that `before` does not see
         if action == sqlite3.SQLITE_FUNCTION:
             is_denied = second.lower() in _FUNCTIONS or is_reserved(second)
             return f"{second}(): {DIFFER}. Pass the value as an argument" if is_denied else None

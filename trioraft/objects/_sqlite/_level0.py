@@ -45,6 +45,8 @@ def _is(argument: object, *words: str) -> bool:
 class OldClock(Clock):
     """Replaces 'now' in any position. ``schema[1]`` uses it at all levels, because it has none."""
 
+    undefined: ClassVar = frozenset[str]()
+
     def substitute(self, name: str, arguments: Sequence[Any]) -> list[Any]:
         if len(arguments) == (name == "strftime"):
             arguments = (*arguments, "now")
@@ -78,6 +80,9 @@ class OldGuard(Guard):
 
     def triggers(self, table: Table) -> Iterator[tuple[str, str]]:
         return self.sequence_triggers(table)
+
+    def forget(self) -> None:
+        self.db.run("REPLACE INTO temp.trioraft_forget (rowid) VALUES (0)")  # changes() is 1
 
     def begin(self, now: float) -> None:
         self._has_new_table = False

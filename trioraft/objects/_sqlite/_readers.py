@@ -67,6 +67,7 @@ class Reader(Rules):
                 )
         finally:
             on_leave(None)
+            self.is_spent |= self._is_interrupted
             db.take_back()
             db.failures.clear()
             if self.is_spent:
@@ -75,7 +76,7 @@ class Reader(Rules):
                 db.rollback()
 
     def _interrupt(self) -> None:
-        self._is_interrupted = self.is_spent = True
+        self._is_interrupted = True
         sqlite3.Connection.interrupt(self.db)
 
     def before(self, sql: str) -> None:

@@ -17,7 +17,7 @@ from ..._errors import ConfigError
 from . import _codes, _level0
 from ._connection import Connection, Options, Rules, connect
 from ._guard import REJECTED, TEMPORARY, Guard, set_up
-from ._schema import Schema, is_reserved, keyword, quote, split, words
+from ._schema import Schema, is_reserved, keyword, quote, split, tokens, words
 
 LIBRARY_TABLES: Final = (
     "CREATE TABLE trioraft_state (applied INTEGER NOT NULL, version INTEGER NOT NULL)",
@@ -31,7 +31,9 @@ _FRAME: Final = frozenset({"BEGIN", "COMMIT", "END"})
 def statements(script: str) -> list[str]:
     """Split a script. An incomplete end is a statement too, so that SQLite reports it."""
     complete, rest = split(script)
-    return [*complete, rest] if words(rest) else complete
+    # Without its last comment, which ADD COLUMN would copy into the table's definition.
+    end = max((match.end() for match in tokens(rest)), default=0)
+    return [*complete, rest[:end]] if end else complete
 
 
 def lost_a_statement(script: str) -> bool:
@@ -94,6 +96,7 @@ class _FirstGuard(Guard):
     """Allows what cannot outlast the script, because its connection is closed afterwards."""
 
     clock_class: ClassVar = _level0.OldClock
+    needs_transaction: ClassVar = False
 
     def before(self, sql: str) -> None:
         self.denied = ""
@@ -170,7 +173,7 @@ def build(db: Connection, script: list[str], options: Options) -> None:
 
 def is_as_built(db: Connection, script: list[str], options: Options) -> bool:
     """Whether a database has exactly the schema and rows that a first script makes."""
-    with contextlib.closing(connect(None)) as fresh:
+    with contextlib.closing(connect(None)) as fresh, db.unlimited():
         try:
             build(fresh, script, options)
         except ConfigError:

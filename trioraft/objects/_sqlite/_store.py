@@ -164,7 +164,9 @@ class Database:
         self.guard, self._level = guard, level
         self._size = self.size if db.value("PRAGMA auto_vacuum") else 0
         self._generation += 1
-        self._readers = []
+        with contextlib.suppress(IndexError):
+            while True:  # an open connection would keep the space of a replaced file in use
+                self._readers.pop().db.close()
 
     def _disconnect(self) -> None:
         self.writer.close()
@@ -234,7 +236,11 @@ class Database:
         return self._needs_new_connection(level) or self.guard.changed_schema
 
     def _needs_new_connection(self, level: int) -> bool:
-        return level != self._level or self.guard.is_spent or self._next is not None
+        return (
+            level != self._level
+            or (level > 0 and self.guard.is_spent)  # at level 0, commands may rely on its state
+            or self._next is not None
+        )
 
     def prepare(self, level: int, *, is_alone: bool) -> bool:
         """Get the connection ready for a command. Return whether the batch had to be committed,
@@ -251,7 +257,9 @@ class Database:
                 self._commit(self.applied, (), replace=False)
             if self._needs_new_connection(level):
                 self._check_applied()
+                order = self.writer.value("PRAGMA reverse_unordered_selects")  # `testing.check`
                 self._connect(level)
+                self.writer.run(f"PRAGMA reverse_unordered_selects = {order}")
             if level and self._lacks_statement:
                 self._complete_first_script()
         return was_open
@@ -271,6 +279,7 @@ class Database:
             self._begin_batch()
         db.run(f"SAVEPOINT {PREFIX}")
         guard.begin(now)
+        guard.ledger.is_enforced = not is_migration
 
     def _begin_batch(self) -> None:
         self.writer.run("BEGIN IMMEDIATE")
@@ -364,7 +373,7 @@ class Database:
             self.writer.run("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
     def stored_sessions(self) -> list[bytes]:
-        with self.writer.unguarded():
+        with self.writer.unguarded(), self.writer.unlimited():
             rows = self.writer.run("SELECT record FROM trioraft_sessions ORDER BY number")
             return [record for (record,) in rows]
 
@@ -465,6 +474,7 @@ class Database:
         try:
             with self.explained(), contextlib.closing(self._connect_reader()) as db:
                 db.run("VACUUM INTO ?", (str(self.new_part()),))
+                _keep_sequences(db, part)
         except StorageError as error:
             part.unlink(missing_ok=True)
             if error.kind != "full":
@@ -494,16 +504,24 @@ class Database:
             raise StorageError("io", str(self.path), text) from error
 
 
+def _keep_sequences(source: Connection, part: Path) -> None:
+    """VACUUM drops ``sqlite_sequence`` if no table uses it, and a command could notice that."""
+    exists = "SELECT 1 FROM sqlite_master WHERE name = 'sqlite_sequence'"
+    with contextlib.closing(connect(part, "journal_mode = MEMORY")) as db:
+        if source.value(exists) and not db.value(exists):
+            db.run(f"CREATE TABLE {PREFIX}_any (id INTEGER PRIMARY KEY AUTOINCREMENT)")
+            db.run(f"DROP TABLE {PREFIX}_any")
+            for row in source.run("SELECT rowid, name, seq FROM sqlite_sequence"):
+                db.run("INSERT INTO sqlite_sequence (rowid, name, seq) VALUES (?, ?, ?)", row)
+            db.commit()
+
+
 def _write_state(
     db: Connection, applied: Index, sessions: Sequence[bytes], *, replace: bool
 ) -> None:
     db.run("UPDATE trioraft_state SET applied = ?", (applied,))
     if replace:
         db.run("DELETE FROM trioraft_sessions")
-    # A result that a session keeps is not bound by the limit on values.
-    limit = db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, 2**31 - 1)
-    try:
+    with db.unlimited():
         for record in sessions:
             db.run("INSERT INTO trioraft_sessions (record) VALUES (?)", (record,))
-    finally:
-        db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, limit)
