@@ -33,7 +33,7 @@ of node ids and of configuration fields (`checked_node`, `whole`, `seconds`, `tr
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from operator import attrgetter
 from typing import Any, Final, Literal, TypeAlias
 
@@ -105,6 +105,11 @@ def explain(error: BaseException) -> str:
     return f"{class_of(error)}: {text}" if text else class_of(error)
 
 
+def name_nodes(nodes: Collection[NodeId]) -> str:
+    """Return ``node 2`` or ``nodes 2, 3``, for a message."""
+    return f"node{'s' * (len(nodes) != 1)} {', '.join(map(str, sorted(nodes)))}"
+
+
 class RaftError(Exception):
     """Base of all errors that trioraft raises on purpose."""
 
@@ -165,6 +170,7 @@ class ChangeRefusedError(RaftError):
                                 says how both were begun, and the way out
     ``needs_joint``             more than one voter changes: a direct step could make two leaders
     ``no_voters_to_join_from``  a configuration without voters has no outgoing half
+    ``node_too_old``            the trioraft on a node does not support the group's feature level
     ``not_joint``               there is no joint configuration to leave
     ``removes_all_voters``      the group would have no voter left
     ``stale_expect``            the configuration is not the one that was expected: look at it, and

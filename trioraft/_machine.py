@@ -201,6 +201,16 @@ class StateMachine:
     at most.
     """
 
+    _trioraft_has_levels: ClassVar[bool] = False
+    """Whether the library takes part in applying commands, so that the group needs a feature level
+    (`trioraft._features`). The log of any other group holds only what its application put there.
+    """
+
+    def _trioraft_set_level(self, level: int) -> None:
+        """Follow the rules of a feature level from the next command on. Called where `apply` or
+        `restore` is called.
+        """
+
     def _trioraft_code(self, method: str, argument: Any) -> str:
         """Return the name, for messages, of the code that runs for a command, a query or a
         snapshot.

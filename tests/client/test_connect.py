@@ -266,8 +266,10 @@ async def test_an_unknown_command_gets_into_no_log(autojump_clock: object) -> No
             assert await newer.put(1) == 1  # in the version that is in use
             with pytest.raises(VersionError, match="version 1 is in use.* needs version 2"):
                 await newer.put(1, "note")
-            with pytest.raises(VersionError, match="cannot go to version 2"):
+            with pytest.raises(VersionError, match="the code on nodes 1, 2, 3 is older"):
                 await newer.upgrade()
+            with pytest.raises(VersionError, match="cannot go to version 2"):
+                await newer.upgrade(force=True)
             assert await client.open(1, Tally).count() == 1
             assert all(node.group().failure is None for node in cluster.running())
 

@@ -44,6 +44,11 @@ class OneLog:
         await trio.lowlevel.checkpoint()
         return len(self.log)
 
+    async def code_versions(self) -> dict[int, int | None]:
+        """No member's code is known, so an upgrade goes ahead."""
+        await trio.lowlevel.checkpoint()
+        return {}
+
     async def propose(self, command: Any) -> Any:
         payload = self.machines[0].codec.encode(command)
         await trio.lowlevel.checkpoint()

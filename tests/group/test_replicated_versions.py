@@ -303,7 +303,7 @@ async def test_a_node_that_was_forgotten_stops_that_group_and_goes_on_with_newer
             one = ledger(cluster.nodes[1])
             assert await propose_until_done(lambda: one.add(5)) == 5
             group = cluster.nodes[3].group()
-            await propose_until_done(one.upgrade)
+            await propose_until_done(lambda: one.upgrade(force=True))
             await eventually(lambda: group.failure is not None)
             assert (
                 "upgraded to version 2 of Ledger, and the code of this node is at version 1"

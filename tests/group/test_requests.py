@@ -16,6 +16,7 @@ from trioraft import (
     ConfigError,
     GroupStoppedError,
     NotLeaderError,
+    StateMachine,
     WireError,
 )
 from trioraft.core import (
@@ -63,7 +64,14 @@ class Bench:
         )
         patience = cast(Patience, SimpleNamespace(next_look=0))
         self.requests = Requests(
-            shared(applier=applier, inbox=self.inbox, host=host, core=None, config=GroupConfig()),
+            shared(
+                machine=StateMachine(),
+                applier=applier,
+                inbox=self.inbox,
+                host=host,
+                core=None,
+                config=GroupConfig(),
+            ),
             self.leadership,
             patience,
         )

@@ -41,6 +41,7 @@ from trioraft.wire import (
     Answer,
     CallMessage,
     Cancel,
+    ClassVersion,
     Comparison,
     ComparisonStep,
     Envelope,
@@ -148,7 +149,9 @@ messages = st.one_of(
 addresses = st.text(max_size=128).filter(str.isprintable)
 node_addresses = st.builds(NodeAddress, node_ids, positions, addresses)
 envelopes = st.builds(Envelope, groups, messages) | st.builds(
-    Envelope, st.just(NO_GROUP), node_addresses
+    Envelope,
+    st.just(NO_GROUP),
+    node_addresses | st.builds(ClassVersion, numbers, numbers, addresses),
 )
 
 lines = st.builds(
@@ -182,7 +185,7 @@ pieces = st.builds(
 
 store_ids = st.text("0123456789abcdef", min_size=32, max_size=32)
 printable = st.text(max_size=32).filter(str.isprintable)
-settings = st.builds(Settings, *[st.integers(0, FRAME_BYTES_LIMIT)] * 5)
+settings = st.builds(Settings, *[st.integers(0, FRAME_BYTES_LIMIT)] * 8)
 hellos = st.builds(
     Hello,
     printable.filter(bool),
@@ -276,6 +279,7 @@ MESSAGES = {
     "SnapshotReply, to a replaced replica": SnapshotReply(
         ME, REPLACED, EntryId(3, 9), HASH, SnapshotAnswer.REFUSED, text="rotten"
     ),
+    "ClassVersion": ClassVersion(2, 3, "Shop"),
     "NodeAddress": NodeAddress(3, 2, "n3:1"),
     "Comparison": Comparison(ME, YOU, ComparisonStep.ASK, EntryId(3, 9), 5),
     "Comparison, with digests": Comparison(
@@ -310,7 +314,7 @@ PULSE = Pulse(
     ),
     250,
 )
-SETTINGS = Settings(100, 1000, 10, 8 << 20, 64 << 20)
+SETTINGS = Settings(100, 1000, 10, 8 << 20, 64 << 20, 1, 3_011_007, 3_040_001)
 HELLO = Hello("demo", SOURCE, TARGET, STORE, 3, "append", SETTINGS)
 WELCOME = Welcome(TARGET, STORE[::-1], 2)
 CALLER = Hello("", 0, 0, NO_STORE, 0, "client")

@@ -27,7 +27,15 @@ from trioraft.wire import (
     encode_welcome,
 )
 
-HELLO_FIELDS = ["demo", 1, 2, STORE, 3, "append", [100, 1000, 10, 8 << 20, 64 << 20]]
+HELLO_FIELDS = [
+    "demo",
+    1,
+    2,
+    STORE,
+    3,
+    "append",
+    [100, 1000, 10, 8 << 20, 64 << 20, 1, 3_011_007, 3_040_001],
+]
 WELCOME_FIELDS = [2, STORE, 2, None, "", [0] * 5]
 
 
@@ -56,23 +64,33 @@ def test_golden_bytes() -> None:
     assert (
         encode_hello(HELLO).hex(" ")
         == f"74 72 69 6f 72 61 66 74 01 01 87 64 64 65 6d 6f 01 02 78 20 {store} 03 66 61 70 70 65"
-        " 6e 64 85 18 64 19 03 e8 0a 1a 00 80 00 00 1a 04 00 00 00"
+        " 6e 64 88 18 64 19 03 e8 0a 1a 00 80 00 00 1a 04 00 00 00 01 1a 00 2d f1 bf 1a 00 2e 63 01"
     )
     erots = STORE[::-1].encode().hex(" ")
     assert (
         encode_welcome(WELCOME).hex(" ")
-        == f"74 72 69 6f 72 61 66 74 01 02 86 02 78 20 {erots} 02 f6 60 85 00 00 00 00 00"
+        == f"74 72 69 6f 72 61 66 74 01 02 86 02 78 20 {erots} 02 f6 60 88" + " 00" * 8
     )
     assert (
         encode_welcome(REFUSAL).hex(" ")
         == f"74 72 69 6f 72 61 66 74 01 02 86 02 78 20 {erots} 02 6d 77 72 6f 6e 67 2d 63 6c 75 73"
-        " 74 65 72 76 74 68 69 73 20 69 73 20 63 6c 75 73 74 65 72 20 27 64 65 6d 6f 27 85"
-        " 00 00 00 00 00"
+        " 74 65 72 76 74 68 69 73 20 69 73 20 63 6c 75 73 74 65 72 20 27 64 65 6d 6f 27 88"
+        + " 00"
+        * 8
     )
 
 
+def test_a_node_that_announces_no_feature_level_is_at_level_0() -> None:
+    body = bytes.fromhex(
+        f"74 72 69 6f 72 61 66 74 01 01 87 64 64 65 6d 6f 01 02 78 20 {STORE.encode().hex()} 03 66"
+        " 61 70 70 65 6e 64 85 18 64 19 03 e8 0a 1a 00 80 00 00 1a 04 00 00 00"
+    )
+    settings = attrs.evolve(HELLO.settings, feature_level=0, python=0, sqlite=0)
+    assert decode_hello(body) == attrs.evolve(HELLO, settings=settings)
+
+
 def test_the_largest_of_both_fit_the_limit() -> None:
-    settings = Settings(*[FRAME_BYTES_LIMIT] * 5)
+    settings = Settings(*[FRAME_BYTES_LIMIT] * 8)
     largest = Hello(
         *("c" * CLUSTER_ID_BYTES_MAX, 2**32 - 1, 2**32 - 1, STORE, 2**63 - 1, "snapshot", settings)
     )

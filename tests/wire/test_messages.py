@@ -45,6 +45,7 @@ from trioraft.wire import (
     BATCH_BYTES_MAX,
     DIGESTS_MAX,
     FRAME_OVERHEAD_MAX,
+    ClassVersion,
     Comparison,
     ComparisonStep,
     DecodedFrame,
@@ -63,7 +64,15 @@ from trioraft.wire import (
 )
 from trioraft.wire._message import _KINDS, SNAPSHOT_TEXT_BYTES_MAX
 
-NOT_OF_THE_CORE = {Forward, ForwardReply, TraceParent, SnapshotReply, Comparison, NodeAddress}
+NOT_OF_THE_CORE = {
+    Forward,
+    ForwardReply,
+    TraceParent,
+    SnapshotReply,
+    Comparison,
+    NodeAddress,
+    ClassVersion,
+}
 NEVER_MESSAGES = {InstallSnapshot}
 """They travel in other ways, or not at all."""
 
@@ -114,7 +123,7 @@ def test_round_trip(sent: list[Envelope]) -> None:
             assert type(message.at) is EntryId
         elif isinstance(message, Forward):
             assert type(message.kind) is RequestKind
-        elif not isinstance(message, NodeAddress | TraceParent):
+        elif not isinstance(message, NodeAddress | TraceParent | ClassVersion):
             assert type(message.source) is Member
             assert type(message.target.replica) is EntryId
     # A frame has one form: what was decoded encodes to the same bytes,
@@ -204,6 +213,7 @@ GOLDEN = {
     "SnapshotReply, to a replaced replica": message(
         18 + 128, numbers(3, 9, 0) + b"\x03" + REPLACED + HASH + b"rotten"
     ),
+    "ClassVersion": message(22, numbers(2, 3) + b"Shop"),
     "NodeAddress": message(19, numbers(3, 2) + b"n3:1"),
     "Comparison": message(20, COMPARISON + b"\x00"),
     "Comparison, with digests": message(
@@ -284,7 +294,7 @@ BAD_MESSAGES = {
     "too many founders": message(14, numbers(0) + b"\x00" + bytes(4 * 257)),
     "forward too short": message(16, numbers(3, 4)),
     "forward number too large": message(16, numbers(3, FAR) + b"\x00"),
-    "forward of an unknown kind": message(16, numbers(3, 4) + b"\x06"),
+    "forward of an unknown kind": message(16, numbers(3, 4) + b"\x07"),
     "forward outcome is unknown": message(17, numbers(3, 4) + b"\x63"),
     "snapshot reply, offset too large": message(18, numbers(3, 9, FAR) + b"\x00" + HASH),
     "snapshot reply, answer is unknown": message(18, REPLY + b"\x04" + HASH),

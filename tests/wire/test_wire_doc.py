@@ -30,6 +30,7 @@ from trioraft.wire import (
     PING,
     Answer,
     BodyKind,
+    ClassVersion,
     Comparison,
     ComparisonStep,
     Envelope,
@@ -71,7 +72,7 @@ def hello_listing() -> str:
     return annotated(
         encode_frame([encode_hello(HELLO)]),
         [
-            (4, "length of the body: 77"),
+            (4, "length of the body: 88"),
             (4, "CRC-32 of the body"),
             (8, '"trioraft"'),
             (1, "protocol version 1"),
@@ -83,12 +84,15 @@ def hello_listing() -> str:
             (34, "store id of the sender, a text of 32"),
             (1, "process incarnation 3"),
             (7, 'lane "append"'),
-            (1, "settings: array of 5"),
+            (1, "settings: array of 8"),
             (2, "a pulse every 100 ms"),
             (3, "election timeout 1000 ms"),
             (1, "leases; clocks may run apart by 10 %"),
             (5, "commands of up to 8 MiB"),
             (5, "frames of up to 64 MiB"),
+            (1, "feature level 1"),
+            (5, "Python 3.11.7"),
+            (5, "SQLite 3.40.1"),
         ],
     )
 
@@ -279,6 +283,7 @@ def test_the_table_of_messages_is_complete() -> None:
         ForwardReply: "send_append_entries",
         TraceParent: "send_append_entries",
         SnapshotReply: "send_vote",
+        ClassVersion: "send_vote",
         NodeAddress: "send_vote",
         Comparison: "send_vote",
     }

@@ -25,7 +25,7 @@ from .._errors import (
     StorageError,
     TransportError,
 )
-from . import _backup, _fsck, _inspect, _node, _recover
+from . import _backup, _fsck, _inspect, _node, _objects, _recover
 from ._arguments import (
     Once,
     PerNode,
@@ -363,6 +363,21 @@ def _add_node_commands(commands: _Commands) -> None:
             metavar="3",
             help="nodes that shall have none",
         )
+    text = "the id of a group, or the name of a placed group"
+    upgrade = add("upgrade", _objects.upgrade, "have groups use the newest version of their code")
+    upgrade.add_argument("name", metavar="NAME", nargs="?", help=text)
+    upgrade.add_argument("--all", action="store_true", help="all groups of the cluster")
+    upgrade.add_argument(
+        "--force", action="store_true", help="even if replicas with older code stop"
+    )
+    upgrade.add_argument(
+        "--timeout", type=seconds, default=600.0, metavar="SECONDS", help="for each group (600)"
+    )
+    quota = add("quota", _objects.quota, "show or set the size limit of a group")
+    quota.add_argument("name", metavar="NAME", help=text)
+    quota.add_argument(
+        "size", metavar="SIZE", nargs="?", type=_objects.parse_size, help="500MB, 2GiB, or none"
+    )
     add("snapshot", _node.take_snapshot, "have the node take a snapshot of a group now", group)
     for forget in (
         add("forget-node", _node.forget_node, "forget a node that is gone for good"),

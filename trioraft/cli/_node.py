@@ -19,6 +19,7 @@ import shutil
 import sys
 import textwrap
 from argparse import Namespace
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -31,7 +32,14 @@ from typing import Any, Final, TypeAlias
 
 import trio
 
-from .._errors import ConfigError, OutcomeUnknownError, RaftError, TransportError, printable
+from .._errors import (
+    ConfigError,
+    OutcomeUnknownError,
+    RaftError,
+    TransportError,
+    name_nodes,
+    printable,
+)
 from .._paths import absolute_path
 from .._tasks import beside
 from .._types import GroupId, NodeId
@@ -172,6 +180,7 @@ def status_lines(report: Report) -> Iterator[str]:
     ]
     yield from table(("node", "state", "leads", "address"), rows)
     yield ""
+    yield from _software_lines(report["nodes"])
     groups, disk, latency = report["groups"], report["disk"], report["latency"]
     leaderless = groups["without_leader"]
     yield (
@@ -188,6 +197,22 @@ def status_lines(report: Report) -> Iterator[str]:
         direction = "to" if move["is_sent"] else "from"
         done = f"{size(move['done'])} of {size(move['size'])}"
         yield f"snapshot   of group {move['group']} {direction} node {move['node']}: {done}"
+
+
+def _software_lines(nodes: Sequence[Report]) -> Iterator[str]:
+    """List what the nodes run, on one line for those that run the same."""
+    found = defaultdict[str, list[NodeId]](list)
+    for node in nodes:
+        if node.get("python"):
+            # The names of the library's own classes are not identifiers.
+            code = [f"{name} {each}" for name, each in node["code"].items() if name.isidentifier()]
+            text = f"Python {node['python']}, SQLite {node['sqlite']}"
+            text += f", feature level {node['feature_level']}"
+            found[text + f"; versions {', '.join(code)}" * bool(code)].append(node["node"])
+        elif node.get("feature_level") == 0:
+            found["an older trioraft, feature level 0"].append(node["node"])
+    for text, node_ids in found.items():
+        yield f"software   {name_nodes(node_ids)}: {text}"
 
 
 def _told(problem: Report) -> str:
@@ -336,6 +361,11 @@ def _trouble(row: Report) -> str:
 async def show_members(options: Namespace) -> int:
     async with _at_leader(options) as (connection, report):
         node_id = connection.node_id
+        if report.get("version_in_use"):
+            with suppress(RaftError):  # then the announced versions have to do
+                asked = (await connection.call("code-versions", options.group))["members"]
+                for member in report["members"]:
+                    member["code_version"] = asked.get(member["node"])
     return tell(options, {"node": node_id, **report}, member_lines(report, node_id))
 
 
@@ -366,7 +396,17 @@ def member_lines(report: Report, node_id: NodeId) -> Iterator[str]:
         for each in report["members"]
     ]
     yield ""
-    yield from table(("node", "part", "state", "log", "machine"), rows)
+    titles = ("node", "part", "state", "log", "machine")
+    if report.get("version_in_use"):
+        code = [str(each["code_version"] or "unknown") for each in report["members"]]
+        yield from table(
+            (*titles, "code"), [(*row, one) for row, one in zip(rows, code, strict=True)]
+        )
+        yield ""
+        version, level = report["version_in_use"], report["feature_level"]
+        yield f"version {version} is in use, at feature level {level}"
+    else:
+        yield from table(titles, rows)
     if leader != node_id:
         yield ""
         yield f"as node {node_id} sees it; only the leader knows who is how far"

@@ -86,6 +86,8 @@ class Way:
     key: GroupKey
     members: dict[NodeId, str]
     entry_bytes_max: int
+    knows_versions: bool = False
+    """The node has the method ``code-versions``."""
 
 
 class RemoteGroup:
@@ -196,6 +198,17 @@ class RemoteGroup:
         else:
             await self._look()
         return self._seen
+
+    async def code_versions(self) -> dict[NodeId, int | None]:
+        """Return the newest version in the code of each member; None if it is unknown."""
+
+        async def ask() -> dict[NodeId, int | None]:
+            way = await self.find()
+            if not way.knows_versions:
+                return dict.fromkeys(way.members)
+            return dict((await way.connection.call("code-versions", self.id))["members"])
+
+        return await self.insist(ask)
 
     async def wait_applied(self, index: Index) -> Index:
         """See `RaftGroup.wait_applied`. Reads of the client show the entry from then on.
@@ -358,10 +371,12 @@ class RemoteGroup:
         if key != self.key:  # the group was begun anew, and what was known of it is over
             self.key, self._seen, self._seen_before = key, 0, max(self._seen, self._seen_before)
             if self._stub is not None:
-                self._stub._trioraft.version = 0
+                self._stub._trioraft.version = self._stub._trioraft.level = 0
         self._check(about)
         self._members = about["members"]
-        return Way(connection, key, about["members"], about["entry_bytes_max"])
+        return Way(
+            connection, key, about["members"], about["entry_bytes_max"], "feature_level" in about
+        )
 
     def _check(self, about: dict[str, Any]) -> None:
         """Take what a node says of the object.
@@ -379,6 +394,7 @@ class RemoteGroup:
             )
         calls = calls_of(self._stub)
         calls.version = max(calls.version, about["version"])
+        calls.level = max(calls.level, about.get("feature_level", 0))
 
     async def member(self) -> Connection:
         """Return a connection to one of the members, each in its turn."""

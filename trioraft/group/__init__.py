@@ -69,12 +69,15 @@ from ._restoring import (
 )
 from ._session import Session as Session
 from ._session_table import (
+    OWNERS_LEVEL as OWNERS_LEVEL,
+    check_entry as check_entry,
     command_of as command_of,
     describe_error as describe_error,
     encode_open as encode_open,
     is_opening as is_opening,
     make_error as make_error,
     rebuild_error as rebuild_error,
+    with_owner as with_owner,
 )
 from ._status import AppliedEntry as AppliedEntry, GroupStatus as GroupStatus, Reset as Reset
 from ._taking import judge as judge

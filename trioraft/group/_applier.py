@@ -145,7 +145,7 @@ class Applier:
         *("_moved_at", "_node_id", "_paces", "_proposals", "_questions", "_reads_stored"),
         *("_restore_scope", "_sessions", "_snapshot", "_thread_scope", "_threads", "_told_slow"),
         *("_view_requests", "_waiting", "applied_bytes", "applied_index", "halted"),
-        *("is_restoring", "queue", "run_query", "uses"),
+        *("is_restoring", "level", "queue", "run_query", "uses"),
     )
 
     def __init__(
@@ -201,6 +201,9 @@ class Applier:
         """
         self._waiting = _NO_WAITERS
         self.applied_index: Index = 0
+        self.level = 0
+        """The group's feature level, as far as this replica has applied the log."""
+        machine._trioraft_set_level(0)
         self.applied_bytes = 0
         """Bytes of payload that were applied in this process."""
         self.uses = 0
@@ -214,9 +217,18 @@ class Applier:
         """
         if snapshot is None:
             self.applied_index = applied
+            if applied and self._machine._trioraft_has_levels:
+                # The level is stored with the state, and no further entry may come for long.
+                self._view_requests += (ViewRequest(int, self._load_level, None),)
         else:
             self.restore(snapshot)
             self._wake()
+
+    def _load_level(self) -> None:
+        """Give the machine the level of the session table. Called where commands are applied."""
+        self._sessions.load()
+        self._machine._trioraft_set_level(self._sessions.level)
+        self.level = max(self.level, self._sessions.level)
 
     def _wake(self) -> None:
         """Give the driver another turn."""
@@ -432,7 +444,8 @@ class Applier:
         stored, done = 0, self._done
         if stores := isinstance(self._sessions, StoredSessions):
             done = []  # until it is stored
-        database = self._database
+            self._load_level()
+        database, level = self._database, self._sessions.level
         begun = perf_counter()
         for number, entry in enumerate(batch, 1):
             try:
@@ -442,7 +455,9 @@ class Applier:
                     stored, done = number - 1, []
                 done.append((self._applied, (entry, *self._apply(entry))))
                 is_slow = perf_counter() >= begun + SLICE_SECONDS
-                if stores and (is_slow or number == len(batch)):
+                # A transaction ends at a new level, so all its commands follow the same rules.
+                if stores and (is_slow or number == len(batch) or level != self._sessions.level):
+                    level = self._sessions.level
                     self._store(entry.index)
                     self._done.extend(done)
                     stored, done = number, []
@@ -537,9 +552,13 @@ class Applier:
         if entry.kind is _COMMAND:
             return self._run_command(entry, entry.payload)
         if entry.kind is EntryKind.SESSION:
-            return self._sessions.apply(
+            level = self._sessions.level
+            result = self._sessions.apply(
                 entry.index, entry.payload, lambda command: self._run_command(entry, command)
             )
+            if self._sessions.level != level:
+                self._load_level()
+            return result
         return entry.index, None
 
     def _run_command(self, entry: Entry, payload: bytes) -> Result:
@@ -723,7 +742,7 @@ class Applier:
             )
             self._proposals.begin_term(at.term)
             self.uses += 1
-            self.halted = None
+            self.halted, self.level = None, max(self.level, self._sessions.level)
             self._advance(at.index)
         # If `_snapshot` is set, a newer snapshot is restored next, and may have replaced this one.
         elif self._snapshot is None:

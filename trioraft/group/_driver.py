@@ -476,6 +476,11 @@ class Driver:
             taker.work()
         self._due_index, self._due_bytes = taker.due_index, taker.due_bytes
         self._due_at = NEVER
+        if (levels := self.requests.levels) is not None and levels.may_rise:
+            if levels.is_known:
+                levels.propose()
+            else:
+                self._due_index = applier.applied_index + 1
         if (agreement := self._agreement) is not None:
             if (
                 agreement.has_work
@@ -606,6 +611,8 @@ class Driver:
         token.fail(error)
 
     def send(self, messages: Sequence[Message]) -> None:
+        if self._host.older_nodes and (levels := self.requests.levels) is not None:
+            messages = [each for each in messages if not levels.is_barred(each.target.node_id)]
         self._host.send(self.key, messages)
 
     def restore(self, at: EntryId) -> None:

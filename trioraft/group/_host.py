@@ -203,6 +203,16 @@ class Host(Protocol):
     def why_refused(self, node_ids: Iterable[NodeId]) -> str | None:
         """Return why one of these nodes and this one refuse each other; None: none does."""
 
+    def level_of(self, node_id: NodeId) -> int | None:
+        """Return the feature level that a node announced last; None if it has not been met."""
+
+    @property
+    def older_nodes(self) -> Mapping[NodeId, int]:
+        """The peers that announced a lower feature level than this node's, with that level."""
+
+    async def code_versions(self, group_id: GroupId) -> dict[NodeId, int | None]:
+        """Return the newest version in the code of each member of a group; None if unknown."""
+
     def knows_address(self, node_id: NodeId) -> bool:
         """Whether messages can be sent to a node. The address of this node is always known."""
 

@@ -38,6 +38,7 @@ from .._errors import (
     checked_node,
     repr_of,
 )
+from .._features import FEATURE_LEVEL
 from .._types import NEVER, Index, NodeId
 from ..core import (
     ChangeMembers,
@@ -50,7 +51,8 @@ from ..core import (
 from ..wire import RequestKind, decode_value, encode_value
 from ._host import Shared, pause
 from ._leadership import Leadership, Patience
-from ._session_table import check_entry
+from ._levels import Levels
+from ._session_table import check_entry, has_owner, without_owner
 from ._waiter import QueryWaiter, Question, Token, Waiter, when_left
 
 # NB: these are needed for each command, and a look-up in the enum takes longer.
@@ -87,6 +89,7 @@ class Requests:
         self._host, self._inbox = shared.host, shared.inbox
         self._leadership, self._patience = leadership, patience
         self._has_leases: Final = shared.config.lease_reads
+        self.levels: Final = Levels(shared) if shared.machine._trioraft_has_levels else None
 
     async def ask(self, kind: RequestKind, payload: bytes, begun: float | None = None) -> Any:
         """Pass a request of this node on to the leader, and wait for the answer.
@@ -188,7 +191,7 @@ class Requests:
         if leader == self._host.node_id:
             try:
                 self._put(kind, payload, token)
-            except (WireError, ConfigError, ChangeRefusedError) as error:
+            except (WireError, ConfigError, ChangeRefusedError, BusyError) as error:
                 token.fail(error)
         elif self._leadership.has_stopped:
             token.fail(self._leadership.stopped_error())
@@ -208,9 +211,15 @@ class Requests:
         if kind not in _ENTRY_KINDS:
             self._put_other(kind, payload, token)
             return
+        host, levels = self._host, self.levels
+        if levels is not None and self._applier.level < FEATURE_LEVEL:
+            levels.propose()
         if kind is not COMMAND:
-            check_entry(payload)
-        host = self._host
+            if levels is not None and has_owner(payload):
+                check_entry(without_owner(payload))
+                payload = levels.fit(payload)
+            else:
+                check_entry(payload)
         host.counters.proposals += 1
         if self._applier.halted is not None:
             token.fail(self._applier.halted)
@@ -229,7 +238,7 @@ class Requests:
                 when_left(token, question.abandon)
                 self._put_read(question)
             case RequestKind.CHANGE_MEMBERS:
-                self._put_request(self._change(decode_value(payload), _ChangeToken(token)))
+                self._put_request(self._change(decode_value(payload), token))
             case RequestKind.TRANSFER:
                 self._put_request(TransferLeadership(token, _node_or_none(decode_value(payload))))
 
@@ -266,7 +275,7 @@ class Requests:
                 " tell it by set_address"
             )
             raise ChangeRefusedError("unknown_node", text)
-        return ChangeMembers(token, target, expect)
+        return ChangeMembers(_ChangeToken(token, voters | learners, self.levels), target, expect)
 
     # --- reads ------------------------------------------------------------------------------------
 
@@ -366,15 +375,28 @@ class _ChangeToken:
     caller is told that the outcome is unknown.
     """
 
-    __slots__ = ("_token", "begun")
+    __slots__ = ("_levels", "_nodes", "_token", "begun")
 
-    def __init__(self, token: Token) -> None:
+    def __init__(self, token: Token, nodes: frozenset[NodeId], levels: Levels | None) -> None:
+        """
+        Raises:
+            ChangeRefusedError: one of `nodes` does not support the group's feature level.
+        """
         self._token, self.begun = token, token.begun
+        self._nodes, self._levels = nodes, levels
+        if levels is not None:
+            levels.begin_change(nodes)
 
     def succeed(self, result: Any) -> None:
+        if self._levels is not None:
+            self._levels.end_change(self._nodes)
         self._token.succeed(result)
 
     def fail(self, error: Exception) -> None:
+        if (levels := self._levels) is not None:
+            levels.end_change(self._nodes)
+            if isinstance(error, ChangeRefusedError) and error.kind == "learner_silent":
+                error = levels.rejection(self._nodes) or error  # it was sent nothing
         if isinstance(error, ProposalDroppedError):
             error = OutcomeUnknownError(
                 "leadership was lost while members were changing",

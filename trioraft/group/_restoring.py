@@ -274,6 +274,7 @@ async def restore_machine(
 
         def restore() -> SessionTable:
             table = sessions.restored(records)
+            machine._trioraft_set_level(table.level)
             try:
                 machine.restore(records)
                 if isinstance(table, StoredSessions):

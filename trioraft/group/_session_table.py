@@ -7,9 +7,16 @@ it. An entry of a session is one of these, its numbers little-endian:
     open   1 byte 0, 8 bytes: how many sessions there may be
     call   1 byte 1, 8 bytes session, 8 bytes sequence, 8 bytes acknowledged, then the command
     close  1 byte 2, 8 bytes session
+    level  1 byte 3, 8 bytes: the group's feature level from here on
+    owned  1 byte 4, 2 bytes: length of a client's name, the name, then an open, call or close
+
+The table also holds the feature level (`_levels`), because it is the part of the replicated state
+that belongs to the library. Code of level 0 stops at a level entry, and at a table with a level.
 
 Rules:
 
+- From `OWNERS_LEVEL` on, a session belongs to the name in the entry that opened it. Members and
+  clients without a certificate share the empty name. For any other name the session does not exist.
 - The id of a session is the index of the entry that opened it.
 - A call never begins a session: a late copy of a call of a forgotten session would be applied a
   second time.
@@ -39,11 +46,13 @@ from typing import Any, Final, TypeAlias
 
 import attrs
 
+from .. import _features
 from .._errors import (
     RaftError,
     ResultError,
     SessionExpiredError,
     SnapshotError,
+    VersionError,
     WireError,
     text_of,
 )
@@ -135,7 +144,15 @@ _RECORD_BYTES: Final = 64 << 10
 _OPEN: Final = struct.Struct("<BQ")
 _CALL: Final = struct.Struct("<BQQQ")
 _CLOSE: Final = struct.Struct("<BQ")
-_OPENS, _CALLS, _CLOSES = 0, 1, 2
+_LEVEL: Final = struct.Struct("<BQ")
+_OWNER: Final = struct.Struct("<BH")
+_OPENS, _CALLS, _CLOSES, _LEVELS, _OWNED = range(5)
+
+OWNERS_LEVEL: Final = 1
+"""The feature level from which sessions have owners."""
+
+_FORMAT: Final = 2
+"""Of a table with a feature level, in snapshots. Format 1 has no number."""
 
 _Answer: TypeAlias = "bytes | list[bytes]"
 """An answer as it is kept. Bytes are kept as they were returned. Anything else is one CBOR value in
@@ -164,8 +181,33 @@ def encode_close(session_id: int) -> bytes:
     return _CLOSE.pack(_CLOSES, session_id)
 
 
+def encode_level(level: int) -> bytes:
+    return _LEVEL.pack(_LEVELS, level)
+
+
+def with_owner(name: str, entry: bytes) -> bytes:
+    """Add the name of the client that sent it to an open, call or close."""
+    encoded = name.encode()
+    return _OWNER.pack(_OWNED, len(encoded)) + encoded + entry
+
+
+def has_owner(payload: bytes) -> bool:
+    """Whether a payload was made by `with_owner`."""
+    return len(payload) >= _OWNER.size and payload[0] == _OWNED
+
+
+def without_owner(payload: bytes) -> bytes:
+    """Return the open, call or close in a payload."""
+    return payload[_start(payload) :]
+
+
+def _start(payload: bytes) -> int:
+    """Return the offset behind the owner; 0 if there is none."""
+    return _OWNER.size + _OWNER.unpack_from(payload)[1] if has_owner(payload) else 0
+
+
 def check_entry(payload: bytes) -> None:
-    """Refuse a payload that is no entry of a session, before it is in the log.
+    """Reject a payload that is not an open, call or close, before it is in the log.
 
     Raises:
         WireError: it is none.
@@ -184,8 +226,9 @@ def is_opening(payload: bytes) -> bool:
 
 
 def command_of(payload: bytes) -> bytes | None:
-    """The command in an entry of a session; None: the entry opens or closes a session."""
-    return payload[_CALL.size :] if payload[0] == _CALLS else None
+    """Return the command in an entry of a session; None if the entry is not a call."""
+    start = _start(payload)
+    return payload[start + _CALL.size :] if payload[start] == _CALLS else None
 
 
 @attrs.define
@@ -194,6 +237,8 @@ class _Session:
     """Commands up to this are not applied again."""
     answers: dict[int, _Answer] = attrs.Factory(dict)
     """By sequence."""
+    owner: bytes | None = None
+    """None: it was opened below `OWNERS_LEVEL`, and any caller may use it."""
 
 
 _NO_SESSIONS: Final = OrderedDict[int, _Session]()
@@ -210,22 +255,25 @@ class SessionTable:
         self._sessions = _NO_SESSIONS
         self._count = 0  # answers of all sessions
         self._bytes = 0  # that these answers take up
+        self.level = 0
+        """The group's feature level, as of the last entry."""
 
     def apply(self, index: Index, payload: bytes, run: Callable[[bytes], Result]) -> Result:
-        """Carry out the entry at `index`; `run` applies a command to the machine."""
-        kind = payload[0]
-        if kind == _OPENS:
-            if self._sessions is _NO_SESSIONS:
-                self._sessions = OrderedDict()
-            self._sessions[index] = _Session()
-            self._forget_quietest(_OPEN.unpack(payload)[1])
-            return index, None
-        if kind == _CLOSES:
-            self._drop(_CLOSE.unpack(payload)[1])
-            return None, None
+        """Carry out the entry at `index`; `run` applies a command to the machine.
+
+        Raises:
+            VersionError: the entry raises the feature level beyond what this code supports.
+        """
+        kind, caller = payload[0], b""
+        if kind == _OWNED:
+            start = _start(payload)
+            caller, payload = payload[_OWNER.size : start], payload[start:]
+            kind = payload[0]
+        if kind != _CALLS:
+            return self._apply_other(index, payload, caller), None
         _, session_id, sequence, acknowledged = _CALL.unpack_from(payload)
         session = self._sessions.get(session_id)
-        if session is None:
+        if session is None or session.owner not in (caller, None):
             return None, SessionExpiredError(session_id)
         self._sessions.move_to_end(session_id)
         acknowledged = max(acknowledged, sequence - ANSWERS_MAX)
@@ -246,6 +294,32 @@ class SessionTable:
         if self._bytes > ANSWER_BYTES_MAX_OF_GROUP:
             self._give_up_answers()
         return result
+
+    def _apply_other(self, index: Index, payload: bytes, caller: bytes) -> Index | None:
+        """Apply an open, a close or a level entry, and return its result."""
+        kind, number = _OPEN.unpack(payload)  # all three have this layout
+        if kind == _OPENS:
+            if self._sessions is _NO_SESSIONS:
+                self._sessions = OrderedDict()
+            self._sessions[index] = _Session(owner=caller if self.level >= OWNERS_LEVEL else None)
+            self._forget_quietest(number)
+            return index
+        if kind == _LEVELS:
+            self._raise_level(number)
+        elif number in self._sessions and self._sessions[number].owner in (caller, None):
+            self._drop(number)
+        return None
+
+    def _raise_level(self, level: int) -> None:
+        if level > _features.FEATURE_LEVEL:
+            raise VersionError(
+                f"the group is at feature level {level}, and the trioraft on this node supports"
+                f" {_features.FEATURE_LEVEL}: upgrade trioraft"
+            )
+        self.level = max(self.level, level)
+
+    def load(self) -> None:
+        """Read what a state machine has stored of this table, if it stores any."""
 
     # --- what is forgotten ------------------------------------------------------------------------
 
@@ -327,14 +401,17 @@ class SessionTable:
         """The table as it is now, as records that come before the machine's. The records may be
         pulled later, in another thread.
 
-        The first record is the number of sessions. Then comes ``[session, acknowledged, answers,
-        whether more follow]``, several times for a session with many answers.
+        The first record is the number of sessions; above level 0 it is ``[format, level, number of
+        sessions]``. Then comes ``[session, acknowledged, answers, whether more follow]``, several
+        times for a session with many answers, and with the owner at the end if there is one.
         """
+        count = len(self._sessions)
         return _to_records(
-            [
-                (session_id, one.acknowledged, one.answers.copy())
+            [_FORMAT, self.level, count] if self.level else count,
+            {
+                session_id: _Session(one.acknowledged, one.answers.copy(), one.owner)
                 for session_id, one in self._sessions.items()
-            ]
+            },
         )
 
     def restored(self, records: Iterator[Any]) -> SessionTable:
@@ -343,20 +420,24 @@ class SessionTable:
 
         Raises:
             SnapshotError: `records` does not begin with a table.
+            VersionError: the table is of a feature level that this code does not support.
         """
         table = self._new()
         table._sessions = OrderedDict()
         try:
-            for _ in range(next(records)):
+            count = next(records)
+            if type(count) is list:
+                table._raise_level(count[1])  # first: a later level may have another format
+                _, _, count = count
+            for _ in range(count):
                 has_more = True
                 while has_more:
-                    session_id, acknowledged, answers, has_more = next(records)
-                    table._sessions.setdefault(session_id, _Session(acknowledged)).answers.update(
-                        answers
-                    )
+                    session_id, acknowledged, answers, has_more, *owner = next(records)
+                    session = _Session(acknowledged, {}, *owner)
+                    table._sessions.setdefault(session_id, session).answers.update(answers)
                     table._count += len(answers)
                     table._bytes += sum(map(_size, answers.values()))
-        except (StopIteration, AttributeError, TypeError, ValueError) as error:
+        except (StopIteration, AttributeError, IndexError, TypeError, ValueError) as error:
             raise SnapshotError(
                 f"a snapshot that does not begin with a table of sessions: {error}"
             ) from error
@@ -397,10 +478,10 @@ class StoredSessions(SessionTable):
         self._room = 0
 
     def apply(self, index: Index, payload: bytes, run: Callable[[bytes], Result]) -> Result:
-        self._read()
+        self.load()
         self._answer = _NOT_KEPT
         result = super().apply(index, payload, run)
-        self._steps.append([index, payload[: _CALL.size], self._answer])
+        self._steps.append([index, payload[: _start(payload) + _CALL.size], self._answer])
         return result
 
     def _encode(self, result: Result) -> _Answer:
@@ -425,22 +506,22 @@ class StoredSessions(SessionTable):
         self.store(index)
 
     def records(self) -> Iterator[Any]:
-        self._read()
+        self.load()
         return super().records()
 
-    def _read(self) -> None:
+    def load(self) -> None:
         """Take over what the machine has stored, if that was not done yet."""
         if self._is_read:
             return
-        self._is_read = True
         records = map(decode_value, self._machine.stored_sessions())
-        if (first := next(records, None)) is None:
-            return
-        table = self.restored(chain([first], records))
-        self._sessions, self._count, self._bytes = table._sessions, table._count, table._bytes
-        for steps in records:
-            for index, payload, self._answer in steps:
-                super().apply(index, payload, lambda _: _REPEATED)
+        if (first := next(records, None)) is not None:
+            table = self.restored(chain([first], records))
+            self._sessions, self._count, self._bytes = table._sessions, table._count, table._bytes
+            self.level = table.level
+            for steps in records:
+                for index, payload, self._answer in steps:
+                    super().apply(index, payload, lambda _: _REPEATED)
+        self._is_read = True
 
     def _new(self) -> StoredSessions:
         return StoredSessions(self._declared, self._machine, is_read=True)
@@ -452,14 +533,15 @@ def _size(answer: _Answer) -> int:
     return len(answer[0]) if answer else 0
 
 
-def _to_records(sessions: list[tuple[int, int, dict[int, _Answer]]]) -> Iterator[Any]:
-    yield len(sessions)
-    for session_id, acknowledged, answers in sessions:
+def _to_records(head: object, sessions: dict[int, _Session]) -> Iterator[Any]:
+    yield head
+    for session_id, session in sessions.items():
+        acknowledged, owner = session.acknowledged, [] if session.owner is None else [session.owner]
         piece, size = dict[int, _Answer](), 0
-        for sequence, answer in answers.items():
+        for sequence, answer in session.answers.items():
             if size >= _RECORD_BYTES:
-                yield [session_id, acknowledged, piece, True]
+                yield [session_id, acknowledged, piece, True, *owner]
                 piece, size = {}, 0
             piece[sequence] = answer
             size += _size(answer) + 16
-        yield [session_id, acknowledged, piece, False]
+        yield [session_id, acknowledged, piece, False, *owner]

@@ -140,6 +140,11 @@ class GroupStatus:
     """What should be fixed although the group works, such as a nearly full quota: one sentence
     each, the worst first.
     """
+    feature_level: int = 0
+    """Which revision of the library's rules the group follows, as far as this replica has applied
+    the log. It rises when all members support more. Always 0 unless the state machine is a
+    `Replicated`.
+    """
 
 
 def describe(driver: Driver, explanation: str | None) -> GroupStatus:
@@ -169,6 +174,7 @@ def describe(driver: Driver, explanation: str | None) -> GroupStatus:
         applied_index=driver.applier.applied_index,
         match=core.match,
         applied=core.applied,
+        feature_level=driver.applier.level,
         waiting=len(driver.proposals),
         held=backlog.held,
         delay=backlog.delay,

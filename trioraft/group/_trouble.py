@@ -114,6 +114,8 @@ def _find_bearable(driver: Driver, now: Millis) -> Trouble | None:
         return Trouble.MEMBER_DIFFERS
     if any(core.mismatch_with(node_id, now) is not None for node_id in core.mismatches):
         return Trouble.TWO_GROUPS
+    if _why_too_old(driver) is not None:
+        return Trouble.MEMBER_BEHIND
     if why_not_changed(core, now) is not None:
         return Trouble.CHANGE_WAITS
     if why_behind(core, now) is not None:
@@ -154,6 +156,12 @@ def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
         yield Trouble.WARNING, text
 
 
+def _why_too_old(driver: Driver) -> str | None:
+    levels = driver.requests.levels
+    rejection = None if levels is None else levels.rejection(driver.core.configuration.members())
+    return None if rejection is None else str(rejection)
+
+
 def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
     """Say in one sentence what is wrong, and what to do about it."""
     core, agreement = driver.core, driver._agreement
@@ -192,7 +200,7 @@ def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
         case Trouble.CHANGE_WAITS:
             text = f"a change of members waits: {why_not_changed(core, now)}"
         case Trouble.MEMBER_BEHIND:
-            text = why_behind(core, now)
+            text = _why_too_old(driver) or why_behind(core, now)
         case Trouble.SNAPSHOT if driver.taker.failure is not None:
             text = f"a snapshot failed, and the log grows: {explain_error(driver.taker.failure)}"
         case _ if trouble.is_warning:

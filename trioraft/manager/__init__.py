@@ -57,7 +57,7 @@ from ._config import (
     PlacementConfig as PlacementConfig,
     Rights as Rights,
 )
-from ._directory import PlacedGroup as PlacedGroup
+from ._directory import DIRECTORY as DIRECTORY, PlacedGroup as PlacedGroup
 from ._lookout import Happening as Happening
 from ._manager import MultiRaftManager as MultiRaftManager, NodeStatus as NodeStatus
 from ._open import open_manager as open_manager, serve_manager as serve_manager

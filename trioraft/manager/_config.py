@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import inspect
 import random
+import sqlite3
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
 
 import attrs
 
+from .. import _features
 from .._errors import ConfigError, checked_node, repr_of, seconds, truth, whole
 from .._machine import StateMachine
 from .._types import GroupId, NodeId
@@ -265,4 +268,12 @@ class Given:
             lease_drift_percent=group.lease_drift_percent if group.lease_reads else 0,
             entry_bytes_max=group.entry_bytes_max,
             frame_bytes_max=min(payload + FRAME_OVERHEAD_MAX, FRAME_BYTES_LIMIT),
+            feature_level=_features.FEATURE_LEVEL,
+            python=_as_number(sys.version_info[:3]),
+            sqlite=_as_number(sqlite3.sqlite_version_info),
         )
+
+
+def _as_number(version: tuple[int, int, int]) -> int:
+    major, minor, patch = version
+    return major * 1_000_000 + minor * 1_000 + patch

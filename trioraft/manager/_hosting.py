@@ -43,6 +43,7 @@ from ._config import Given, PlacementConfig
 from ._directory import DIRECTORY_CLASS, Directory
 from ._inquiry import Inquiries
 from ._startup import Startup
+from ._versions import CodeVersions
 
 _log = logging.getLogger("trioraft.node")
 
@@ -50,12 +51,14 @@ _log = logging.getLogger("trioraft.node")
 class Hosting:
     """The groups of a node."""
 
-    def __init__(self, given: Given, records: PeerRecords, ring: Callable[[], None]) -> None:
+    def __init__(
+        self, given: Given, records: PeerRecords, versions: CodeVersions, ring: Callable[[], None]
+    ) -> None:
         """
         Args:
             ring: has `openings.let_some_in` called soon.
         """
-        self._storage = given.storage
+        self._storage, self._versions = given.storage, versions
         self._payload_bytes_max = given.transport.payload_bytes_max
         self._allowed_before = records.find(given.node_id).entry_bytes_max
         self._machine_factory = given.machine_factory
@@ -386,6 +389,7 @@ class Hosting:
         driver = Driver(found.record, found.durable, machine, log, config=config, host=self._host)
         group = RaftGroup(driver, self._home)
         join_group(machine, group)
+        self._versions.add(type(machine))
         self._host.counters.groups_touched += 1
         self._host.doubt(group.id)  # it has no leader yet
         self.opened[group.id] = self.running[group.id] = group

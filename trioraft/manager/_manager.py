@@ -459,6 +459,8 @@ class MultiRaftManager:
         The cluster chooses the nodes: those that are up, have the class, and have the fewest
         groups. If there are too few, this waits up to `forward_timeout` for more of them.
 
+        The group starts at the newest version of its class that all nodes with that class have.
+
         Args:
             name: 1 to 200 characters.
             kind: the class of the group's objects, or its name. `PlacementConfig.objects` has it on

@@ -34,7 +34,13 @@ from typing import Final, TypeAlias, cast
 
 import trio
 
-from .._errors import BusyError, EntryTooLargeError, GroupNotFoundError, WireError
+from .._errors import (
+    BusyError,
+    EntryTooLargeError,
+    GroupNotFoundError,
+    GroupStoppedError,
+    WireError,
+)
 from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import (
     DELIVERY,
@@ -45,9 +51,11 @@ from ..core import (
     WallClock,
 )
 from ..group import ApplyThreads, ComparisonPace, Engine, RaftGroup, Token
+from ..objects import Replicated, newest_version
 from ..observe import Counters, PeerRefused, ReplicaMismatch
 from ..transport import Identity, MultiplexedTransport
 from ..wire import (
+    ClassVersion,
     Comparison,
     Envelope,
     Forward,
@@ -70,6 +78,7 @@ from ._lookout import Lookout
 from ._peers import Peers, PulseMessage, line_as_message
 from ._snapshot_traffic import NodeSnapshotTraffic
 from ._ticker import DeadlineQueue, LoopWatch
+from ._versions import CodeVersions
 
 _LANES: Final = 2
 
@@ -123,6 +132,7 @@ class Node:
         promise: LeasePromise,
         lookout: Lookout,
         due_at_pulse: set[GroupId],
+        versions: CodeVersions,
     ) -> None:
         config, storage, transport = given.config, given.storage, given.transport
         announcer = given.announcer
@@ -160,6 +170,9 @@ class Node:
         self.loop_blocked = watch.blocked_by
         self.doubt = lookout.doubt
         self._lookout = lookout
+        self.versions: Final = versions
+        self.level_of = peers.level_of
+        self.older_nodes: Final[Mapping[NodeId, int]] = peers.older
 
     @property
     def election_timeout_max(self) -> Millis:
@@ -240,6 +253,19 @@ class Node:
             if not peers[node_id].connected_lanes and refusal.partition(":")[0] in _REFUSALS:
                 return f"node {node_id} is not connected: {refusal}"
         return None
+
+    async def code_versions(self, group_id: GroupId) -> dict[NodeId, int | None]:
+        group = self._groups.get(group_id)
+        if group is None:
+            raise GroupStoppedError(group_id)
+
+        def forward(peer: NodeId, token: Token) -> None:
+            if self._groups.get(group_id) is group and self.reaches(peer):
+                self.forward(peer, group.key, RequestKind.CODE_VERSION, b"", token)
+            else:
+                token.fail(BusyError(f"node {peer} is not connected"))
+
+        return await self.versions.ask(group, forward)
 
     def knows_address(self, node_id: NodeId) -> bool:
         return node_id == self.node_id or node_id in self._peers
@@ -419,6 +445,7 @@ class Router:
         clock: NodeClock,
         engine: Engine,
         snapshot_traffic: NodeSnapshotTraffic,
+        versions: CodeVersions,
         ring: Callable[[], None],
     ) -> None:
         """
@@ -433,7 +460,7 @@ class Router:
         self._transport = given.transport
         self._announcer, self._counters = given.announcer, given.announcer.counters
         self._now, self._engine = clock.now, engine
-        self._snapshot_traffic = snapshot_traffic
+        self._snapshot_traffic, self._versions = snapshot_traffic, versions
         self._seen: dict[NodeId, SeenRequests] = {}
         self._tracing = given.tracing
         self._parents: dict[NodeId, TraceParent] = {}  # of the next request of each peer
@@ -446,6 +473,7 @@ class Router:
             self._announcer.announce(PeerRefused(peer.node_id, reason))
         else:
             self._peers.introduced(peer.node_id, peer.settings)
+            self._versions.introduced(peer.node_id, peer.incarnation)
         return reason
 
     def _reason_against(self, peer: Identity) -> str | None:
@@ -474,6 +502,7 @@ class Router:
     def connected(self, peer: NodeId) -> None:
         self._transport.retry_now(peer)
         self._book.greet(peer)
+        self._versions.greet(peer)
         for group_id in self._peers.watchers(peer):
             group = self._groups.get(group_id)
             if group is not None:
@@ -542,6 +571,8 @@ class Router:
             self._forwards.answer(peer, message)
         elif isinstance(message, NodeAddress):
             self._book.hear(peer, message)
+        elif isinstance(message, ClassVersion):
+            self._versions.hear(peer, message)
         elif isinstance(message, Forward):
             self._hand_over(peer, key, self._find(key), message)
         elif isinstance(message, TraceParent):
@@ -571,12 +602,14 @@ class Router:
         self._announcer.announce_rarely(ReplicaMismatch(key.group_id, peer, text))
 
     def _hear_addresses(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        """Take only the addresses from a peer whose store is not known yet. An address does not
-        depend on what the peer has on its disk, and is told at the first meeting.
+        """Take only addresses and class versions from a peer whose store is not known yet. Neither
+        depends on what the peer has on its disk, and both are sent at the first meeting.
         """
         for _, message in envelopes:
             if isinstance(message, NodeAddress):
                 self._book.hear(peer, message)
+            elif isinstance(message, ClassVersion):
+                self._versions.hear(peer, message)
 
     def pulse(self, peer: NodeId, pulse: Pulse) -> None:
         if peer not in self._stores.known:
@@ -659,6 +692,10 @@ class Router:
             RemoteToken(request, reply, ()).fail(
                 GroupNotFoundError(f"node {self._node_id} runs no {key}")
             )
+        elif request.kind is RequestKind.CODE_VERSION:
+            kind = type(group.machine)
+            version = newest_version(kind) if issubclass(kind, Replicated) else None
+            RemoteToken(request, reply, ()).succeed(version)
         else:
             token = RemoteToken(
                 request, reply, group.machine.declared_errors, trio.current_time(), self._announcer

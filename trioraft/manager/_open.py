@@ -51,6 +51,7 @@ from ._manager import MultiRaftManager
 from ._node import Node, NodeClock, Router
 from ._peers import Peers
 from ._ticker import Alarm, DeadlineQueue, DiskWatch, Elections, LoopWatch, run_ticker
+from ._versions import CodeVersions
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
@@ -65,8 +66,6 @@ class Parts:
         self._timing = config.timing()
         peer_records = PeerRecords(given.storage)
         self._alarm = Alarm()
-        self._hosting = Hosting(given, peer_records, self._alarm.ring)
-        self._running = self._hosting.running
         self._clock = NodeClock()
         self._deadlines = DeadlineQueue(self._alarm.ring)
         self._forwards = Forwards(
@@ -82,6 +81,9 @@ class Parts:
             ring=self._alarm.ring,
             lost=self._forwards.silent,
         )
+        versions = CodeVersions(given, self._peers)
+        self._hosting = Hosting(given, peer_records, versions, self._alarm.ring)
+        self._running = self._hosting.running
         self._promise = LeasePromise(given, peer_records)
         self._certificates: Certificates | None = None
         if given.credentials is not None:
@@ -101,6 +103,7 @@ class Parts:
             promise=self._promise,
             lookout=self._lookout,
             due_at_pulse=due_at_pulse,
+            versions=versions,
         )
         self._router = Router(
             given,
@@ -112,6 +115,7 @@ class Parts:
             clock=self._clock,
             engine=self._node.engine,
             snapshot_traffic=self._node.snapshot_traffic,
+            versions=versions,
             ring=self._alarm.ring,
         )
 

@@ -369,6 +369,8 @@ class Peers:
         """
         self.election_timeout_max: Millis = self._timing.election_timeout
         """The longest election timeout of all nodes."""
+        self.older: dict[NodeId, int] = {}
+        """The peers that announced a lower feature level than this node's, with that level."""
         self._transport, self._loop_stall = given.transport, loop_stall
         self._sync_age = given.storage.sync_age
         """The seconds for which the oldest unfinished write has been with this node's disk."""
@@ -455,6 +457,23 @@ class Peers:
         self.interval = min(each.heartbeat_interval or NEVER for each in told)
         self._ring()
         self.election_timeout_max = max(each.election_timeout for each in told)
+        self.older.clear()
+        for node_id in self._peers:
+            level = self.level_of(node_id)
+            if level is not None and level < self._settings.feature_level:
+                self.older[node_id] = level
+
+    def settings_of(self, node_id: NodeId) -> Settings | None:
+        """Return what a node announced last; None if it has not been met."""
+        if node_id == self._node_id:
+            return self._settings
+        peer = self._peers.get(node_id)
+        return peer.settings if peer is not None and peer.settings.election_timeout else None
+
+    def level_of(self, node_id: NodeId) -> int | None:
+        """See `Host.level_of`."""
+        settings = self.settings_of(node_id)
+        return None if settings is None else settings.feature_level
 
     def differences(self) -> tuple[SettingDiffers, ...]:
         """Return the settings that differ between this node and its peers."""

@@ -37,6 +37,7 @@ import trio
 
 from .._errors import (
     ChangeRefusedError,
+    CommandFailedError,
     ConfigError,
     GroupNotFoundError,
     GroupStoppedError,
@@ -51,7 +52,7 @@ from .._machine import StateMachine
 from .._types import GroupId, GroupKey, NodeId
 from ..core import Campaign
 from ..group import RaftGroup, Waiter
-from ..objects import Call
+from ..objects import Call, Replicated, upgrade_to
 from ..observe import Repeats
 from ..wire import RequestKind
 from ._config import PlacementConfig
@@ -482,6 +483,8 @@ class Placement:
                 return
             group = self._manager.get_group(group_id)
             await group.read_barrier()  # it answers
+            if not row["has_begun"]:
+                await self._choose_version(group, row["class_name"])
             if former := {*change["anew"]} - {self._me}:
                 await group.change_membership(voters={*row["nodes"]} - former)
             await group.change_membership(voters=row["nodes"])
@@ -491,6 +494,28 @@ class Placement:
                 self._complain(f"group {group_id}", error)
         finally:
             self._under_way.discard(group_id)
+
+    async def _choose_version(self, group: RaftGroup, class_name: str) -> None:
+        """Bring a new group to the newest version that every node with its class has, because the
+        group may move to any of them. A node whose version is unknown counts as version 1.
+        """
+        versions = self._manager._node.versions
+        version = min(
+            (
+                versions.of_node(node_id).get(class_name, 1)
+                for node_id, row in self._directory.nodes.items()
+                if class_name in row["classes"]
+            ),
+            default=1,
+        )
+        machine = group.machine
+        if isinstance(machine, Replicated):
+            failures: tuple[type[Exception], ...] = (CommandFailedError, *machine.declared_errors)
+            try:
+                await upgrade_to(machine, version, force=False)
+            except failures as error:
+                # A migration that fails would fail at each retry, and the group would never begin.
+                self._complain(f"group {group.id} stays at version 1", error)
 
     # --- the leader of the directory --------------------------------------------------------------
 

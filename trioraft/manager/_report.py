@@ -15,7 +15,7 @@ from __future__ import annotations
 import heapq
 import math
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -23,9 +23,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import attrs
 import trio
 
-from .._errors import GroupNotFoundError, explain
+from .._errors import GroupNotFoundError, explain, name_nodes
 from .._types import GroupId, NodeId
 from ..group import RaftGroup, Trouble
+from ..objects import Replicated
 from ._lookout import Chronicle
 from ._memory import find_shortage
 from ._peers import PeerStatus
@@ -134,8 +135,13 @@ def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
     if group is None:
         return row
     status, peers = group.status(), manager._peers.status(manager._clock.now())
+    versions = manager._node.versions.announced(group)
     return row | {
         "incarnation": status.incarnation,
+        "feature_level": status.feature_level,
+        "version_in_use": group.machine.version_in_use
+        if isinstance(group.machine, Replicated)
+        else None,
         "configuration": status.configuration_index,
         "outgoing": sorted(status.outgoing),
         "is_removed": status.is_removed,
@@ -149,6 +155,7 @@ def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
                 "replica": str(replica),
                 "votes": node_id in status.voters | status.outgoing,
                 "is_live": node_id == manager.node_id or (node_id in peers and peers[node_id].live),
+                "code_version": versions.get(node_id),
                 "match_index": status.match.get(node_id),
                 "applied_index": status.applied_index
                 if node_id == manager.node_id
@@ -295,6 +302,7 @@ def _node_warnings(manager: MultiRaftManager) -> Iterator[Report]:
         yield _problem("memory", f"Node {manager.node_id} is running out of memory", shortage)
     for difference in manager._peers.differences():
         yield _problem("settings", "Nodes have different settings", str(difference))
+    yield from _software_differences(manager)
 
 
 _WARNING_KINDS: Final = {
@@ -416,9 +424,41 @@ def _nodes(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> list[R
             "leads": leading[node_id],
             "behind": manager._lookout.behind.get(node_id, 0),
             "address": addresses.get(node_id),
+            **_software(manager, node_id),
         }
         for node_id, row in sorted(rows.items())
     ]
+
+
+def _software(manager: MultiRaftManager, node_id: NodeId) -> Report:
+    """Return the versions that a node announced last. Those that are unknown are None."""
+    settings = manager._peers.settings_of(node_id)
+    classes = manager._node.versions.of_node(node_id)
+    return {
+        "feature_level": settings and settings.feature_level,
+        "python": settings and _dotted(settings.python),
+        "sqlite": settings and _dotted(settings.sqlite),
+        "code": {name: classes[name] for name in sorted(classes)},
+    }
+
+
+def _dotted(version: int) -> str | None:
+    parts = version // 1_000_000, version // 1_000 % 1_000, version % 1_000
+    return ".".join(map(str, parts)) if version else None
+
+
+def _software_differences(manager: MultiRaftManager) -> Iterator[Report]:
+    """Warn of interpreters and SQLite libraries that may apply one command in different ways."""
+    rows = {each: _software(manager, each) for each in (manager.node_id, *manager._peers)}
+    for key, name in (("sqlite", "SQLite"), ("python", "Python")):
+        nodes = defaultdict[str, list[NodeId]](list)
+        for node_id, row in sorted(rows.items()):
+            if row[key] is not None:
+                nodes[row[key]].append(node_id)
+        if len(nodes) > 1:
+            found = "; ".join(f"{version} on {name_nodes(ids)}" for version, ids in nodes.items())
+            text = f"{found}. Replicas may compute different results: use one version on all nodes"
+            yield _problem(f"{key}-versions", f"Nodes have different versions of {name}", text)
 
 
 def _finite(seconds: float) -> float | None:

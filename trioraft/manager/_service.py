@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,13 +27,24 @@ from .._errors import (
     EntryTooLargeError,
     GroupNotFoundError,
     NotAllowedError,
+    OutcomeUnknownError,
     RaftError,
     check_flag,
     repr_of,
 )
 from .._types import GroupId, GroupKey, Index, NodeId
-from ..group import AppliedEntry, RaftGroup, ReadLevel, command_of, encode_open, is_opening
-from ..objects import Replicated, check_call
+from ..group import (
+    OWNERS_LEVEL,
+    AppliedEntry,
+    RaftGroup,
+    ReadLevel,
+    check_entry,
+    command_of,
+    encode_open,
+    is_opening,
+    with_owner,
+)
+from ..objects import Replicated, calls_of, check_call, library_method
 from ..transport import Caller, Reply, SendPiece
 from ..wire import Ask, RequestKind
 from ._backup import send_backup
@@ -46,6 +58,9 @@ if TYPE_CHECKING:
 
 NAMES_MAX: Final = 1000
 """The longest list of names in one answer."""
+
+_QUOTA_SECONDS: Final = 600.0
+"""How long a call about a quota may take. The first one measures the whole state."""
 
 _BEHIND_MAX: Final = 0.25
 """Seconds for which a read waits for a replica that is behind. It may be cut off for long, and
@@ -180,6 +195,7 @@ def _object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
         "incarnation": group.key.incarnation,
         "class": type(machine).__name__,
         "version": machine.version_in_use,
+        "feature_level": calls_of(machine).level,
         "leader": group.leader,
         "trouble": None if group.leader is not None else group.explain(),
         "members": {node_id: addresses.get(node_id, "") for node_id in group.members()},
@@ -194,6 +210,49 @@ def _replicated(group: RaftGroup) -> Replicated:
             " only members of the group can use it"
         )
     return group.machine
+
+
+async def _code_versions(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any] | None:
+    """Return the version in use, and the newest one in the code of each member. None: the group is
+    not a replicated object.
+    """
+    group = manager.get_group(group_id)
+    if not isinstance(group.machine, Replicated):
+        return None
+    members = await group.code_versions()
+    return {"in_use": group.machine.version_in_use, "members": members}
+
+
+async def _upgrade(manager: MultiRaftManager, group_id: GroupId, force: bool = False) -> int:
+    """Upgrade a group to the newest version in this node's code, and return the version in use."""
+    group = manager.get_group(group_id)
+    await group.read_barrier()  # fails in time if there is no leader, which the call would wait for
+    return await _replicated(group).upgrade(force=force)
+
+
+async def _call_quota(name: str, manager: MultiRaftManager, group_id: GroupId, *limit: Any) -> Any:
+    """Call ``quota`` or ``set_quota`` of a group's object."""
+    group = manager.get_group(group_id)
+    method = library_method(_replicated(group), name)
+    if method is None:
+        raise ConfigError(
+            f"group {group_id} is a {type(group.machine).__name__}: only Map, Set, Queue and"
+            " databases have quotas"
+        )
+    await group.read_barrier()  # as in `_upgrade`
+    with trio.move_on_after(_QUOTA_SECONDS):
+        return await method(*limit)
+    raise OutcomeUnknownError(
+        f"group {group_id} has not answered in {_QUOTA_SECONDS:g} s", advice="run this again"
+    )
+
+
+async def _quota(manager: MultiRaftManager, group_id: GroupId) -> Any:
+    return await _call_quota("quota", manager, group_id)
+
+
+async def _set_quota(manager: MultiRaftManager, group_id: GroupId, limit: int | None) -> None:
+    await _call_quota("set_quota", manager, group_id, limit)
 
 
 async def _read(
@@ -309,6 +368,10 @@ METHODS: Final[dict[str, Method]] = {
     "backup": Method(send_backup, "operate", of_group=True, is_stream=True),
     "nodes": Method(lambda manager: dict(manager.addresses), None),
     "object": Method(_object, None, of_group=True),
+    "code-versions": Method(_code_versions, None, of_group=True),
+    "upgrade": Method(_upgrade, "operate", of_group=True),
+    "quota": Method(_quota, "read", of_group=True),
+    "set-quota": Method(_set_quota, "operate", of_group=True),
     "read": Method(_read, "query", of_group=True),
     "wait-applied": Method(_wait_applied, "query", of_group=True),
     "tail": Method(_tail, "query", of_group=True),
@@ -380,18 +443,24 @@ class NodeService:
         machine = _replicated(group)
         if group.key != key:
             raise _begun_anew(self._manager, group, key)
-        if kind is RequestKind.SESSION and is_opening(payload):
+        if kind is not RequestKind.SESSION:
+            return group, payload
+        check_entry(payload)  # a client must not name an owner itself
+        if is_opening(payload):
             # NB: by another number, the group would forget the sessions of others, or none ever.
             payload = encode_open(group.config.sessions_max)
-        elif kind is RequestKind.SESSION and (command := command_of(payload)) is not None:
+        elif (command := command_of(payload)) is not None:
             if len(command) > group.config.entry_bytes_max:
                 raise EntryTooLargeError(
                     f"the command has {len(command)} bytes; entry_bytes_max of group {group.id} is"
                     f" {group.config.entry_bytes_max}"
                 )
             # NB: a replica stops at a command that it does not know, and so would all others.
-            if check_call(machine, command) and caller.name is not None:
-                self._check_rights(caller.name, "upgrade()", "operate", key.group_id)
+            announced = partial(self._manager._node.versions.announced, group)
+            if (name := check_call(machine, command, announced)) and caller.name is not None:
+                self._check_rights(caller.name, f"{name}()", "operate", key.group_id)
+        if caller.name is not None and group.leader_supports(OWNERS_LEVEL):
+            payload = with_owner(caller.name, payload)
         return group, payload
 
     def _check_rights(self, name: str, what: str, right: Right | None, group_id: Any) -> None:

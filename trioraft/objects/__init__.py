@@ -88,7 +88,9 @@ from ._replicated import (
     check_replicated as check_replicated,
     commands_of as commands_of,
     join_group as join_group,
+    library_method as library_method,
     make_stub as make_stub,
+    newest_version as newest_version,
     run_alone as run_alone,
 )
 from ._state import (
@@ -99,3 +101,4 @@ from ._state import (
     read_attributes as read_attributes,
     unpack as unpack,
 )
+from ._upgrade import upgrade_to as upgrade_to

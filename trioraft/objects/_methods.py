@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import (
     TYPE_CHECKING,
@@ -29,10 +30,20 @@ from typing import (
     overload,
 )
 
+import trio
+
 from .. import _features
-from .._errors import CommandFailedError, SessionExpiredError, VersionError, WireError, repr_of
+from .._errors import (
+    CommandFailedError,
+    QueryFailedError,
+    RaftError,
+    SessionExpiredError,
+    VersionError,
+    WireError,
+    repr_of,
+)
 from .._machine import ApplyContext
-from .._types import GroupId, Index
+from .._types import GroupId, Index, NodeId
 from ..group import Home, ReadLevel, Session
 from ..wire import decode_value, encode_value
 from ._answers import (
@@ -428,14 +439,22 @@ class ObjectGroup(Protocol):
     async def read(self, query: Any, *, level: ReadLevel) -> Any: ...
 
     async def read_barrier(self) -> Index:
-        """As `RaftGroup.read_barrier`. The object then knows which version is in use."""
+        """As `RaftGroup.read_barrier`. The object then knows its version and feature level."""
 
     async def wait_applied(self, index: Index) -> Index: ...
+
+    async def code_versions(self) -> dict[NodeId, int | None]:
+        """Return the newest version in the code of each member; None if it is unknown."""
 
     def time(self) -> float:
         """Return the present time as `ApplyContext.time` counts it, by the clock of this node."""
 
     def log_failure(self, failure: CommandFailedError, error: Exception) -> None: ...
+
+
+_LEVEL_CHECKS: Final = 20
+_LEVEL_INTERVAL: Final = 0.05
+"""Seconds between two checks of a group's feature level."""
 
 
 class Running(NamedTuple):
@@ -554,6 +573,8 @@ class Calls:
         """Carry out a command for a caller on this node; see `Replicated` for the errors."""
         group = self.group or self.check(method.name)
         group.home.check(method.body.name)
+        if method.feature_level > self.level:
+            await self.require_level(group, method.feature_level, method.body.name)
         call = self._fit(method, args, kwargs)
         if call is None:
             # A replica that has just started may not have heard yet which version is in use.
@@ -577,7 +598,42 @@ class Calls:
                 break
             call = newer
             answer = await self.carry_out(group, call)
-        return open_answer(answer, self._machine.declared_errors, method.body.name, group.id)
+        try:
+            return open_answer(answer, self._machine.declared_errors, method.body.name, group.id)
+        except CommandFailedError as error:
+            await self._mention_upgrade(error, group)
+            raise
+
+    async def require_level(self, group: ObjectGroup, level: int, name: str) -> None:
+        """Wait a moment for the feature level that the method `name` needs: this caller may be
+        behind, or a new leader about to raise it.
+
+        Raises:
+            VersionError: the group stays below it.
+        """
+        for _ in range(_LEVEL_CHECKS):
+            await group.insist(group.read_barrier)
+            if self.level >= level:
+                return
+            await trio.sleep(_LEVEL_INTERVAL)
+        raise VersionError(
+            f"{name}() needs feature level {level}, and group {group.id} is at level {self.level}."
+            " The level rises once all members have connected to the leader with this version of"
+            " trioraft: upgrade or start the others. Nothing is in the log"
+        )
+
+    async def _mention_upgrade(self, error: Exception, group: ObjectGroup) -> None:
+        """Add a hint to the error of a method body, which may expect state of a newer version."""
+        newest = self._machine._trioraft_newest
+        if self.version < newest:  # as far as this caller has heard
+            with trio.move_on_after(_LEVEL_CHECKS * _LEVEL_INTERVAL), suppress(RaftError):
+                await group.read_barrier()
+        if 0 < self.version < newest:
+            hint = (
+                f"group {group.id} is still at version {self.version}, and this code is at version"
+                f" {newest}: if the method needs the newer state, call upgrade()"
+            )
+            error.args = (f"{error} ({hint})",)
 
     async def carry_out(self, group: ObjectGroup, call: Call) -> bytes:
         """Have a command applied exactly once; return its answer.
@@ -630,8 +686,14 @@ class Calls:
         group = self.group or self.check(method.name)
         group.home.check(method.body.name)
         question = [method.name, method.body.pack(args, kwargs)]
-        if method.level == "stale":
-            answer = (await group.read(question, level="stale")).value
-        else:
-            answer = await group.insist(partial(group.read, question, level=method.level))
+        if method.feature_level > self.level:
+            await self.require_level(group, method.feature_level, method.body.name)
+        try:
+            if method.level == "stale":
+                answer = (await group.read(question, level="stale")).value
+            else:
+                answer = await group.insist(partial(group.read, question, level=method.level))
+        except QueryFailedError as error:
+            await self._mention_upgrade(error, group)
+            raise
         return open_answer(answer, self._machine.declared_errors, method.body.name, group.id)

@@ -24,19 +24,18 @@ import inspect
 import logging
 import re
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, ClassVar, Final, TypeVar, cast
 
-import trio
-
-from .._errors import BusyError, ConfigError, VersionError, WireError, repr_of
+from .._errors import BusyError, ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, tells_of_the_process
-from .._types import GroupId, Index
+from .._types import GroupId, Index, NodeId
 from ..group import LedView, refuse_generator
-from ._answers import encode_unknown, open_answer
+from ._answers import encode_unknown
 from ._limits import limits_at
 from ._methods import (
+    LIBRARY_PREFIX,
     TRIAL,
     UPGRADE,
     Body,
@@ -63,6 +62,7 @@ from ._state import (
     write_attributes,
 )
 from ._unknown import unknown_attributes
+from ._upgrade import FORCE, check_code_versions, upgrade_to
 
 _log = logging.getLogger("trioraft.node")
 
@@ -139,8 +139,10 @@ class Replicated(StateMachine):
         @add.version(1)
         def _add_1(self, amount: int) -> int: ...  # as it was
 
-    Every group begins at version 1, and stays at version 1 until ``await counter.upgrade()``, which
-    is called once all nodes run the new code. Until then a call runs the older body; a call that
+    `add_group` begins a group at version 1, and `create_group` at the newest version of all nodes.
+    The group stays there until ``await counter.upgrade()``, which is called once all nodes run the
+    new code.
+    Until then a call runs the older body; a call that
     the older body cannot serve raises a `VersionError` at the caller. A member that has not heard
     of the upgrade may propose an older body for a moment longer, so older bodies must cope with the
     state that newer ones leave. A replica whose code is too old for an entry stops with a
@@ -155,6 +157,8 @@ class Replicated(StateMachine):
 
     # NB: a call asks again until it has an answer. It would begin a long query anew for ever.
     _trioraft_is_patient: ClassVar[bool] = True
+
+    _trioraft_has_levels: ClassVar[bool] = True
 
     _trioraft_methods: ClassVar[dict[str, Command[..., Any] | Query[..., Any]]] = {}
     _trioraft_newest: ClassVar[int] = 1
@@ -218,27 +222,25 @@ class Replicated(StateMachine):
         calls = self._trioraft
         return calls.migrating_from if calls.migrating_from and calls.running else calls.version
 
-    async def upgrade(self) -> int:
-        """Have the group use what this code can do, from now on; return the version in use. Call
-        this when **all** nodes run this code, including those that are down: a replica with older
-        code stops.
+    async def upgrade(self, *, force: bool = False) -> int:
+        """Raise the version in use to the newest one in this code, and return it.
+
+        A replica with older code stops at the upgrade. So call this when **all** members run this
+        code. Members that are up are asked, and for a member that is down its last announcement
+        counts. A member of which neither is known is not checked.
+
+        Args:
+            force: upgrade even if a member is known to run older code.
 
         Raises:
+            VersionError: members run older code; the text names them. Nothing is in the log.
             RuntimeError: the object is in no group, or the call is made inside a body.
             RaftError: as for any command.
 
         *Cancellation:* the version may be raised all the same. Calling again is harmless.
         """
-        group = self._trioraft.check("upgrade")
-        group.home.check(f"{type(self).__name__}.upgrade")
-        if not self.version_in_use:
-            await group.insist(group.read_barrier)
-        if self.version_in_use >= self._trioraft_newest:
-            await trio.lowlevel.checkpoint()
-            return self.version_in_use
-        answer = await self._trioraft.carry_out(group, Call(UPGRADE, self._trioraft_newest, {}))
-        version: int = open_answer(answer, (), "upgrade", group.id)
-        return version
+        check_flag("force", force)
+        return await upgrade_to(self, self._trioraft_newest, force=force)
 
     async def wait_change(self, after: Index) -> Index:
         """Wait until the group has an entry after the index `after`, and return the newest index
@@ -387,6 +389,9 @@ class Replicated(StateMachine):
             " `__init__` again, and rename or drop it with a @migration"
         )
         return [text]
+
+    def _trioraft_set_level(self, level: int) -> None:
+        self._trioraft.level = level
 
     def _trioraft_is_local(self, error: BaseException) -> bool:
         """Whether an error of a command's body may have come up on this replica only."""
@@ -698,7 +703,7 @@ def make_stub(kind: type[T]) -> T:
     that is no member. `join_group` tells it the group.
     """
     stub = cast("T", kind.__new__(kind))
-    stub._trioraft.version = 0
+    stub._trioraft.version = stub._trioraft.level = 0
     return stub
 
 
@@ -707,6 +712,19 @@ def calls_of(machine: Replicated) -> Calls:
     because those belong to the user.
     """
     return machine._trioraft
+
+
+def newest_version(kind: type[Replicated]) -> int:
+    """Return the highest version that a class has."""
+    return kind._trioraft_newest
+
+
+def library_method(machine: Replicated, name: str) -> Callable[..., Any] | None:
+    """Return a method that is marked by `of_library`, even if a subclass has reused its name. None:
+    the class has no such method.
+    """
+    method = machine._trioraft_methods.get(LIBRARY_PREFIX + name)
+    return None if method is None else method.__get__(machine)
 
 
 def commands_of(kind: type[Replicated]) -> dict[str, Command[..., Any]]:
@@ -737,9 +755,14 @@ def run_alone(
         calls._running = None
 
 
-def check_call(machine: Replicated, command: bytes) -> bool:
+def check_call(
+    machine: Replicated, command: bytes, announced: Callable[[], Mapping[NodeId, int | None]] = dict
+) -> str | None:
     """Check a command of a program that is no member, before it gets into the log. A member checks
-    its commands where they are called. Return whether the command is an upgrade.
+    its commands where they are called. Return the name of the command if it is for operators only.
+
+    Args:
+        announced: returns the code versions of the members.
 
     Raises:
         VersionError: the code of this node does not know the command. Each replica would stop at
@@ -753,7 +776,9 @@ def check_call(machine: Replicated, command: bytes) -> bool:
         if call.version > machine._trioraft_newest:
             text = f"the code of this node is at version {machine._trioraft_newest}"
             raise VersionError(f"{text}, so the group cannot go to version {call.version}")
-        return True
+        if call.version > machine.version_in_use and not call.arguments.get(FORCE):
+            check_code_versions(type(machine).__name__, call.version, announced())
+        return "upgrade"
     method = machine._trioraft_methods.get(call.name)
     body = method.bodies.get(call.version) if isinstance(method, Command) else None
     if body is None or not body.takes(call.arguments):
@@ -768,4 +793,7 @@ def check_call(machine: Replicated, command: bytes) -> bool:
             f"version {call.version} of {type(machine).__name__} is not in use yet, as far as the"
             " node that was asked knows"
         )
-    return False
+    level = machine._trioraft_methods[call.name].feature_level
+    if level > machine._trioraft.level:
+        raise BusyError(f"feature level {level} is not in use yet on the node that was asked")
+    return call.name.removeprefix(LIBRARY_PREFIX) if level else None

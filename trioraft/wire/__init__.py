@@ -105,6 +105,7 @@ from ._message import (
     FRAME_OVERHEAD_MAX as FRAME_OVERHEAD_MAX,
     MESSAGES_START as MESSAGES_START,
     NO_GROUP as NO_GROUP,
+    ClassVersion as ClassVersion,
     Comparison as Comparison,
     ComparisonStep as ComparisonStep,
     DecodedFrame as DecodedFrame,

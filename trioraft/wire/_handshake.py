@@ -96,6 +96,7 @@ _WELCOME: Final = 2
 _NODE_ID_MAX: Final = 2**32 - 1
 _DETAIL_BYTES_MAX: Final = 512
 _DEPTH_MAX: Final = 4  # the array needs 1; the rest is room for later fields
+_SETTINGS_MIN: Final = 5  # what nodes of feature level 0 send
 _STORE_ID: Final = re.compile("[0-9a-f]{32}")
 _REFUSAL: Final = re.compile("[a-z][a-z-]{0,31}")
 
@@ -124,6 +125,12 @@ class Settings:
     """Of groups that have no configuration of their own."""
     frame_bytes_max: int = 0
     """The largest frame that this node writes. Its peers read as much."""
+    feature_level: int = 0
+    """The highest feature level that this node supports (`trioraft._features`)."""
+    python: int = 0
+    """Its version of Python, as ``major * 1_000_000 + minor * 1_000 + patch``."""
+    sqlite: int = 0
+    """Its version of SQLite, in the same form."""
 
 
 @attrs.frozen
@@ -262,10 +269,11 @@ def _decode(role: int, body: bytes, count: int) -> list[Any]:
 
 
 def _decode_settings(values: Any) -> Settings:
-    count = len(attrs.fields(Settings))
-    if type(values) is not list or len(values) < count:
-        raise WireError(f"the settings of a handshake must be an array of at least {count} numbers")
-    return Settings(*values[:count])
+    if type(values) is not list or len(values) < _SETTINGS_MIN:
+        raise WireError(
+            f"the settings of a handshake must be an array of at least {_SETTINGS_MIN} numbers"
+        )
+    return Settings(*values[: len(attrs.fields(Settings))])
 
 
 def _check_hello(hello: Hello) -> None:

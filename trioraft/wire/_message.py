@@ -106,6 +106,10 @@ class RequestKind(IntEnum):
     """Transfer leadership to a node. The payload is the node id, or null for any node. The answer
     is null.
     """
+    CODE_VERSION = 6
+    """Return the newest version that the code of the asked replica has. Any member answers this,
+    and not only the leader. There is no payload.
+    """
 
 
 class ForwardOutcome(IntEnum):
@@ -219,6 +223,18 @@ class NodeAddress:
     """Printable text of up to `ADDRESS_BYTES_MAX` bytes in UTF-8. Empty: the node was forgotten."""
 
 
+@attrs.define
+class ClassVersion:
+    """The newest version of a replicated class in the sender's code. This message belongs to no
+    group. It may be lost.
+    """
+
+    incarnation: int
+    """The process incarnation of the sender."""
+    version: int
+    name: str
+
+
 class SnapshotAnswer(IntEnum):
     """What the receiver of a snapshot answers. The numbers are part of the wire format."""
 
@@ -294,12 +310,19 @@ class Comparison:
 
 
 GroupMessage: TypeAlias = (
-    Message | Forward | ForwardReply | TraceParent | SnapshotReply | Comparison | NodeAddress
+    Message
+    | Forward
+    | ForwardReply
+    | TraceParent
+    | SnapshotReply
+    | Comparison
+    | NodeAddress
+    | ClassVersion
 )
 
 
 NO_GROUP: Final = GroupKey(0)
-"""The group in the envelope of a `NodeAddress`. It has no meaning there."""
+"""The group in the envelope of a `NodeAddress` or a `ClassVersion`. It has no meaning there."""
 
 
 class Envelope(NamedTuple):
@@ -395,11 +418,13 @@ def _decode_reason(
     return body[start:text], _text(body[text:end])
 
 
-def _decode_address(body: bytes, start: int, end: int, group: GroupKey, bytes_max: int) -> str:
-    address = _text(body[start:end])
-    if end - start > ADDRESS_BYTES_MAX or not address.isprintable():
-        raise WireError(f"an address must be printable text of up to {ADDRESS_BYTES_MAX} bytes")
-    return address
+def _decode_name(body: bytes, start: int, end: int, group: GroupKey, bytes_max: int) -> str:
+    name = _text(body[start:end])
+    if end - start > ADDRESS_BYTES_MAX or not name.isprintable():
+        raise WireError(
+            f"an address or a class name must be printable text of up to {ADDRESS_BYTES_MAX} bytes"
+        )
+    return name
 
 
 def _text(data: bytes) -> str:
@@ -598,7 +623,7 @@ _KINDS: Final[dict[type[GroupMessage], _Kind]] = {
         2,
         attrgetter("node_id", "version"),
         _put_node_address,
-        tail=_Tail(lambda group, m: m.address.encode(), _decode_address),
+        tail=_Tail(lambda group, m: m.address.encode(), _decode_name),
         is_between_members=False,
     ),
     Comparison: _Kind(
@@ -615,6 +640,14 @@ _KINDS: Final[dict[type[GroupMessage], _Kind]] = {
         attrgetter("incarnation", "number"),
         TraceParent,
         tail=_Tail(lambda group, m: m.span, _decode_span),
+        is_between_members=False,
+    ),
+    ClassVersion: _Kind(
+        22,
+        2,
+        attrgetter("incarnation", "version"),
+        ClassVersion,
+        tail=_Tail(lambda group, m: m.name.encode(), _decode_name),
         is_between_members=False,
     ),
 }

@@ -1,0 +1,170 @@
+"""Deploying a new version of a class: who may upgrade when, and what a new group starts at."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from trioraft import (
+    CommandFailedError,
+    PlacementConfig,
+    QueryFailedError,
+    Replicated,
+    VersionError,
+    command,
+    query,
+)
+from trioraft.manager import DIRECTORY
+from trioraft.manager._report import group_report
+from trioraft.objects import Call, calls_of
+from trioraft.objects._methods import UPGRADE
+
+from ..client.kit import connect
+from .cluster import eventually, running_cluster
+from .test_placement import placing
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+
+def shop(version, name="Shop"):
+    """Return the class as a release of that version has it."""
+
+    class Shop(Replicated):
+        def __init__(self):
+            self.orders = 0
+
+        @command
+        def order(self):
+            self.orders += 1
+
+        @command
+        def fail(self):
+            raise KeyError("note")
+
+        @query
+        def fail_to_read(self):
+            raise KeyError("note")
+
+        if version > 1:
+
+            @command(version=version)
+            def reset(self):
+                self.orders = 0
+
+    Shop.__name__ = name
+    return Shop
+
+
+def releases(classes):
+    return running_cluster(machine_of=lambda node_id: classes[node_id]())
+
+
+async def deploy(cluster, classes, node_id, kind):
+    classes[node_id] = kind
+    if cluster.nodes[node_id].manager is not None:
+        await cluster.quit(node_id)
+    await cluster.start(node_id)
+
+
+@pytest.mark.parametrize("old_name", ["Shop", "FormerName"])
+async def test_an_upgrade_is_rejected_while_members_run_older_code(old_name):
+    classes = {1: shop(2), 2: shop(1, old_name), 3: shop(1, old_name)}
+    with trio.fail_after(60):
+        async with releases(classes) as cluster:
+            new = cluster.nodes[1].group().machine
+            with pytest.raises(VersionError, match="version 2: the code on nodes 2, 3 is older"):
+                await new.upgrade()
+            await deploy(cluster, classes, 2, shop(2))
+            with pytest.raises(VersionError, match="the code on node 3 is older"):
+                await new.upgrade()
+            assert new.version_in_use == 1
+            await deploy(cluster, classes, 3, shop(2))
+            assert await new.upgrade() == 2
+            await new.reset()
+            assert [node.group().failure for node in cluster.running()] == [None] * 3
+
+
+async def test_a_member_that_is_down_counts_as_it_was_last_seen_and_force_overrides():
+    classes = {1: shop(2), 2: shop(2), 3: shop(1)}
+    with trio.fail_after(60):
+        async with releases(classes) as cluster:
+            new = cluster.nodes[1].group().machine
+            await new.order()
+            await cluster.crash(3)
+            members = group_report(cluster.nodes[1].up, 1)["members"]
+            assert [member["code_version"] for member in members] == [2, 2, 1]
+            with pytest.raises(VersionError, match="node 3 is older"):
+                await new.upgrade()
+            with pytest.raises(ValueError, match="True or False"):
+                await new.upgrade(force="false")
+            assert await new.upgrade(force=True) == 2
+
+
+async def test_a_member_whose_code_is_unknown_does_not_stand_in_the_way():
+    classes = {1: shop(2), 2: shop(2), 3: shop(2)}
+    with trio.fail_after(60):
+        async with releases(classes) as cluster:
+            await cluster.crash(3)
+            await deploy(cluster, classes, 1, shop(2))
+            group = cluster.nodes[1].group()
+            await group.machine.order()
+            assert await group.code_versions() == {1: 2, 2: 2, 3: None}
+            assert await group.machine.upgrade() == 2
+
+
+async def test_clients_are_checked_too():
+    classes = {1: shop(2), 2: shop(2), 3: shop(1)}
+    with trio.fail_after(60):
+        async with releases(classes) as cluster, connect(cluster) as client:
+            if (await cluster.leader()).node_id == 3:
+                await cluster.nodes[3].group().transfer_leadership(1)
+            await eventually(lambda: all(n.group().leader in {1, 2} for n in cluster.running()))
+            stub = client.open(1, shop(2))
+            with pytest.raises(VersionError, match="node 3 is older"):
+                await stub.upgrade()
+            with pytest.raises(VersionError, match="node 3 is older"):  # as older clients send it
+                await calls_of(stub).carry_out(calls_of(stub).group, Call(UPGRADE, 2, {}))
+            assert await stub.upgrade(force=True) == 2
+            await eventually(lambda: cluster.nodes[3].group().failure is not None)
+
+
+async def test_errors_mention_a_missing_upgrade():
+    classes = dict.fromkeys((1, 2, 3), shop(2))
+    with trio.fail_after(60):
+        async with releases(classes) as cluster, connect(cluster) as client:
+            callers = [client.open(1, shop(2)), cluster.nodes[2].group().machine]
+
+            async def texts():
+                found = []
+                for method in [m for one in callers for m in (one.fail, one.fail_to_read)]:
+                    with pytest.raises((CommandFailedError, QueryFailedError)) as raised:
+                        await method()
+                    assert raised.value.text == "'note'"
+                    found.append("still at version 1" in str(raised.value))
+                return found
+
+            assert await texts() == [True] * 4
+            for caller in callers:
+                await caller.upgrade()
+                await caller.order()
+            assert await texts() == [False] * 4
+
+
+@pytest.mark.parametrize(
+    ("versions", "expected"), [((3, 3, 3, 3), 3), ((3, 3, 3, 2), 2), ((3, 3, 3, None), 3)]
+)
+async def test_a_new_group_starts_at_the_version_that_all_hosts_of_its_class_have(
+    versions, expected
+):
+    def settings(node_id):
+        version = versions[node_id - 1]
+        return PlacementConfig(
+            objects=[shop(version or 1, "Shop" if version else "Other")], directory=[1, 2, 3]
+        )
+
+    async with placing(4, placement=settings) as cluster, connect(cluster) as client:
+        directory = cluster.nodes[1].group(DIRECTORY).machine
+        await eventually(lambda: len(directory.nodes) == 4)
+        created = await client.create_group("acme", shop(3))
+        await created.order()
+        assert created.version_in_use == expected

@@ -1,0 +1,235 @@
+"""The commands that change the replicated object of a group: ``upgrade`` and ``quota``.
+
+A group is named by its id, or by the name under which the cluster has placed it. A placed group
+need not be on the node that is asked, so these commands connect to one of its members.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from argparse import Namespace
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from decimal import Decimal
+from typing import Final, NamedTuple
+
+import trio
+
+from .._errors import ConfigError, GroupNotFoundError, RaftError, TransportError
+from .._types import GroupId, NodeId
+from ..client import Connection
+from ..manager import DIRECTORY
+from ._node import Report, connect, read_groups
+from ._output import FOUND, WELL, RefusedError, complain, counted, nodes, say, size, tell
+
+_UNITS: Final = {
+    "": 1,
+    "b": 1,
+    **{f"{letter}b": 1000**power for power, letter in enumerate("kmgt", 1)},
+    **{f"{letter}ib": 1024**power for power, letter in enumerate("kmgt", 1)},
+}
+
+NO_QUOTA: Final = "none"
+
+
+class _Group(NamedTuple):
+    id: GroupId
+    label: str
+    nodes: list[NodeId]
+    """Nodes that have a replica."""
+
+
+class _Nodes:
+    """The connections of one command, each opened when it is first needed."""
+
+    def __init__(
+        self, options: Namespace, stack: AsyncExitStack, first: Connection, known: dict[NodeId, str]
+    ) -> None:
+        self._options, self._stack = options, stack
+        self.first: Final = first
+        self.addresses: Final = known
+        self._opened: dict[NodeId, Connection | TransportError] = {first.node_id: first}
+
+    async def any_of(self, node_ids: Iterable[NodeId]) -> Connection:
+        """Return a connection to one of these nodes.
+
+        Raises:
+            TransportError: none can be reached. A node is dialed only once.
+        """
+        failure = TransportError("away", None, "no member of the group has a known address")
+        for node_id in sorted(node_ids, key=lambda each: each != self.first.node_id):
+            if node_id not in self._opened and node_id in self.addresses:
+                try:
+                    opening = connect(self._options, self.addresses[node_id], node_id=node_id)
+                    self._opened[node_id] = await self._stack.enter_async_context(opening)
+                except TransportError as error:
+                    self._opened[node_id] = error
+            found = self._opened.get(node_id, failure)
+            if not isinstance(found, TransportError):
+                return found
+            failure = found
+        raise failure
+
+
+@asynccontextmanager
+async def _open_nodes(options: Namespace) -> AsyncIterator[_Nodes]:
+    async with AsyncExitStack() as stack:
+        first = await stack.enter_async_context(connect(options))
+        yield _Nodes(options, stack, first, await first.call("nodes"))
+
+
+async def _find(cluster: _Nodes, name: str) -> _Group:
+    """Return the group that a user has named.
+
+    Raises:
+        GroupNotFoundError, ConfigError: there is none, or the name fits two groups.
+    """
+    first, number = cluster.first, name.removeprefix("id:")
+    if not (number.isascii() and number.isdecimal()):
+        return _placed(await first.call("find-group", name))
+    placed = None
+    if number == name:
+        with suppress(ConfigError, GroupNotFoundError):  # no placement, or no such name
+            placed = _placed(await first.call("find-group", name))
+    try:
+        await first.call("group", int(number))
+    except GroupNotFoundError:
+        if placed is None:
+            raise
+        return placed
+    if placed is not None and placed.id != int(number):
+        raise ConfigError(
+            f"{name} is the id of one group and the name of another: write id:{name} or"
+            f" id:{placed.id}"
+        )
+    return _Group(int(number), number, [first.node_id])
+
+
+def _placed(row: Report) -> _Group:
+    return _Group(row["id"], row["name"], row["nodes"])
+
+
+# --- upgrade --------------------------------------------------------------------------------------
+
+
+async def upgrade(options: Namespace) -> int:
+    if options.all == (options.name is not None):
+        raise ConfigError("name one group, or pass --all")
+    async with _open_nodes(options) as cluster:
+        groups, missed = (
+            await _find_all(cluster) if options.all else ([await _find(cluster, options.name)], [])
+        )
+        rows = list[Report]()
+        for number, group in enumerate(groups, 1):
+            rows.append(await _try_upgrade(cluster, group, options))
+            if not options.json:
+                say(f"[{number}/{len(groups)}] group {group.label}: {_outcome(rows[-1])}")
+    failed = sum(row["error"] is not None for row in rows)
+    raised = sum(row["before"] != row["after"] for row in rows)
+    lines = [f"{counted(raised, 'group')} upgraded" + f", {failed:,} failed" * (failed > 0)]
+    if missed:
+        lines.append(f"{nodes(missed)} did not answer, and may have more groups: run this again")
+    document = {"groups": rows, "missed": missed}
+    return tell(options, document, lines, FOUND if failed or missed else WELL)
+
+
+async def _find_all(cluster: _Nodes) -> tuple[list[_Group], list[NodeId]]:
+    """Return the groups of all nodes, and the nodes that could not be asked."""
+    groups, missed = dict[GroupId, _Group](), list[NodeId]()
+    for node_id in sorted({*cluster.addresses, cluster.first.node_id}):
+        try:
+            rows = await read_groups(await cluster.any_of([node_id]))
+        except TransportError as error:
+            complain(str(error))
+            missed.append(node_id)
+            continue
+        for row in rows:
+            group = _Group(row["group"], row.get("name", str(row["group"])), [])
+            groups.setdefault(group.id, group).nodes.append(node_id)
+    groups.pop(DIRECTORY, None)  # its version belongs to the library
+    return [groups[group_id] for group_id in sorted(groups)], missed
+
+
+async def _try_upgrade(cluster: _Nodes, group: _Group, options: Namespace) -> Report:
+    """Upgrade one group. A failure is a result, so that it does not hold up the other groups."""
+    row: Report = {"group": group.id, "before": None, "after": None, "error": None}
+    try:
+        # Connections outlive the time limit, so they are opened outside of it.
+        found = await (await cluster.any_of(group.nodes)).call("code-versions", group.id)
+        if found is None:
+            return row
+        row["before"] = row["after"] = found["in_use"]
+        newest = _newest(found["members"], found["in_use"], force=options.force)
+        if newest:
+            connection = await cluster.any_of(newest)
+            with trio.fail_after(options.timeout):
+                row["after"] = await connection.call("upgrade", group.id, options.force)
+    except trio.TooSlowError:
+        row["error"] = f"no result after {options.timeout:g} s; the upgrade may still complete"
+    except RaftError as error:
+        row["error"] = str(error)
+    return row
+
+
+def _newest(members: dict[NodeId, int | None], in_use: int, *, force: bool) -> list[NodeId]:
+    """Return the members that run the newest code; none if the group uses that version already.
+
+    Raises:
+        RefusedError: a member runs older code, or may.
+    """
+    version = max(filter(None, members.values()), default=in_use)
+    if version <= in_use:
+        return []
+    older = [node_id for node_id, known in members.items() if known and known < version]
+    unknown = [node_id for node_id, known in members.items() if known is None]
+    reasons = [
+        *[f"the code on {nodes(older)} is older"] * bool(older),
+        *[f"the code on {nodes(unknown)} is unknown (down, or an older trioraft)"] * bool(unknown),
+    ]
+    if reasons and not force:
+        raise RefusedError(
+            f"not upgraded to version {version}: {'; '.join(reasons)}. Start the new code there, or"
+            " pass --force, which stops replicas with older code"
+        )
+    return [node_id for node_id, known in members.items() if known == version]
+
+
+def _outcome(row: Report) -> str:
+    if row["error"] is not None:
+        return str(row["error"])
+    if row["before"] is None:
+        return "has no versions, because it is not a replicated object"
+    if row["before"] == row["after"]:
+        return f"already at version {row['after']}"
+    return f"upgraded from version {row['before']} to {row['after']}"
+
+
+# --- quota ----------------------------------------------------------------------------------------
+
+
+def parse_size(text: str) -> int | str:
+    """Read ``512MiB``, ``1.5GB``, a number of bytes, or `NO_QUOTA`."""
+    if text.lower() == NO_QUOTA:
+        return NO_QUOTA
+    found = re.fullmatch(r"([0-9]{1,19}(?:\.[0-9]{1,9})?) ?([a-z]*)", text.strip().lower())
+    if found is not None and found[2] in _UNITS:
+        count = Decimal(found[1]) * _UNITS[found[2]]
+        if 1 <= count < 1 << 63 and (found[2] not in {"", "b"} or "." not in found[1]):
+            return int(count)
+    raise argparse.ArgumentTypeError(
+        f"{text!r} is not a size: write a number of bytes, 500MB, 2GiB, or {NO_QUOTA}"
+    )
+
+
+async def quota(options: Namespace) -> int:
+    async with _open_nodes(options) as cluster:
+        group = await _find(cluster, options.name)
+        connection = await cluster.any_of(group.nodes)
+        if options.size is not None:
+            limit = None if options.size == NO_QUOTA else options.size
+            await connection.call("set-quota", group.id, limit)
+        found = await connection.call("quota", group.id)
+    limit = "and has no quota" if found["limit"] is None else f"of {size(found['limit'])}"
+    text = f"group {group.label} uses {size(found['used'])} {limit}"
+    return tell(options, {"group": group.id, **found}, [text])
