@@ -10,6 +10,8 @@
 #
 # A pod keeps its name and its volume when it moves, and may get another address: the nodes know each
 # other by name. An upgrade replaces one pod after the other, and waits until each is ready.
+# A pod whose code cannot replay the log never gets ready, so a bad release halts at the first pod:
+# `kubectl rollout undo statefulset/counter` takes it back, and `trioraft mark-ready` overrides.
 apiVersion: v1
 kind: Service
 metadata:
@@ -39,6 +41,7 @@ metadata:
 spec:
   serviceName: counter
   replicas: 3
+  # After a full stop, no pod gets ready without a majority: they must all start at once.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: counter}

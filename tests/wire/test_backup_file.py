@@ -139,12 +139,25 @@ def test_a_group_that_cannot_go_on_is_begun_again() -> None:
 
 def test_a_later_version_is_named() -> None:
     data = bytearray(backup())
-    data[8] = 2
+    data[8] = 3
     data[12:16] = crc32(data[:12]).to_bytes(4, "little")
     with pytest.raises(WireError, match="later version"):
         read(bytes(data))
     with pytest.raises(WireError, match="no backup"):
         read(b"x" * 100)
+
+
+def test_missing_groups_are_listed_just_before_the_end() -> None:
+    writer = BackupWriter()
+    head, end = writer.begin(HEAD), writer.finish([7, 9])
+    reader = BackupReader()
+    assert list(reader.feed(head + end)) == [HEAD, BackupEnd(0, (7, 9))]
+    assert reader.offset - reader.end_bytes == len(head)
+    plain = writer.finish()
+    listed = end[: -len(plain)]
+    for wrong in (end[len(listed) :], listed + plain, listed + end):
+        with pytest.raises(WireError):
+            read(head + wrong)
 
 
 def test_a_writer_refuses_what_no_reader_would_take() -> None:

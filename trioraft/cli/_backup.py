@@ -9,6 +9,9 @@ The file is written as ``FILE.part`` and gets its name when it is complete and s
 command is interrupted, the next call with the same file goes on where it ended, also inside of a
 group, if the node still has the snapshot.
 
+A group that its node cannot snapshot is left out, and the file lists it as missing. The command
+then fails, and so does a restore that does not name its groups.
+
 **A restore.** Each node gets the whole state of each group, and all of them together are its
 founders. So the new cluster needs no member of the old one, and can elect a leader at once. It has
 another cluster id, and its groups have new incarnations: nodes of the old cluster have nothing in
@@ -23,10 +26,12 @@ The parts, in this order: ``backup``; `back_up`, which needs nothing but a conne
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 import secrets
 import shlex
+import stat
 from argparse import Namespace
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
@@ -36,7 +41,17 @@ from typing import Any, Final
 import attrs
 import trio
 
-from .._errors import StorageError, WireError
+from .._errors import (
+    BusyError,
+    GroupNotFoundError,
+    NotAllowedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    RaftError,
+    StorageError,
+    TransportError,
+    WireError,
+)
 from .._types import EntryId, GroupId, GroupKey, Member, NodeId
 from ..client import Connection
 from ..core import Configuration
@@ -55,6 +70,7 @@ from ..storage import (
 )
 from ..wire import (
     BACKUP_END_BYTES,
+    BackupEnd,
     BackupHead,
     BackupPart,
     BackupReader,
@@ -66,7 +82,7 @@ from ..wire import (
     is_whole,
 )
 from ._node import connect, read_groups
-from ._output import RefusedError, counted, position, progress, size, tell
+from ._output import FOUND, WELL, RefusedError, complain, counted, position, progress, size, tell
 from ._recover import directories_of, make_nodes, node_of
 
 PIECE_BYTES: Final = 256 << 10
@@ -74,11 +90,25 @@ PART_SUFFIX: Final = ".part"
 
 _DIGEST_BYTES: Final = 32
 
+_ENDS_THE_CALL: Final = (
+    BusyError,
+    NotAllowedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    TransportError,
+)
+"""Errors that say nothing lasting about the group. The next call resumes the backup."""
+
 
 async def back_up_groups(options: Namespace) -> int:
     path: Path = options.file
+    missing = dict[GroupId, RaftError]()
     async with connect(options, options.address) as connection:
-        copies = await back_up(connection, path, group_ids=options.group, stale=options.stale)
+        copies = await back_up(
+            connection, path, group_ids=options.group, stale=options.stale, missing=missing
+        )
+    for group_id, error in missing.items():
+        complain(f"group {group_id} is not in the backup: {error}")
     total = path.stat().st_size
     lines = [
         *(
@@ -87,11 +117,15 @@ async def back_up_groups(options: Namespace) -> int:
         ),
         f"{path}: {counted(len(copies), 'group')}, {size(total)}",
     ]
+    if missing:
+        lines.append(f"INCOMPLETE: it lacks {counted(len(missing), 'group')}: {sorted(missing)}")
     groups = [
         {"group": copy.key.group_id, "index": copy.last.index, "term": copy.last.term}
         for copy in copies
     ]
-    return tell(options, {"file": str(path), "bytes": total, "groups": groups}, lines)
+    left_out = [{"group": group_id, "error": str(error)} for group_id, error in missing.items()]
+    document = {"file": str(path), "bytes": total, "groups": groups, "missing": left_out}
+    return tell(options, document, lines, FOUND if missing else WELL)
 
 
 async def back_up(
@@ -100,12 +134,15 @@ async def back_up(
     *,
     group_ids: Sequence[GroupId] = (),
     stale: bool = False,
+    missing: dict[GroupId, RaftError] | None = None,
 ) -> list[GroupCopy]:
     """Copy groups to a file. Returns what the file has of each.
 
     Args:
         group_ids: those to copy; none: all that the node has.
         stale: take the state that the node has, without asking a leader how old it is.
+        missing: gets the groups that the node cannot snapshot, which are then left out, unless no
+            group at all was copied. None: the first such error is raised.
 
     Raises:
         StorageError: ``exists``: there is such a file; ``locked``: another backup writes it;
@@ -113,29 +150,50 @@ async def back_up(
         RaftError: as the node has raised it. What was copied stays, and the next call goes on.
     """
     wanted = list(group_ids) or [row["group"] for row in await read_groups(connection)]
-    _check_absent(path)
+    await _check_free(path)
     file = await _File.open(path.with_name(path.name + PART_SUFFIX))
     try:
         done = {copy.key.group_id: copy for copy in file.copies}
         for group_id in wanted:
-            if group_id not in done:
-                done[group_id] = await _copy_group(connection, file, group_id, stale)
-        await file.finish(path)
+            if group_id in done:
+                continue
+            copied = await _copy_group(connection, file, group_id, stale)
+            if isinstance(copied, GroupCopy):
+                done[group_id] = copied
+            elif missing is None or (group_ids and isinstance(copied, GroupNotFoundError)):
+                raise copied
+            else:
+                missing[group_id] = copied
+        if missing and not done:
+            raise next(iter(missing.values()))
+        await file.finish(path, sorted(missing or ()))
     finally:
         file.close()
     return [done[group_id] for group_id in sorted(done)]
 
 
+async def _check_free(path: Path) -> None:
+    if await trio.to_thread.run_sync(os.path.lexists, path):
+        text = "there is such a file: name another one, or move this one away"
+        raise StorageError("exists", str(path), text)
+
+
 async def _copy_group(
     connection: Connection, file: _File, group_id: GroupId, stale: bool
-) -> GroupCopy:
+) -> GroupCopy | RaftError:
+    """Copy one group, or return why the node has no snapshot of it."""
     begun = file.reader.copy
     if begun is not None and begun.key.group_id != group_id:
         begun = None
     known = None if begun is None else [begun.snapshot.index, begun.snapshot.term]
     have = file.reader.snapshot_bytes if begun is not None else 0
     async with connection.stream("backup", group_id, stale, known, have) as parts:
-        head = decode_value(await anext(parts))
+        try:
+            head = decode_value(await anext(parts))
+        except _ENDS_THE_CALL:
+            raise
+        except RaftError as error:
+            return error
         index, term = head["snapshot"]
         at, key = EntryId(term, index), GroupKey(group_id, head["incarnation"])
         copy = GroupCopy(key, at, head["size"], at, index, term, head.get("class", ""))
@@ -180,7 +238,7 @@ class _File:
             raise StorageError("backup", str(path), text)
         made = cls(path, file, reader, reader.continued(), copies)
         # An end without the final name is written anew: there may be more to copy now.
-        await made.cut(reader.offset - (BACKUP_END_BYTES if reader.is_finished else 0))
+        await made.cut(reader.offset - reader.end_bytes)
         return made
 
     async def cut(self, size: int) -> None:
@@ -214,13 +272,18 @@ class _File:
             text = f"{error.strerror or error}: what is there is kept, and the next call goes on"
             raise StorageError("io", str(self.path), text) from error
 
-    async def finish(self, path: Path) -> None:
+    async def finish(self, path: Path, missing: Sequence[GroupId]) -> None:
         """End the backup, and give it its name."""
         await self._drop_group()
-        await self.write(self.writer.finish())
+        end = await trio.to_thread.run_sync(self.file.tell)
+        if end:
+            await trio.to_thread.run_sync(self.file.seek, 0)
+            await self.write(self.writer.prefix(is_complete=not missing))
+            await trio.to_thread.run_sync(self.file.seek, end)
+        await self.write(self.writer.finish(missing))
         await trio.to_thread.run_sync(os.fsync, self.file.fileno())
+        await _check_free(path)  # the copy may have taken hours
         disk = RealDisk()
-        _check_absent(path)  # it may have been created while the backup ran
         await disk.rename(str(self.path), str(path))
         await disk.sync_directory(str(path.parent))
 
@@ -228,19 +291,16 @@ class _File:
         self.file.close()
 
 
-def _check_absent(path: Path) -> None:
-    if os.path.lexists(path):
-        text = "there is such a file: name another one, or move this one away"
-        raise StorageError("exists", str(path), text)
-
-
 def _open(path: Path) -> Any:
     """Open the file for this process alone."""
     try:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         # NB: without a buffer, what was written survives the end of this process.
         file = os.fdopen(descriptor, "r+b", 0)
         try:
+            status = os.fstat(descriptor)
+            if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1:
+                raise OSError(errno.EMLINK, "")
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             # Another backup may have ended since the file was opened. Then this is its result.
             if not (path.exists() and os.path.samestat(os.fstat(descriptor), path.stat())):
@@ -252,6 +312,9 @@ def _open(path: Path) -> Any:
         text = "another backup writes this file: wait for its end, or name another file"
         raise StorageError("locked", str(path), text) from None
     except OSError as error:
+        if error.errno in (errno.ELOOP, errno.EMLINK):
+            text = "this is a link or a special file: name another file, or move this one away"
+            raise StorageError("backup", str(path), text) from None
         raise StorageError("io", str(path), error.strerror or str(error)) from error
     return file
 
@@ -280,6 +343,7 @@ async def restore(options: Namespace) -> int:
     ]
     document = {
         "backup": contents.path,
+        "missing": list(contents.missing),
         "old_cluster_id": old_id,
         "cluster_id": cluster_id,
         "directories": targets,
@@ -300,6 +364,8 @@ class Contents:
     digest: str
     """The checksum of the whole."""
     size: int
+    missing: tuple[GroupId, ...] = ()
+    """The groups that could not be copied when the backup was made."""
 
 
 @asynccontextmanager
@@ -314,6 +380,19 @@ async def _parts(path: str) -> AsyncIterator[AsyncIterator[BackupPart]]:
 
         async with aclosing(read_backup(read, total, path)) as parts:
             yield parts
+
+
+class _KeepingEnd(AsyncIterator[BackupPart]):
+    """Passes the parts of a backup on, and keeps its end."""
+
+    def __init__(self, parts: AsyncIterator[BackupPart]) -> None:
+        self._parts, self.end = parts, BackupEnd(0)
+
+    async def __anext__(self) -> BackupPart:
+        part = await anext(self._parts)
+        if isinstance(part, BackupEnd):
+            self.end = part
+        return part
 
 
 async def read_contents(path: str) -> Contents:
@@ -336,12 +415,13 @@ async def read_contents(path: str) -> Contents:
             raise StorageError("backup", path, text)
         async with _parts(path) as parts:
             head = await anext(parts)
-            copies = await verify(parts)
+            rest = _KeepingEnd(parts)
+            copies = await verify(rest)
     except OSError as error:
         raise StorageError("unreadable", path, error.strerror or str(error)) from None
     if not isinstance(head, BackupHead):
         raise StorageError("backup", path, "it does not begin as a backup does")
-    return Contents(path, head, tuple(copies), tail[-_DIGEST_BYTES:].hex(), total)
+    return Contents(path, head, tuple(copies), tail[-_DIGEST_BYTES:].hex(), total, rest.end.missing)
 
 
 async def make_cluster(
@@ -361,6 +441,11 @@ async def make_cluster(
             " of the old one cannot talk to it"
         )
     known = [copy.key.group_id for copy in contents.copies]
+    if contents.missing and not group_ids:
+        raise RefusedError(
+            f"the backup is incomplete: groups {list(contents.missing)} could not be copied. Use"
+            f" another backup, or name each group to restore with --group: it has groups {known}"
+        )
     if missing := sorted({*group_ids} - {*known}):
         raise RefusedError(f"group {missing[0]} is not in the backup, which has groups {known}")
     cluster_id = options.cluster

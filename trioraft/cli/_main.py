@@ -378,6 +378,7 @@ def _add_node_commands(commands: _Commands) -> None:
     quota.add_argument(
         "size", metavar="SIZE", nargs="?", type=_objects.parse_size, help="500MB, 2GiB, or none"
     )
+    add("mark-ready", _node.mark_ready, "let /health/ready pass although a group did not replay")
     add("snapshot", _node.take_snapshot, "have the node take a snapshot of a group now", group)
     for forget in (
         add("forget-node", _node.forget_node, "forget a node that is gone for good"),

@@ -509,6 +509,14 @@ async def _tell_progress(
                 told = cause
 
 
+async def mark_ready(options: Namespace) -> int:
+    async with connect(options) as connection:
+        await connection.call("mark-ready")
+        node_id = connection.node_id
+    text = f"the readiness of node {node_id} ignores the replay of its groups until its next start"
+    return tell(options, {"node": node_id}, [text])
+
+
 async def take_snapshot(options: Namespace) -> int:
     async with connect(options) as connection:
         index, term = await connection.call("snapshot", options.group)

@@ -141,6 +141,10 @@ class Leadership:
         """Make the error for a caller that comes after the replica has stopped."""
         return self._driver.stopped_error()
 
+    def why_members_stopped(self) -> str | None:
+        """See `Driver.why_members_stopped`."""
+        return self._driver.why_members_stopped()
+
     def refute(self, asked: LeaderChange) -> None:
         """Forget the leader as of `asked`, because it says that it leads no longer. No other node
         leads in that term, so the next leader comes as news from the core.
@@ -362,7 +366,8 @@ class Patience:
         if stage in known:
             return known[stage]
         if index > core.commit_index:
-            cause = why_not_committed(core, index, self._host.now())
+            stopped = self._leadership.why_members_stopped()
+            cause = stopped or why_not_committed(core, index, self._host.now())
         elif index > core.log.persisted_index:
             cause = "the disk is full" if not core.has_space else "a write does not end"
         else:
@@ -376,7 +381,7 @@ class Patience:
         """
         leader, now = self._core.leader, self._host.now()
         if leader is None or not self._core.hears_leader(now):
-            reason = why_no_leader(self._core, now)
+            reason = self._leadership.why_members_stopped() or why_no_leader(self._core, now)
             refusal = self._host.why_refused(self._core.configuration.members())
             return reason if refusal is None else f"{reason}; {refusal}"
         if leader != self._host.node_id and not self._host.reaches(leader):

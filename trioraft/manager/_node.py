@@ -453,7 +453,7 @@ class Router:
             ring: arranges that `waking.wake_some` is called soon.
         """
         self._node_id: Final = given.node_id
-        self._groups, self._find = hosting.running, hosting.find
+        self._groups, self._opened, self._find = hosting.running, hosting.opened, hosting.find
         self._has_group_with, self._key_of = hosting.has_group_with, hosting.key_of
         self.waking: Final = WakingLines(self._put_line, ring)
         self._peers, self._forwards, self._stores, self._book = peers, forwards, stores, book
@@ -688,7 +688,10 @@ class Router:
             )
             send(peer, (Envelope(key, answer),))
 
-        if group is None:
+        stopped = self._opened.get(key.group_id) if group is None else None
+        if stopped is not None and stopped.key == key and stopped.failure is not None:
+            RemoteToken(request, reply, ()).fail(stopped.driver.stopped_error())
+        elif group is None:
             RemoteToken(request, reply, ()).fail(
                 GroupNotFoundError(f"node {self._node_id} runs no {key}")
             )

@@ -356,6 +356,7 @@ METHODS: Final[dict[str, Method]] = {
     "transfer": Method(_transfer, "operate", of_group=True),
     "change-members": Method(_change_members, "operate", of_group=True),
     "snapshot": Method(_snapshot, "operate", of_group=True),
+    "mark-ready": Method(lambda manager: manager.mark_ready(), "operate"),
     "forget-node": Method(_forget_node, "operate"),
     "forget-store": Method(_forget_store, "operate"),
     "create-group": Method(_create_group, "operate"),

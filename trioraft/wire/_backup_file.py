@@ -15,6 +15,8 @@ the end of the group; then the end of the backup. A group may have no snapshot, 
   its last bytes (`is_whole`).
 - A backup that was interrupted can go on behind its last whole part: `BackupReader.continued`
   returns a writer in that state.
+- A backup that lacks groups which could not be copied lists them just before its end. Only such a
+  file has format version 2, so older releases read complete backups and reject incomplete ones.
 - A file may come from anywhere: lengths are checked before anything is allocated.
 
 The file has, in this order: the parts, `BackupWriter`, `BackupReader`.
@@ -40,7 +42,8 @@ from ._handshake import FRAME_BYTES_LIMIT
 from ._value import INCARNATION_MAX, checked_number, decode_strict
 
 BACKUP_VERSION: Final = 1
-"""The version of the format of a backup."""
+"""The version of the format of a complete backup."""
+_VERSION_INCOMPLETE: Final = 2
 
 CLASS_BYTES_MAX: Final = 255
 """The longest name of a machine's class, in UTF-8."""
@@ -65,6 +68,7 @@ class _Kind(IntEnum):
     ENTRIES = 4
     GROUP_END = 5
     END = 6
+    MISSING = 7
 
 
 @attrs.frozen
@@ -104,9 +108,11 @@ class GroupCopied:
 
 @attrs.frozen
 class BackupEnd:
-    """The backup is complete."""
+    """The backup was finished."""
 
     groups: int
+    missing: tuple[int, ...] = ()
+    """The ids of the groups that could not be copied."""
 
 
 BackupPart: TypeAlias = BackupHead | GroupCopy | bytes | tuple[Entry, ...] | GroupCopied | BackupEnd
@@ -164,6 +170,12 @@ class _Progress:
                 raise WireError(f"entry {entry} cannot follow {self.last}")
             self.last = entry.id
 
+    def last_part(self, listed: bytes) -> bytes:
+        """Return the body of the end, given that of the list of missing groups."""
+        whole = self.whole.copy()
+        whole.update(listed)
+        return _END.pack(_Kind.END, self.groups, whole.digest())
+
     def end(self) -> GroupCopy:
         copy, self.copy = self.copy, None
         if copy is None or (self.snapshot_bytes, self.last) != (copy.snapshot_bytes, copy.last):
@@ -181,8 +193,14 @@ class BackupWriter:
     def begin(self, head: BackupHead) -> bytes:
         body = _body(_Kind.HEAD, [head.cluster_id, head.node_id, head.time])
         self._progress.whole.update(body)
-        prefix = _PREFIX.pack(_MAGIC, BACKUP_VERSION, 0)[:_PREFIX_CHECKED]
-        return prefix + _LENGTH.pack(crc32(prefix)) + encode_frame([body])
+        return self.prefix(is_complete=True) + encode_frame([body])
+
+    @staticmethod
+    def prefix(*, is_complete: bool) -> bytes:
+        """Return the first bytes of a file. Write them again before `finish`."""
+        version = BACKUP_VERSION if is_complete else _VERSION_INCOMPLETE
+        prefix = _PREFIX.pack(_MAGIC, version, 0)[:_PREFIX_CHECKED]
+        return prefix + _LENGTH.pack(crc32(prefix))
 
     def begin_group(self, copy: GroupCopy) -> bytes:
         numbers = [*copy.key, *copy.snapshot, copy.snapshot_bytes]
@@ -211,11 +229,12 @@ class BackupWriter:
         self._progress.whole.update(body)
         return encode_frame([body])
 
-    def finish(self) -> bytes:
+    def finish(self, missing: Sequence[int] = ()) -> bytes:
         progress = self._progress
         if progress.copy is not None:
             raise InvariantError("a backup ends inside a group")
-        return encode_frame([_END.pack(_Kind.END, progress.groups, progress.whole.digest())])
+        listed = _body(_Kind.MISSING, list(missing)) if missing else b""
+        return (listed and encode_frame([listed])) + encode_frame([progress.last_part(listed)])
 
 
 def _body(kind: _Kind, fields: list[Any]) -> bytes:
@@ -236,6 +255,9 @@ class BackupReader:
         self.offset = 0
         """Where in the file the last whole part ends. What comes before the head is one with it."""
         self.is_finished = False
+        self.end_bytes = 0
+        """The size of the end and of the list of missing groups, once the end was read."""
+        self._listed = b""
 
     @property
     def looks_right(self) -> bool:
@@ -270,6 +292,9 @@ class BackupReader:
         while (body := self._frames.next_frame()) is not None:
             if self.is_finished:
                 raise WireError("something follows the end of the backup")
+            if body[0] == _Kind.MISSING and self.head is not None and not self._listed:
+                self._listed = body  # it counts together with the end
+                continue
             part = self._open(body)
             self.offset += FRAME_HEADER_SIZE + len(body)
             yield part
@@ -295,6 +320,8 @@ class BackupReader:
         kind, progress = body[0], self._progress
         if (kind == _Kind.HEAD) != (self.head is None):
             raise WireError("the head of a backup is not where it should be")
+        if self._listed and kind != _Kind.END:
+            raise WireError("the list of missing groups is not followed by the end")
         if kind in (_Kind.PIECE, _Kind.ENTRIES):
             if progress.copy is None:
                 raise WireError("a part of a group that has not begun")
@@ -323,12 +350,16 @@ class BackupReader:
             return GroupCopied(copy)
         if kind != _Kind.END:
             raise WireError(f"a part of the unknown kind {kind}")
-        if body != _END.pack(_Kind.END, progress.groups, progress.whole.digest()):
+        if body != progress.last_part(self._listed):
             raise WireError("the backup does not match its checksum")
         if progress.copy is not None:
             raise WireError("the backup ends inside a group")
-        self.is_finished = True
-        return BackupEnd(progress.groups)
+        listed = _fields(self._listed, 1, len(self._listed)) if self._listed else []
+        missing = tuple(checked_number(each, "the id of a missing group") for each in listed)
+        listed_bytes = FRAME_HEADER_SIZE + len(self._listed) if missing else 0
+        self.is_finished, self.end_bytes = True, listed_bytes + BACKUP_END_BYTES
+        self.offset += listed_bytes
+        return BackupEnd(progress.groups, missing)
 
 
 def _check_prefix(prefix: bytes) -> None:
@@ -337,10 +368,10 @@ def _check_prefix(prefix: bytes) -> None:
         raise WireError("this is no backup")
     if checksum != crc32(prefix[:_PREFIX_CHECKED]):
         raise WireError("the beginning does not match its checksum")
-    if version != BACKUP_VERSION:
+    if version not in (BACKUP_VERSION, _VERSION_INCOMPLETE):
         raise WireError(
             f"written by a later version of trioraft: format version {version}; this one reads"
-            f" version {BACKUP_VERSION}"
+            f" up to version {_VERSION_INCOMPLETE}"
         )
 
 
