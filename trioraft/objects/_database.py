@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import secrets
 import sqlite3
 import tempfile
@@ -339,6 +340,13 @@ class ReplicatedDatabase(Replicated, is_base=True):
     def _trioraft_import(self, token: str, size: int, replace: bool) -> None:
         with self._trioraft_database.writer.unguarded():
             _import.finish(self._trioraft_database, token, size, replace=replace)
+
+    def _trioraft_upgrade_level(self, version: int) -> int:
+        # At level 0, dropping a table deletes the rows that refer to it, also in a table rebuild.
+        scripts = (
+            self.schema.get(each, "") for each in range(self._trioraft.version + 1, version + 1)
+        )
+        return int(any(re.search(r"\bdrop\s+table\b", script, re.IGNORECASE) for script in scripts))
 
     def _trioraft_usage(self) -> tuple[int, int] | None:
         return self._trioraft_database.usage

@@ -230,7 +230,8 @@ class Replicated(StateMachine):
         counts. A member of which neither is known is not checked.
 
         Args:
-            force: upgrade even if a member is known to run older code.
+            force: upgrade even if a member is known to run older code, or an older trioraft keeps
+                the group from running a migration safely.
 
         Raises:
             VersionError: members run older code; the text names them. Nothing is in the log.
@@ -389,6 +390,10 @@ class Replicated(StateMachine):
             " `__init__` again, and rename or drop it with a @migration"
         )
         return [text]
+
+    def _trioraft_upgrade_level(self, version: int) -> int:
+        """Return the feature level below which an upgrade to `version` could lose data."""
+        return 0
 
     def _trioraft_set_level(self, level: int) -> None:
         self._trioraft.level = level

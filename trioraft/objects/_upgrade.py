@@ -49,6 +49,8 @@ async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
         return calls.version
     if not force:
         check_code_versions(name, version, await group.code_versions())
+        if (level := machine._trioraft_upgrade_level(version)) > calls.level:
+            await calls.require_level(group, level, f"{name}.upgrade")
     answer = await calls.carry_out(group, Call(UPGRADE, version, {FORCE: True} if force else {}))
     reached: int = open_answer(answer, machine.declared_errors, "upgrade", group.id)
     return reached

@@ -1,0 +1,109 @@
+"""``trioraft upgrade`` and ``trioraft quota``, against nodes on real sockets."""
+
+from __future__ import annotations
+
+import argparse
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+import trio
+
+import trioraft
+from tests.manager.cluster import Journal
+from tests.manager.test_code_versions import shop
+from trioraft.cli._objects import parse_size
+from trioraft.objects import Map
+
+from .kit import run
+
+FAST = trioraft.MultiRaftConfig(heartbeat_interval=0.05, election_timeout=0.5)
+
+
+@asynccontextmanager
+async def node(base, node_id, version):
+    """Run one of three nodes, with a plain state machine in group 1 and a `Shop` in group 2."""
+    addresses = {each: f"unix:{base}/{each}.sock" for each in (1, 2, 3)}
+    kind = shop(version)
+    async with trioraft.open_manager(
+        node_id=node_id,
+        cluster_id="test",
+        storage=trioraft.WalStorage(trioraft.StorageConfig(base_dir=f"{base}/{node_id}")),
+        transport=trioraft.TcpTransport(),
+        server=trioraft.RpcServerConfig(bind_addr=addresses[node_id]),
+        addresses=addresses,
+        config=FAST,
+        placement=trioraft.PlacementConfig(objects=[kind, Map], directory=[1, 2, 3]),
+    ) as manager:
+        await manager.add_group(1, Journal(), members={1, 2, 3})
+        await manager.add_group(2, kind(), members={1, 2, 3})
+        yield manager
+
+
+async def cli(base, *arguments):
+    return await trio.to_thread.run_sync(run, *arguments, "--node", f"unix:{base}/1.sock")
+
+
+async def test_a_deployment(tmp_path):
+    with trio.fail_after(100):
+        async with node(tmp_path, 2, 2) as two:
+            async with node(tmp_path, 1, 2), node(tmp_path, 3, 1):
+                placed = await two.create_group("acme", "Shop")
+                await two.get_group(2).machine.order()
+                ran = await cli(tmp_path, "upgrade", "--all")
+                assert ran.code == 1
+                assert ran.out.count("the code on node 3 is older") == 2
+                assert ran.out.endswith("0 groups upgraded, 2 failed\n")
+                members = (await cli(tmp_path, "members", "2", "--json")).document
+                assert [each["code_version"] for each in members["members"]] == [2, 2, 1]
+                assert "version 1 is in use" in (await cli(tmp_path, "members", "2")).out
+                status = (await cli(tmp_path, "status")).out
+                assert "nodes 1, 2: Python" in status
+                assert "versions Map 1, Shop 1" in status
+            async with node(tmp_path, 1, 2):
+                await two.get_group(2).machine.order()
+                ran = await cli(tmp_path, "upgrade", "2")
+                assert (ran.code, "the code on node 3 is unknown" in ran.out) == (1, True)
+                assert (await cli(tmp_path, "upgrade", "2", "--force")).code == 0
+                async with node(tmp_path, 3, 2) as three:
+                    for group_id in (2, placed.id):
+                        await three.get_group(group_id).machine.order()
+                    ran = await cli(tmp_path, "upgrade", "--all")
+                    assert (ran.code, ran.out.splitlines()) == (
+                        0,
+                        [
+                            "[1/3] group 1: has no versions, because it is not a replicated object",
+                            "[2/3] group 2: already at version 2",
+                            "[3/3] group acme: upgraded from version 1 to 2",
+                            "1 group upgraded",
+                        ],
+                    )
+                    await three.get_group(placed.id).machine.reset()
+
+
+async def test_a_quota_is_set_shown_and_removed(tmp_path):
+    with trio.fail_after(100):
+        async with AsyncExitStack() as stack:
+            one, *_ = [await stack.enter_async_context(node(tmp_path, n, 1)) for n in (1, 2, 3)]
+            placed = await one.create_group("2", Map)
+            store, name = one.open(placed.id, Map), f"id:{placed.id}"
+            assert f"write id:2 or {name}" in (await cli(tmp_path, "quota", "2", "1kB")).err
+            assert "only Map, Set, Queue" in (await cli(tmp_path, "quota", "id:2")).err
+            assert (await cli(tmp_path, "quota", name, "1kB", "--json")).document["limit"] == 1000
+            with pytest.raises(trioraft.QuotaExceededError):
+                await store.put("key", bytes(2000))
+            assert "has no quota" in (await cli(tmp_path, "quota", name, "none")).out
+            await store.put("key", bytes(2000))
+            assert (await cli(tmp_path, "upgrade")).code == 2
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"), [("512", 512), ("1.5GiB", 3 << 29), ("2 MB", 2_000_000), ("None", "none")]
+)
+def test_sizes(text, expected):
+    assert parse_size(text) == expected
+
+
+@pytest.mark.parametrize("text", ["", "0", "-1", "1.5", "5M", "1,000", "1e3", "٣", "9" * 19 + "TB"])
+def test_what_is_not_clearly_a_size_is_rejected(text):
+    with pytest.raises(argparse.ArgumentTypeError, match="is not a size"):
+        parse_size(text)

@@ -1,0 +1,76 @@
+"""The feature level of a database, which is stored with its state."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from unittest.mock import patch
+
+import pytest
+import trio
+
+import trioraft
+from trioraft.objects import ReplicatedDatabase, calls_of
+
+from .cluster import eventually
+
+REBUILD = """
+CREATE TABLE new (id INTEGER PRIMARY KEY, note TEXT);
+INSERT INTO new (id) SELECT id FROM parents;
+DROP TABLE parents;
+ALTER TABLE new RENAME TO parents;
+"""
+
+
+class Family(ReplicatedDatabase):
+    schema = {  # noqa: RUF012  # a class variable of the base class
+        1: """
+        CREATE TABLE parents (id INTEGER PRIMARY KEY);
+        CREATE TABLE children (parent REFERENCES parents ON DELETE CASCADE);
+        """,
+        2: REBUILD,
+    }
+
+    @trioraft.command
+    def add(self):
+        parent = self.db.execute("INSERT INTO parents (id) VALUES (NULL)").lastrowid
+        self.db.execute("INSERT INTO children VALUES (?)", (parent,))
+
+    @trioraft.query
+    def children(self):
+        return self.db.execute("SELECT count(*) FROM children").fetchone()[0]
+
+
+@asynccontextmanager
+async def node(base, network, node_id, members):
+    async with trioraft.open_manager(
+        node_id=node_id,
+        cluster_id="test",
+        storage=trioraft.WalStorage(trioraft.StorageConfig(base_dir=f"{base}/{node_id}")),
+        transport=trioraft.MemoryTransport(network),
+        addresses={each: f"node-{each}:1" for each in members},
+        config=trioraft.MultiRaftConfig(heartbeat_interval=0.05, election_timeout=0.5),
+    ) as manager:
+        yield await manager.add_group(1, Family(), members=members)
+
+
+async def test_a_table_rebuild_waits_for_level_1_and_keeps_the_children(tmp_path):
+    with trio.fail_after(60):
+        with patch("trioraft._features.FEATURE_LEVEL", 0):
+            async with node(tmp_path, trioraft.MemoryNetwork(), 1, {1}) as group:
+                await group.machine.add()
+                with pytest.raises(trioraft.VersionError, match="needs feature level 1"):
+                    await group.machine.upgrade()
+        async with node(tmp_path, trioraft.MemoryNetwork(), 1, {1}) as group:
+            assert await group.machine.upgrade() == 2
+            assert await group.machine.children() == 1
+
+
+async def test_a_restarted_database_knows_its_level_without_a_new_entry(tmp_path):
+    network = trioraft.MemoryNetwork()
+    with trio.fail_after(60):
+        async with node(tmp_path, network, 1, {1, 2}) as group, node(tmp_path, network, 2, {1, 2}):
+            await group.machine.add()
+            await group.read_barrier()
+        async with node(tmp_path, network, 1, {1, 2}) as group:
+            await eventually(lambda: group.status().feature_level == 1)
+            assert calls_of(group.machine).level == 1
