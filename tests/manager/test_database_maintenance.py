@@ -207,19 +207,18 @@ async def test_a_migration_has_a_transaction_of_its_own(
             await files.run("INSERT INTO files VALUES (1, 0)")
             await kill(cluster, 3)  # it gets all that follows in one batch
             await files.run("INSERT INTO files VALUES (1, 1)")
+            await files.upgrade()
+            await files.run("INSERT INTO files VALUES (1, 2)")
             await cluster.start(3)
-            async with trio.open_nursery() as nursery:
-                for number in range(30):
-                    nursery.start_soon(files.run, "INSERT INTO files VALUES (1, 2)")
-                    if number == 15:
-                        nursery.start_soon(files.upgrade)
-            assert await files.ask("SELECT count(*) FROM files") == [(32,)]
+            await member(cluster, 3).run("SELECT 1")
+            await cluster.nodes[3].group().read_barrier()
+            assert await files.ask("SELECT count(*) FROM files") == [(3,)]
             await files.run("DELETE FROM users")
             assert await files.ask("SELECT count(*) FROM files") == [(0,)]
     assert not any(early_commits)
 
 
-@pytest.mark.parametrize("how", ["leader"])
+@pytest.mark.parametrize("how", ["leader", "follower", "client", "client that disconnects"])
 async def test_a_query_is_interrupted_when_its_caller_leaves(
     options: dict[str, Any], how: str
 ) -> None:

@@ -242,6 +242,11 @@ class Node:
                 parent = TraceParent(request.incarnation, request.number, span)
                 self._transport.send_append_entries(peer, (Envelope(key, parent),))
             self._transport.send_append_entries(peer, (Envelope(key, request),))
+            if kind is RequestKind.QUERY and self._groups[key.group_id].machine.blocking:
+                send = self._transport.send_append_entries
+                self._forwards.cancel_later(
+                    peer, request, lambda cancel: send(peer, (Envelope(key, cancel),))
+                )
 
     def reaches(self, node_id: NodeId) -> bool:
         return _reaches(self._transport, node_id)
@@ -703,6 +708,12 @@ class Router:
             token = RemoteToken(
                 request, reply, group.machine.declared_errors, trio.current_time(), self._announcer
             )
+            if (
+                request.kind is RequestKind.QUERY
+                and group.machine.blocking
+                and not self._forwards.serve_query(peer, request, token)
+            ):
+                return
             with self._continued(peer, request):
                 group.hand_over(request.kind, request.payload, token, forwarded=True)
 

@@ -43,7 +43,7 @@ runs the body in `Replicated.query`.
   snapshot and as digests.
 - `_limits.py`: how deep values may nest, and the limits of feature level 0.
 
-Objects whose state is an SQLite database have `_database.py`, and `_sqlite.py` for the files.
+Objects whose state is an SQLite database have `_database.py`, and `_sqlite` for the SQLite side.
 
 The ready-made objects are replicated objects like those of users: `_collections.py`, `_lock.py` and
 `_queue.py`. `_quota.py` limits their size.
