@@ -170,7 +170,7 @@ class ChangeRefusedError(RaftError):
                                 says how both were begun, and the way out
     ``needs_joint``             more than one voter changes: a direct step could make two leaders
     ``no_voters_to_join_from``  a configuration without voters has no outgoing half
-    ``node_too_old``            the trioraft on a node does not support the group's feature level
+    ``node_too_old``            a node lacks the group's feature level, or its version of the class
     ``not_joint``               there is no joint configuration to leave
     ``removes_all_voters``      the group would have no voter left
     ``stale_expect``            the configuration is not the one that was expected: look at it, and

@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from trioraft import (
+    ChangeRefusedError,
     CommandFailedError,
     PlacementConfig,
     QueryFailedError,
@@ -168,3 +169,20 @@ async def test_a_new_group_starts_at_the_version_that_all_hosts_of_its_class_hav
         created = await client.create_group("acme", shop(3))
         await created.order()
         assert created.version_in_use == expected
+
+
+async def test_a_node_with_older_code_cannot_join_an_upgraded_group():
+    classes = {1: shop(2), 2: shop(1)}
+    with trio.fail_after(60):
+        async with running_cluster(
+            nodes=2, members=[1], machine_of=lambda node_id: classes[node_id]()
+        ) as cluster:
+            group = cluster.nodes[1].group()
+            await cluster.join(2)
+            await group.machine.upgrade()
+            await eventually(lambda: cluster.nodes[1].up._node.versions.of_node(2))
+            with pytest.raises(ChangeRefusedError, match="code on node 2 lacks the version"):
+                await group.change_membership(voters=[1, 2])
+            await deploy(cluster, classes, 2, shop(2))
+            await eventually(lambda: cluster.nodes[1].up.status().peers[2].live)
+            await group.change_membership(voters=[1, 2])

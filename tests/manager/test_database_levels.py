@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
 from contextlib import asynccontextmanager
+from typing import ClassVar
 from unittest.mock import patch
 
 import pytest
@@ -10,6 +12,7 @@ import trio
 
 import trioraft
 from trioraft.objects import ReplicatedDatabase, calls_of
+from trioraft.testing import LocalObject
 
 from .cluster import eventually
 
@@ -74,3 +77,55 @@ async def test_a_restarted_database_knows_its_level_without_a_new_entry(tmp_path
         async with node(tmp_path, network, 1, {1, 2}) as group:
             await eventually(lambda: group.status().feature_level == 1)
             assert calls_of(group.machine).level == 1
+
+
+async def test_a_failed_migration_stays_failed_when_a_corrected_script_replays_the_log(tmp_path):
+    broken = {**Family.schema, 2: "ALTER TABLE missing ADD COLUMN note"}
+    with trio.fail_after(60):
+        with patch.object(Family, "schema", broken):
+            async with node(tmp_path, trioraft.MemoryNetwork(), 1, {1}) as group:
+                with pytest.raises(trioraft.CommandFailedError, match="no such table"):
+                    await group.machine.upgrade()
+                await group.machine.add()
+        shutil.rmtree(group.machine.database_path.parent)
+        async with node(tmp_path, trioraft.MemoryNetwork(), 1, {1}) as group:
+            await group.machine.set_quota(1000)
+            assert group.machine.version_in_use == 1
+            assert await group.machine.upgrade() == 2
+            assert await group.machine.children() == 1
+            assert await group.machine.quota() == {"used": 32, "limit": 1000}
+
+
+def test_the_schema_may_be_set_on_the_instance(tmp_path):
+    class Late(Family):
+        schema: ClassVar = {}
+
+        def __init__(self):
+            super().__init__(tmp_path)
+            self.schema = Family.schema
+
+    local = LocalObject(Late())
+    assert local.call(local.object.children) == 0
+
+
+@pytest.mark.parametrize(
+    ("left_out", "expected"),
+    [
+        (" PRIMARY KEY", r"primary key of a \(id\)"),
+        (" NOT NULL", r"NOT NULL on a\.name"),
+        (" UNIQUE", r"UNIQUE on a \(name\)"),
+        (" ON DELETE CASCADE", r"foreign key from a\.up to a \(ON DELETE CASCADE\)"),
+    ],
+)
+async def test_an_import_cannot_drop_a_constraint(tmp_path, left_out, expected):
+    script = (
+        "CREATE TABLE a (id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE,"
+        " up REFERENCES a ON DELETE CASCADE);"
+    )
+    (tmp_path / "lax.sql").write_text(script.replace(left_out, ""))
+    (tmp_path / "same.sql").write_text(script.lower())
+    with trio.fail_after(60), patch.object(Family, "schema", {1: script}):
+        async with node(tmp_path, trioraft.MemoryNetwork(), 1, {1}) as group:
+            with pytest.raises(trioraft.CommandFailedError, match=expected):
+                await group.machine.import_file(tmp_path / "lax.sql")
+            await group.machine.import_file(tmp_path / "same.sql")

@@ -8,10 +8,10 @@ from unittest.mock import patch
 import pytest
 import trio
 
-from trioraft import ChangeRefusedError, GroupConfig, Replicated, VersionError, command
+from trioraft import ChangeRefusedError, GroupConfig, Replicated, VersionError, command, migration
 from trioraft._features import FEATURE_LEVEL
 from trioraft.manager._report import node_report
-from trioraft.objects import calls_of
+from trioraft.objects import Map, calls_of, library_method
 from trioraft.objects._methods import of_library
 
 from ..client.kit import connect
@@ -223,3 +223,34 @@ async def test_status_shows_the_software_of_each_node_and_warns_of_differences()
         texts = {problem["kind"]: problem["text"] for problem in report["problems"]}
         assert "on nodes 1, 3; 3.99.1 on node 2" in texts["sqlite-versions"]
         assert "3.98.2 on node 2" in texts["python-versions"]
+
+
+async def test_an_added_method_does_not_hide_that_of_a_mixin():
+    class Mixin(Replicated):
+        @command
+        def set_quota(self, text):
+            return text
+
+        def quota(self):
+            return "own"
+
+    class Both(Map, Mixin):
+        pass
+
+    async with nodes(nodes=1, new=[1], machine=Both) as cluster:
+        both = machine(cluster, 1)
+        assert (await both.set_quota("own"), both.quota()) == ("own", "own")
+        await both.put("key", bytes(100))
+        await library_method(both, "set_quota")(50)
+        assert "of the 50 bytes" in cluster.nodes[1].group().status().warnings[0]
+
+
+async def test_a_migration_waits_for_level_1():
+    class Migrating(Levels):
+        @migration(version=2)
+        def _forget(self):
+            self.seen = []
+
+    async with nodes(new=[1, 2], old=[3], machine=Migrating) as cluster:
+        with pytest.raises(VersionError, match="needs feature level 1"):
+            await machine(cluster, 1).upgrade()

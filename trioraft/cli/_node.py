@@ -105,7 +105,9 @@ def connect(
 
 
 @asynccontextmanager
-async def _at_leader(options: Namespace) -> AsyncIterator[tuple[Connection, Report]]:
+async def _at_leader(
+    options: Namespace, *, is_explaining: bool = False
+) -> AsyncIterator[tuple[Connection, Report]]:
     """Connect to the leader of a group, or to the node that was named if that does not work. The
     block gets the connection, and the report about the group.
     """
@@ -113,7 +115,9 @@ async def _at_leader(options: Namespace) -> AsyncIterator[tuple[Connection, Repo
         connection = await stack.enter_async_context(connect(options))
         report = await connection.call("group", options.group)
         leader = report["leader"]
-        if leader not in (None, connection.node_id):
+        # Only the node itself knows why its replica has stopped.
+        has_stopped = (report["trouble"] or {}).get("kind") == "stopped"
+        if leader not in (None, connection.node_id) and not (has_stopped and is_explaining):
             with suppress(RaftError):
                 nodes = (await connection.call("status"))["nodes"]
                 address = next((node["address"] for node in nodes if node["node"] == leader), None)
@@ -430,7 +434,7 @@ def _behind(last: int, index: int | None, at_most: str = "") -> str:
 
 
 async def explain(options: Namespace) -> int:
-    async with _at_leader(options) as (_, report):
+    async with _at_leader(options, is_explaining=True) as (_, report):
         trouble = report["trouble"]
     document = {"group": options.group, "trouble": trouble}
     return tell(options, document, [explain_text(report)], FOUND if trouble else WELL)

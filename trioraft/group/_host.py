@@ -210,6 +210,9 @@ class Host(Protocol):
     def older_nodes(self) -> Mapping[NodeId, int]:
         """The peers that announced a lower feature level than this node's, with that level."""
 
+    def with_older_code(self, group_id: GroupId, nodes: Iterable[NodeId]) -> list[NodeId]:
+        """Return those of `nodes` whose code is known to lack the version that a group uses."""
+
     async def code_versions(self, group_id: GroupId) -> dict[NodeId, int | None]:
         """Return the newest version in the code of each member of a group; None if unknown."""
 

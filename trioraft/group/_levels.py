@@ -30,11 +30,21 @@ from ._session_table import OWNERS_LEVEL, encode_level, without_owner
 class Levels:
     """The leader's side of one group's feature level. It is also the token of its own proposal."""
 
-    __slots__ = ("_applier", "_core", "_host", "_inbox", "_joining", "_proposed", "begun")
+    __slots__ = (
+        "_applier",
+        "_core",
+        "_group_id",
+        "_host",
+        "_inbox",
+        "_joining",
+        "_proposed",
+        "begun",
+    )
 
     def __init__(self, shared: Shared) -> None:
         self._core, self._applier = shared.core, shared.applier
         self._host, self._inbox = shared.host, shared.inbox
+        self._group_id = shared.key.group_id
         self._proposed: tuple[Term, int] = (0, 0)
         self.begun = 0.0
         self._joining: tuple[frozenset[NodeId], ...] = ()
@@ -107,11 +117,18 @@ class Levels:
         """Count the nodes of a membership change as members until `end_change`.
 
         Raises:
-            ChangeRefusedError: a node that would be added or promoted is too old, or may be.
+            ChangeRefusedError: a node that would be added or promoted has too old a trioraft or
+                application code, or may have.
         """
         added = target - self._core.configuration.voters
         if (rejection := self.rejection(added)) is not None:
             raise rejection
+        if older := self._host.with_older_code(self._group_id, added):
+            raise ChangeRefusedError(
+                "node_too_old",
+                f"the code on {name_nodes(older)} lacks the version that the group uses, so the"
+                " replica would stop: deploy the new code there first",
+            )
         if not self.is_known and not added.isdisjoint(self._host.older_nodes):
             text = f"node {self._host.node_id} has just been elected: retry"
             raise ChangeRefusedError("term_not_begun", text)

@@ -259,6 +259,10 @@ class Node:
                 return f"node {node_id} is not connected: {refusal}"
         return None
 
+    def with_older_code(self, group_id: GroupId, nodes: Iterable[NodeId]) -> list[NodeId]:
+        group = self._groups.get(group_id)
+        return [] if group is None else self.versions.older_than_in_use(group.machine, nodes)
+
     async def code_versions(self, group_id: GroupId) -> dict[NodeId, int | None]:
         group = self._groups.get(group_id)
         if group is None:

@@ -35,7 +35,17 @@ from .._paths import absolute_path
 from .._types import GroupId, Index
 from ..wire import encode_value
 from ._answers import add_reason, describe_failure, encode_error, encode_failure, is_refusal
-from ._methods import LIBRARY_PREFIX, UPGRADE, Call, Calls, checked, command, of_library, query
+from ._methods import (
+    LIBRARY_PREFIX,
+    TRIAL,
+    UPGRADE,
+    Call,
+    Calls,
+    checked,
+    command,
+    of_library,
+    query,
+)
 from ._quota import check_quota
 from ._replicated import Replicated
 from ._sqlite import _codes, _import, _level0, _quota, _scripts
@@ -343,10 +353,11 @@ class ReplicatedDatabase(Replicated, is_base=True):
 
     def _trioraft_upgrade_level(self, version: int) -> int:
         # At level 0, dropping a table deletes the rows that refer to it, also in a table rebuild.
-        scripts = (
-            self.schema.get(each, "") for each in range(self._trioraft.version + 1, version + 1)
-        )
+        scripts = _pending_scripts(self, version)
         return int(any(re.search(r"\bdrop\s+table\b", script, re.IGNORECASE) for script in scripts))
+
+    def _trioraft_migrates(self, version: int) -> bool:
+        return any(_pending_scripts(self, version))
 
     def _trioraft_usage(self) -> tuple[int, int] | None:
         return self._trioraft_database.usage
@@ -397,6 +408,8 @@ class ReplicatedDatabase(Replicated, is_base=True):
             answer = add_reason(answer, guard.denied)
         if (fault := guard.finish(is_kept=is_kept)) is not None:
             is_kept, answer = False, self._fail(command, context, fault)
+        if command.name == UPGRADE and TRIAL in command.arguments:
+            is_kept = False
         if is_kept and command.name == UPGRADE:
             database.set_version(self._trioraft.version)
         if (fault := database.end(keep=is_kept)) is not None:
@@ -437,7 +450,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
     @contextlib.contextmanager
     def _trioraft_alone(self, context: ApplyContext | None) -> Iterator[None]:
         database, is_kept = self._trioraft_database, False
-        database.open(self._trioraft.level)
+        _open(self)
         database.prepare(self._trioraft.level, is_alone=True)
         database.begin(0.0 if context is None else context.time)
         try:
@@ -468,8 +481,8 @@ class ReplicatedDatabase(Replicated, is_base=True):
         try:
             twin = reader.owner = reader.owner or self._make_reader(reader.db)
             with reader.lent(on_leave) as shown:
-                calls = self._trioraft
-                twin._trioraft.version, twin._trioraft.level = calls.version, calls.level
+                # The version of this object rises before the migration is committed.
+                twin._trioraft.version, twin._trioraft.level = reader.version, self._trioraft.level
                 return twin.query(query), shown
         finally:
             database.return_reader(reader)
@@ -483,7 +496,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
     # --- the state --------------------------------------------------------------------------------
 
     def stored_index(self) -> Index:
-        self._trioraft_database.open(self._trioraft.level)
+        _open(self)
         version = self._trioraft_database.version
         if version > self._trioraft_newest:
             raise VersionError(
@@ -524,6 +537,17 @@ def _inherit_options(cls: type[ReplicatedDatabase]) -> Options:
     inherited = [vars(base).get("_trioraft_options") for base in reversed(cls.__mro__[1:])]
     functions = [each for options in inherited if options for each in options.on_connect]
     return cls._trioraft_options._replace(on_connect=tuple(dict.fromkeys(functions)))
+
+
+def _pending_scripts(machine: ReplicatedDatabase, version: int) -> list[str]:
+    versions = range(machine._trioraft.version + 1, version + 1)
+    return [machine.schema.get(each, "") for each in versions]
+
+
+def _open(machine: ReplicatedDatabase) -> None:
+    # A subclass may set `schema` on the instance, after the `__init__` of its base.
+    machine._trioraft_database.script = machine.schema.get(1, "")
+    machine._trioraft_database.open(machine._trioraft.level)
 
 
 def _begin(machine: ReplicatedDatabase, command: Call, context: ApplyContext) -> None:

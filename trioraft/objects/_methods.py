@@ -52,7 +52,6 @@ from ._answers import (
     encode_failure,
     encode_result,
     encode_unknown,
-    is_refusal,
     is_result,
     is_unknown,
     open_answer,
@@ -604,18 +603,25 @@ class Calls:
             await self._mention_upgrade(error, group)
             raise
 
+    async def wait_level(self, group: ObjectGroup, level: int) -> bool:
+        """Return whether the group has a feature level, after a short wait if need be: this caller
+        may be behind, or a new leader about to raise it.
+        """
+        for attempt in range(_LEVEL_CHECKS):
+            if self.level >= level:
+                break
+            await trio.sleep(_LEVEL_INTERVAL if attempt else 0)
+            await group.insist(group.read_barrier)
+        return self.level >= level
+
     async def require_level(self, group: ObjectGroup, level: int, name: str) -> None:
-        """Wait a moment for the feature level that the method `name` needs: this caller may be
-        behind, or a new leader about to raise it.
+        """Check that the group has the feature level that the method `name` needs.
 
         Raises:
-            VersionError: the group stays below it.
+            VersionError: it stays below it.
         """
-        for _ in range(_LEVEL_CHECKS):
-            await group.insist(group.read_barrier)
-            if self.level >= level:
-                return
-            await trio.sleep(_LEVEL_INTERVAL)
+        if await self.wait_level(group, level):
+            return
         raise VersionError(
             f"{name}() needs feature level {level}, and group {group.id} is at level {self.level}."
             " The level rises once all members have connected to the leader with this version of"
@@ -641,12 +647,6 @@ class Calls:
         The commands of this process go in one session. If the group has forgotten the session, the
         commands that are in no log go in a new one.
         """
-        if call.name == UPGRADE and TRIAL not in call.arguments:
-            steps = self._machine._trioraft_migrations.steps
-            if any(self.version < version <= call.version for version, _ in steps):
-                trial = call._replace(arguments={**call.arguments, TRIAL: True})
-                if is_refusal(outcome := await self.carry_out(group, trial)):
-                    return outcome
         while True:  # noqa: ASYNC913  # each call waits for its answer
             if self._session is None:
                 self._session = group.begin_session()

@@ -51,6 +51,7 @@ class WithQuota(Replicated, is_base=True):
         """
         check_quota(bytes_max)
         self._trioraft.quota = bytes_max
+        self._trioraft_replaced()
 
     @of_library(1)
     @query
@@ -69,7 +70,8 @@ class WithQuota(Replicated, is_base=True):
         return None if limit is None else (used, limit)
 
     def _trioraft_replaced(self) -> None:
-        _used(self)  # count now, so that no later command has to visit all items
+        if self._trioraft.quota is not None:
+            _used(self)  # count now, for status and so that no later command has to
 
 
 def _counted(machine: WithQuota) -> list[SortedDict[Any, Any]]:
@@ -93,5 +95,5 @@ def check_room(machine: WithQuota, items: SortedDict[Any, Any], key: str, value:
     if growth > 0 and used + growth > limit:
         raise QuotaExceededError(
             f"group {machine.context.group_id} uses {used} of the {limit} bytes of its quota, and"
-            f" this write needs {growth} more: delete data, or raise the quota with set_quota()"
+            f" this write needs {growth} more: make room, or raise the quota with set_quota()"
         )

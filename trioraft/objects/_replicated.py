@@ -191,6 +191,7 @@ class Replicated(StateMachine):
         else:
             _check_names(cls)
             _check_shared(cls)
+            _prefer_mixins(cls)
         _check_errors(cls)
         cls._trioraft_methods = _find_methods(cls)
         cls._trioraft_migrations = find_migrations(cls, commands_of(cls).values())
@@ -392,8 +393,13 @@ class Replicated(StateMachine):
         return [text]
 
     def _trioraft_upgrade_level(self, version: int) -> int:
-        """Return the feature level below which an upgrade to `version` could lose data."""
-        return 0
+        """Return the feature level below which an upgrade to `version` is unsafe."""
+        return int(self._trioraft_migrates(version))  # code of level 0 runs no migrations
+
+    def _trioraft_migrates(self, version: int) -> bool:
+        """Whether an upgrade to `version` changes the state, and so may fail."""
+        steps = self._trioraft_migrations.steps
+        return any(self._trioraft.version < number <= version for number, _ in steps)
 
     def _trioraft_set_level(self, level: int) -> None:
         self._trioraft.level = level
@@ -600,6 +606,18 @@ def _find_methods(cls: type[Replicated]) -> dict[str, Command[..., Any] | Query[
             else:
                 methods.pop(name, None)
     return methods
+
+
+def _prefer_mixins(cls: type[Replicated]) -> None:
+    """Keep the methods that the library added to a released class from hiding those of a user's
+    class that follows it among the bases.
+    """
+    ours = [base for base in cls.__mro__ if "_trioraft_taken" in vars(base)]
+    for base in ours[:-1]:  # the last one is `Replicated`
+        for name in vars(base).keys() - vars(base)["_trioraft_taken"] - _OVERRIDABLE_OF_BASES:
+            first, *later = (each for each in cls.__mro__ if name in vars(each))
+            if not name.startswith("_") and first is base and later and later[0] not in ours:
+                setattr(cls, name, vars(later[0])[name])
 
 
 def _is_of_library(value: object) -> bool:

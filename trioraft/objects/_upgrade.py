@@ -10,7 +10,7 @@ import trio
 from .._errors import VersionError, name_nodes
 from .._types import NodeId
 from ._answers import open_answer
-from ._methods import UPGRADE, Call
+from ._methods import TRIAL, UPGRADE, Call
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -31,8 +31,8 @@ def check_code_versions(name: str, version: int, members: Mapping[NodeId, int | 
     if older:
         raise VersionError(
             f"{name} cannot be upgraded to version {version}: the code on {name_nodes(older)} is"
-            " older, and would stop. Deploy the new code there first, or pass force=True. Nothing"
-            " is in the log"
+            " older, and would stop. Deploy the new code there first; force=True upgrades all the"
+            " same. Nothing is in the log"
         )
 
 
@@ -51,6 +51,14 @@ async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
         check_code_versions(name, version, await group.code_versions())
         if (level := machine._trioraft_upgrade_level(version)) > calls.level:
             await calls.require_level(group, level, f"{name}.upgrade")
-    answer = await calls.carry_out(group, Call(UPGRADE, version, {FORCE: True} if force else {}))
-    reached: int = open_answer(answer, machine.declared_errors, "upgrade", group.id)
-    return reached
+
+    async def propose(**arguments: bool) -> int:
+        answer = await calls.carry_out(group, Call(UPGRADE, version, arguments))
+        reached: int = open_answer(answer, machine.declared_errors, "upgrade", group.id)
+        return reached
+
+    arguments = {FORCE: True} if force else {}
+    # Code of level 0 would take a trial for the upgrade itself.
+    if machine._trioraft_migrates(version) and await calls.wait_level(group, 1):
+        await propose(**arguments, **{TRIAL: True})
+    return await propose(**arguments)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 import zlib
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -172,10 +173,12 @@ def _adopt(database: Database, new: Connection) -> None:
     schema = Schema(new)
     if reserved := sorted(filter(is_reserved, schema.names)):
         raise ImportRejectedError(f"the name {reserved[0]} belongs to the library: rename it")
-    if missing := _missing(Schema(database.writer), schema):
+    if missing := _missing(Schema(database.writer), schema) or sorted(
+        _constraints(database.writer) - _constraints(new)
+    ):
         raise ImportRejectedError(
-            f"the file lacks {', '.join(missing)}, which version {database.version} of the schema"
-            " has: add that to the file, or import into a group of the file's version"
+            f"the file lacks {', '.join(missing)}, which the database has at version"
+            f" {database.version}: add that to the file, or import into a group of the file's version"
         )
     if database.guard.enforces_keys:
         _scripts.check_foreign_keys(new)
@@ -186,6 +189,40 @@ def _adopt(database: Database, new: Connection) -> None:
     if (usage := _quota.usage(new)) is not None and usage[0] > usage[1]:
         raise _quota.exceeded(*usage)
     new.commit()
+
+
+def _constraints(db: Connection) -> set[str]:
+    """Describe the constraints that SQLite can list, which are all but ``CHECK``."""
+    found = set[str]()
+    for table in Schema(db).tables:
+        name, argument = table.name.lower(), (table.name,)
+        key = list[str]()
+        for column, is_required, is_key in db.run(
+            'SELECT lower(name), "notnull", pk FROM pragma_table_xinfo(?) ORDER BY 1', argument
+        ):
+            if is_key:
+                key.append(column)
+            elif is_required:
+                found.add(f"NOT NULL on {name}.{column}")
+        if key:
+            found.add(f"the primary key of {name} ({', '.join(key)})")
+        unique = defaultdict[str, list[str]](list)
+        for index, column in db.run(
+            "SELECT list.name, lower(info.name) FROM pragma_index_list(?) AS list,"
+            " pragma_index_info(list.name) AS info WHERE list.\"unique\" AND origin != 'pk'"
+            " ORDER BY 2",
+            argument,
+        ):
+            unique[index].append(column or "an expression")
+        found.update(f"UNIQUE on {name} ({', '.join(each)})" for each in unique.values())
+        found.update(
+            f"the foreign key from {name}.{column} to {parent} (ON DELETE {action})"
+            for column, parent, action in db.run(
+                'SELECT lower("from"), lower("table"), on_delete FROM pragma_foreign_key_list(?)',
+                argument,
+            )
+        )
+    return found
 
 
 def _missing(wanted: Schema, found: Schema) -> list[str]:

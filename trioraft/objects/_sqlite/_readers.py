@@ -22,11 +22,11 @@ _NOT_IN_QUERIES: Final = frozenset(
 """Pragmas that would let a query change the file, or affect the commands."""
 
 
-def begin_reading(db: Connection) -> Index:
-    """Pin the state until the end of the transaction, and return the index that it shows."""
+def begin_reading(db: Connection) -> tuple[Index, int]:
+    """Pin the state until the end of the transaction. Return its index and its version."""
     db.run("BEGIN")
-    shown: Index = db.value("SELECT applied FROM trioraft_state")
-    return shown
+    shown, version = db.run("SELECT applied, version FROM trioraft_state").fetchone()
+    return shown, version
 
 
 class Reader(Rules):
@@ -40,6 +40,8 @@ class Reader(Rules):
         """Of the writer whose file and statistics this connection has."""
         self.owner: Any = None
         """What the caller keeps with the connection."""
+        self.version = 0
+        """Of the state that the present query sees."""
         self.is_spent = False
         """A query has changed the connection or was interrupted, so no other query may get it."""
         self._is_interrupted = False
@@ -57,7 +59,7 @@ class Reader(Rules):
         """
         db = self.db
         try:
-            shown = begin_reading(db)
+            shown, self.version = begin_reading(db)
             on_leave(self._interrupt)
             db.lend(self)
             yield shown

@@ -56,7 +56,7 @@ class Database:
         """
         self.given: Final = directory
         self.directory = directory or Path()
-        self.script: Final = script
+        self.script = script
         self.options: Final = options
         self.begins_anew = False
         """What is in the directory is of another incarnation of the group, and is removed."""
