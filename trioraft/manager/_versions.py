@@ -89,6 +89,12 @@ class CodeVersions:
             found[self._node_id] = newest_version(type(group.machine))
         return found
 
+    def older_than_in_use(self, machine: StateMachine, nodes: Iterable[NodeId]) -> list[NodeId]:
+        """Return those of `nodes` that have announced less than the version that `machine` uses."""
+        name = _name_of(type(machine))
+        in_use = machine.version_in_use if isinstance(machine, Replicated) else 0
+        return [each for each in nodes if self.of_node(each).get(name, in_use) < in_use]
+
     async def ask(
         self, group: RaftGroup, forward: Callable[[NodeId, Token], None]
     ) -> dict[NodeId, int | None]:
