@@ -436,8 +436,8 @@ class TcpTransport(MultiplexedTransport):
         )
         return parsed
 
-    def set_address(self, peer: NodeId, *addresses: str) -> None:
-        parsed = [self._parse(address) for address in addresses]
+    def set_address(self, peer: NodeId, address: str = "", *addresses: str) -> None:
+        parsed = [self._parse(each) for each in (address, *addresses)]
         self._reset_if_stopped()
         if peer in self._peers:
             self._peers[peer].move(parsed)
