@@ -229,7 +229,7 @@ def test_a_new_cluster_has_the_placed_groups_of_the_old_one(tmp_path: Path) -> N
                 while group.id in managers[2].group_ids:
                     await trio.sleep(0.1)
                 await managers[0].rebalance()
-                while group.id not in managers[2].group_ids:
+                while group.id not in managers[2].groups:
                     await trio.sleep(0.1)
                 assert await notes_of(managers[2], group.id).add("a note") == expected + 2
 

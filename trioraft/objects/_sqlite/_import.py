@@ -178,7 +178,7 @@ def _adopt(database: Database, new: Connection) -> None:
     ):
         raise ImportRejectedError(
             f"the file lacks {', '.join(missing)}, which the database has at version"
-            f" {database.version}: add that to the file, or import into a group of the file's version"
+            f" {database.version}: add that to the file, or use a group of the file's version"
         )
     if database.guard.enforces_keys:
         _scripts.check_foreign_keys(new)
