@@ -41,8 +41,6 @@ def compare(program: Program, record: Record, path: Path, counts: Counts) -> Dif
         for item in record.history:
             if isinstance(item, Contents):
                 oracle.contents(item)
-            elif item.kind == "vacuum":
-                oracle.vacuum()
             elif item.kind == "migration":
                 oracle.script(item)
             else:
@@ -72,13 +70,6 @@ class Oracle:
                         oracle=expected.get(part),
                     )
 
-    def vacuum(self) -> None:
-        """Like `ReplicatedDatabase.vacuum`, and unlike plain VACUUM, this keeps all rowids."""
-        with plain.connect(self.path) as db:
-            set_up(db)
-            db.execute("VACUUM INTO ?", (str(copy := self.path.with_suffix(".copy")),))
-        copy.replace(self.path)
-
     # --- schema[1] and migrations -----------------------------------------------------------------
 
     def script(self, call: Call) -> None:
@@ -97,7 +88,7 @@ class Oracle:
                     if found.is_rejection and (rule := find_rule(Evidence(db, where), found)):
                         self.counts["rejections"][rule.name] += 1
                         return
-                    _check_types_first(db, found)
+                    _match_early_checks(db, found)
                     db.execute(where.sql).fetchall()
                 if call.kind == "migration" and db.execute("PRAGMA foreign_key_check").fetchall():
                     raise sqlite3.IntegrityError(_ORPHAN.text)
@@ -213,7 +204,7 @@ class _Follower(Body):
                 return _adopt(found)
         elif not found.error and (rule := find_broken_rule(evidence)):
             raise Difference("not rejected", statement, rule=rule.name, replica=found)
-        _check_types_first(self.db, found)
+        _match_early_checks(self.db, found)
         try:
             expected = Outcome("", super().attempt(statement))
         except (sqlite3.Error, LookupError) as error:
@@ -232,14 +223,15 @@ def _adopt(outcome: Outcome) -> str:
     return outcome.text
 
 
-def _check_types_first(db: sqlite3.Connection, found: Outcome) -> None:
-    """If a replica reports a type error, give that error priority on the oracle, too.
+def _match_early_checks(db: sqlite3.Connection, found: Outcome) -> None:
+    """Give the oracle an empty trigger, if a replica reports an error that a trigger can bring out.
 
-    SQLite checks the types of a STRICT table before its other constraints only if the table has a
-    BEFORE INSERT trigger, and the library's guard adds one. The error ends the transaction, so the
-    empty trigger affects nothing else.
+    The library's guard adds BEFORE INSERT triggers. With one, SQLite checks the types of a STRICT
+    table before its other constraints, and notices an invalid foreign key that names the table.
+    Either error ends the transaction, so the trigger affects nothing else.
     """
-    if table := re.search(r"cannot store \w+ value in \w+ column (\w+)", found.text):
+    pattern = r'(?:cannot store \w+ value in \w+ column |key mismatch - "\w+" referencing ")(\w+)'
+    if table := re.search(pattern, found.text):
         with contextlib.suppress(sqlite3.OperationalError):  # it exists, or the table does not yet
             db.execute(f"CREATE TEMP TRIGGER early BEFORE INSERT ON {table[1]} BEGIN SELECT 1; END")
 

@@ -58,13 +58,19 @@ def run_with(fault: Mutant, *options: str) -> str:
             shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("*.pyc"))
         file = tree / "trioraft" / fault.path
         file.write_text(fault.apply(file.read_text()))
-        run = subprocess.run(
-            [sys.executable, "-m", "tests.sql_oracle", *options],
-            cwd=tree,
-            stdout=subprocess.PIPE,
-            text=True,
-            timeout=3600,
-            check=False,  # a failure is what is looked for
-        )
-    # A crash also has the status 1, and finds nothing.
-    return run.stdout if run.returncode == 1 and re.match(r"seed \d+: ", run.stdout) else ""
+        run = _run(tree, *options)
+    replay = re.search(r"^to replay: nox -s sql -- (.*)", run.stdout, re.MULTILINE)
+    # The failure is the fault's only if the same program passes without it.
+    is_found = replay and _run(ROOT, *replay[1].split(), "--no-shrink").returncode == 0
+    return run.stdout if is_found else ""
+
+
+def _run(tree: Path, *options: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-m", "tests.sql_oracle", *options],
+        cwd=tree,
+        stdout=subprocess.PIPE,
+        text=True,
+        timeout=3600,
+        check=False,  # a failure is what is looked for
+    )

@@ -157,9 +157,9 @@ class Body:
             except Exception as error:
                 self.outcomes.append(Outcome.of(error))
                 # After a type error, SQLite keeps or undoes the statement's earlier rows depending
-                # on how it has compiled the statement.
-                is_of_type = re.match("datatype mismatch|cannot store", str(error))
-                if is_of_type or not (statement.catch and isinstance(error, sqlite3.Error)):
+                # on how it has compiled the statement. So does noticing an invalid foreign key.
+                is_final = re.match("(datatype|foreign key) mismatch|cannot store", str(error))
+                if is_final or not (statement.catch and isinstance(error, sqlite3.Error)):
                     raise
         return [str(outcome) for outcome in self.outcomes]
 

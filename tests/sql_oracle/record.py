@@ -12,7 +12,7 @@ from .program import Method, Outcome
 
 @attrs.define
 class Call:
-    kind: Literal["schema", "migration", "command", "query", "vacuum"]
+    kind: Literal["schema", "migration", "command", "query"]
     method: Method
     number: int = 0
     outcome: Outcome = Outcome("", "")  # noqa: RUF009  # immutable

@@ -159,7 +159,6 @@ class Group:
                 await self.pick(node)[0].snapshot()
             case Event("vacuum", node):
                 await self.pick(node)[1].vacuum()
-                self.record.history.append(Call("vacuum", ()))
             case Event("lead", node):
                 await self.settle()
                 with contextlib.suppress(trioraft.TransferRefusedError):

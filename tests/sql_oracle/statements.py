@@ -359,7 +359,7 @@ class Writer:
         """The procedure of https://sqlite.org/lang_altertable.html#otheralter."""
         table, new = self.table(), self.name("t")
         definition = table.sql[table.sql.find("(") :]
-        if self.chance(0.4) and len(table.columns) > 1:
+        if not table.sql or (self.chance(0.4) and len(table.columns) > 1):
             definition = self.definition(table.name, table.columns)
         # Views and triggers that name the table would be invalid while it is gone.
         dependent = [
