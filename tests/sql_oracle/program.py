@@ -70,9 +70,7 @@ class Migration:
 
     @property
     def method(self) -> Method:
-        """The statements one by one. SQLite stores a comment at the end in some definitions."""
-        last = [each + self.ending for each in self.statements[-1:]]
-        return tuple(map(Statement, [*self.statements[:-1], *last]))
+        return tuple(map(Statement, self.statements))
 
 
 @attrs.frozen
