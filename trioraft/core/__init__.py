@@ -65,6 +65,7 @@ from ._configuration import (
     encode_configuration as encode_configuration,
     has_quorum as has_quorum,
 )
+from ._deprecated import Terms as Terms
 from ._election import (
     age_of as age_of,
     why_behind as why_behind,

@@ -43,6 +43,7 @@ import attrs
 from .._errors import InvariantError
 from .._types import NEVER, NOTHING, EntryId, Index, Millis, Term
 from ._configuration import Configuration
+from ._deprecated import DeprecatedDurableMembers, merge_outline
 from ._events import HardState
 from ._messages import CONFIGURATION, Entry, configuration_in, outline_of
 from ._outline import Outline
@@ -626,7 +627,7 @@ class Log:
 
 
 @attrs.frozen(kw_only=True)
-class Durable:
+class Durable(DeprecatedDurableMembers):
     """What a replica finds on its disk when it starts."""
 
     hard_state: HardState = HardState()
@@ -660,6 +661,18 @@ class Durable:
 
     commit: Index = 0
     """Known to be committed: a hint, which may be too low."""
+
+    # The arguments `terms` and `configurations`, which `outline` has replaced.
+    _terms: Outline | None = attrs.field(default=None, kw_only=True, eq=False, repr=False)
+    _configurations: Sequence[tuple[Index, Configuration]] | None = attrs.field(
+        default=None, kw_only=True, eq=False, repr=False
+    )
+
+    def __attrs_post_init__(self) -> None:
+        if self._terms is not None or self._configurations is not None:
+            outline = merge_outline(self._terms or self.outline, self._configurations)
+            for name, value in (("outline", outline), ("_terms", None), ("_configurations", None)):
+                object.__setattr__(self, name, value)
 
 
 def open_log(first: Configuration, durable: Durable, applied: Index) -> Log:

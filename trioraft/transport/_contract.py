@@ -37,6 +37,7 @@ from .._errors import ConfigError
 from .._types import NodeId
 from ..wire import Ask, Envelope, Pulse, Settings
 from ._config import parse_address
+from ._deprecated import adapt_subclass
 from ._tls import Credentials
 
 
@@ -212,6 +213,10 @@ class MultiplexedTransport(ABC):
     raise because a peer is away.
     """
 
+    def __init_subclass__(cls, **arguments: Any) -> None:
+        super().__init_subclass__(**arguments)
+        adapt_subclass(cls)
+
     def use_tls(self, credentials: Credentials | None) -> None:
         """Encrypt from now on, and show these certificates; None: do not. `open_manager` calls this
         first of all. A transport that cannot encrypt need not have this method.
@@ -250,12 +255,13 @@ class MultiplexedTransport(ABC):
         return str(parse_address(address))
 
     @abstractmethod
-    def set_address(self, peer: NodeId, *addresses: str) -> None:
+    def set_address(self, peer: NodeId, address: str = "", *addresses: str) -> None:
         """Add a peer, or move it: connections to another address than the first one are closed, and
         the first one is dialled. Does nothing if the peer has these addresses already.
 
         Args:
-            addresses: at least one. After each failed attempt the next one is dialled, in turn.
+            address: the first one. It is required.
+            addresses: further ones. After each failed attempt the next one is dialled, in turn.
 
         Raises:
             ConfigError: an address has no form that this transport knows, or this transport may not

@@ -42,6 +42,7 @@ from .._types import NodeId
 from ..wire import FRAME_HEADER_SIZE, BodyKind
 from ._config import Address, RpcServerConfig, TcpTransportConfig
 from ._contract import Identity, MultiplexedTransport, Receiver, Service
+from ._deprecated import DeprecatedNetworkMembers, DeprecatedTransportMembers
 from ._server import RpcServer
 from ._tcp import TcpTransport
 from ._tls import Credentials
@@ -159,17 +160,27 @@ class Weather:
     loss: float = 0.0
 
 
-class MemoryNetwork:
+class MemoryNetwork(DeprecatedNetworkMembers):
     """Joins the memory transports of several nodes, and does to their connections what a test asks
     for.
     """
 
-    def __init__(self, random: random_module.Random | None = None) -> None:
+    def __init__(
+        self,
+        random: random_module.Random | None = None,
+        *,
+        codec: bool = True,
+        queue_bytes_max: int = 32 << 20,
+    ) -> None:
         """
         Args:
             random: draws losses and delays, and the waits of the transports between two attempts to
                 dial a peer.
+            codec: deprecated, and without effect: messages are always encoded.
+            queue_bytes_max: deprecated: the limit of the queues of transports that have no
+                `TcpTransportConfig` of their own.
         """
+        self.codec, self.queue_bytes_max = codec, queue_bytes_max
         self.random = random if random is not None else random_module.Random(0)
         self._nodes: dict[NodeId, MemoryTransport] = {}
         self.names: dict[str, NodeId] = {}
@@ -341,7 +352,7 @@ class _Served:
     service: Service | None
 
 
-class MemoryTransport(TcpTransport):
+class MemoryTransport(TcpTransport, DeprecatedTransportMembers):
     """A `TcpTransport` on a `MemoryNetwork`. It also accepts the connections of its peers, so the
     node needs no listener.
 
@@ -350,6 +361,10 @@ class MemoryTransport(TcpTransport):
     """
 
     def __init__(self, network: MemoryNetwork, config: TcpTransportConfig | None = None) -> None:
+        if config is None:
+            config = TcpTransportConfig(
+                queue_bytes_max=min(max(network.queue_bytes_max, 1024), 1 << 30)
+            )
         super().__init__(config, network.random, open_stream=self._dial)
         self.node_id: NodeId = 0
         self.life = trio.CancelScope()
@@ -405,8 +420,8 @@ class MemoryTransport(TcpTransport):
     def check_address(self, address: str) -> str:
         return address
 
-    def set_address(self, peer: NodeId, *addresses: str) -> None:
-        self._network.names.update(dict.fromkeys(addresses, peer))
+    def set_address(self, peer: NodeId, address: str = "", *addresses: str) -> None:
+        self._network.names.update(dict.fromkeys((address, *addresses), peer))
         super().set_address(peer, str(_address_of(peer)))
 
     async def _dial(self, address: Address) -> trio.abc.Stream:
