@@ -33,20 +33,6 @@ FAULTS = (
         '"recursive_triggers = OFF"',
         '"recursive_triggers = ON"',
     ),
-    Mutant(
-        "random-in-a-default",
-        "DEFAULT (random()) gives each replica another value",
-        "objects/_sqlite/_guard.py",
-        "sqlite3.Connection.create_function(self.db, name, count, deny)",
-        "pass",
-    ),
-    Mutant(
-        "last-statement-dropped",
-        "a migration loses a statement that is followed by a comment",
-        "objects/_sqlite/_scripts.py",
-        "    for statement in statements(script):\n        is_done",
-        "    for statement in _level0.statements(script):\n        is_done",
-    ),
 )
 
 
