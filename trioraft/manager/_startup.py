@@ -36,10 +36,15 @@ if TYPE_CHECKING:
 # In election timeouts without progress.
 PATIENCE: Final = 10
 """For groups without a leader, and for groups on the disk that wait for `add_group`."""
-_WAKING: Final = 2
-"""For groups on the disk that a message from a peer would open."""
 _WAKING_MAX: Final = 60
-"""The same, counted from the first contact with a peer. Ordinary requests keep opening groups."""
+"""For groups on the disk that a peer would open, counted from the first contact with a peer.
+Ordinary requests keep opening groups.
+"""
+
+_WAKING_HEARTBEATS: Final = 5
+"""A live peer names the groups that it leads in its next node heartbeats, which opens them. So no
+more are expected after so many intervals without a new peer or a newly opened group.
+"""
 
 _REQUESTS_AT_ONCE: Final = 1024
 
@@ -67,7 +72,7 @@ class Startup(Instrument):
         self._to_ask: dict[GroupId, None] = {}
         self._has_requests = trio.Event()
         self._moved_at = host.now()
-        self._met_at = NEVER
+        self._met_at = self._woken_at = NEVER
         host.announcer.add(self)
 
     def override(self) -> None:
@@ -82,7 +87,7 @@ class Startup(Instrument):
         self.stopped.discard(group.id)
         if not self._is_over:
             self._targets[group.id] = _UNKNOWN if group.driver.core.log.last_index else _NEW
-            self._moved_at = self._host.now()
+            self._moved_at = self._woken_at = self._host.now()
 
     def not_opened(self, group_id: GroupId, error: BaseException) -> None:
         """Note that a group on the disk could not be opened."""
@@ -95,7 +100,7 @@ class Startup(Instrument):
 
     def on_event(self, event: Event) -> None:
         if isinstance(event, PeerLiveness) and event.live:
-            self._moved_at = self._host.now()
+            self._moved_at = self._woken_at = self._host.now()
             self._met_at = min(self._met_at, self._moved_at)
         if not isinstance(event, RoleChanged | GroupFailed) or event.group_id not in self._targets:
             return
@@ -201,9 +206,10 @@ class Startup(Instrument):
     def _why_not_opened(self) -> str | None:
         if not self._is_within(PATIENCE, self._moved_at):
             return None
+        interval = self._host.timing.heartbeat_interval
         may_wake = (
             self._met_at != NEVER
-            and self._is_within(_WAKING, self._moved_at)
+            and self._host.now() < self._woken_at + _WAKING_HEARTBEATS * interval
             and self._is_within(_WAKING_MAX, self._met_at)
         )
         hosting = self._hosting
