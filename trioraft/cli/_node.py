@@ -184,7 +184,6 @@ def status_lines(report: Report) -> Iterator[str]:
     ]
     yield from table(("node", "state", "leads", "address"), rows)
     yield ""
-    yield from _software_lines(report["nodes"])
     groups, disk, latency = report["groups"], report["disk"], report["latency"]
     leaderless = groups["without_leader"]
     yield (
@@ -197,6 +196,7 @@ def status_lines(report: Report) -> Iterator[str]:
             f"{name} {lasting(latency[name]['median'])}" for name in ("disk", "majority", "machine")
         )
         yield f"a write    {stages}"
+    yield from _software_lines(report["nodes"])
     for move in report["snapshots"]:
         direction = "to" if move["is_sent"] else "from"
         done = f"{size(move['done'])} of {size(move['size'])}"
