@@ -114,7 +114,7 @@ def test_the_schema_may_be_set_on_the_instance(tmp_path):
         (" PRIMARY KEY", r"primary key of a \(id\)"),
         (" NOT NULL", r"NOT NULL on a\.name"),
         (" UNIQUE", r"UNIQUE on a \(name\)"),
-        (" ON DELETE CASCADE", r"foreign key from a\.up to a \(ON DELETE CASCADE\)"),
+        (" ON DELETE CASCADE", r"foreign key from a\.up to a with the action CASCADE"),
     ],
 )
 async def test_an_import_cannot_drop_a_constraint(tmp_path, left_out, expected):

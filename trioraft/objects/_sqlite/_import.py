@@ -216,7 +216,7 @@ def _constraints(db: Connection) -> set[str]:
             unique[index].append(column or "an expression")
         found.update(f"UNIQUE on {name} ({', '.join(each)})" for each in unique.values())
         found.update(
-            f"the foreign key from {name}.{column} to {parent} (ON DELETE {action})"
+            f"the foreign key from {name}.{column} to {parent} with the action {action}"
             for column, parent, action in db.run(
                 'SELECT lower("from"), lower("table"), on_delete FROM pragma_foreign_key_list(?)',
                 argument,
