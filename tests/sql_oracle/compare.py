@@ -158,7 +158,8 @@ class Oracle:
         except (sqlite3.Error, LookupError) as error:
             return Outcome.of(error)
         try:
-            db.execute("COMMIT")
+            # A query has nothing to commit, and COMMIT would repeat a corruption error.
+            db.execute("ROLLBACK" if call.kind == "query" else "COMMIT")
         except sqlite3.Error as error:
             self.counts["errors"][f"{error.sqlite_errorname} at COMMIT"] += 1
             return Outcome.of(error)

@@ -186,7 +186,9 @@ class Body:
                 return cursor.fetchone()
             case "all":
                 cursor = self.db.execute(statement.sql, statement.parameters)
-                return cursor.fetchall(), cursor.rowcount, cursor.lastrowid if has_counters else 0
+                # Beside an open cursor, plain FTS5 can leave the rowid of a shadow table there.
+                has_rowid = has_counters and not (self.cursors and statement.sql[:6] == "DELETE")
+                return cursor.fetchall(), cursor.rowcount, cursor.lastrowid if has_rowid else 0
 
 
 def set_up(db: sqlite3.Connection) -> None:
