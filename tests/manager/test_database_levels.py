@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import shutil
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import ClassVar
 from unittest.mock import patch
 
@@ -129,3 +131,19 @@ async def test_an_import_cannot_drop_a_constraint(tmp_path, left_out, expected):
             with pytest.raises(trioraft.CommandFailedError, match=expected):
                 await group.machine.import_file(tmp_path / "lax.sql")
             await group.machine.import_file(tmp_path / "same.sql")
+
+
+async def test_a_database_that_is_no_longer_used_closes_its_files(tmp_path):
+    def open_files():
+        links = Path("/proc/self/fd").iterdir()
+        return [link for link in links if str(link.resolve()).startswith(str(tmp_path))]
+
+    with trio.fail_after(60):
+        async with node(tmp_path, trioraft.MemoryNetwork(), 1, {1}) as group:
+            await group.machine.add()
+            assert await group.machine.children() == 1
+            assert open_files()
+    del group
+    for _ in range(2):  # the first pass frees the cycle that holds the connections
+        gc.collect()
+    assert open_files() == []

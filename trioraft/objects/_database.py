@@ -508,6 +508,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
 
     def store_state(self, index: Index, sessions: Sequence[bytes], *, replace: bool) -> None:
         self._trioraft_batch.clear()
+        self._trioraft_database.guard.drop_errors()
         try:
             self._trioraft_database.store(index, sessions, self._trioraft.level, replace=replace)
         except BaseException:

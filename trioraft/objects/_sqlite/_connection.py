@@ -242,6 +242,10 @@ class Connection(sqlite3.Connection):
         """What the functions and collations of `Options.on_connect` have raised."""
 
     def __del__(self) -> None:
+        self.dispose()
+
+    def dispose(self) -> None:
+        """Close the connection in any state, from a finalizer."""
         # At the end of the interpreter, the names of modules may be gone.
         try:
             if self.locks is not None:

@@ -202,10 +202,14 @@ class Guard(Rules):
         self.forget()
         self.clock.now, self.clock.was_read = now, False
         self.denied, self._local, self.is_exhausted = "", None, False
-        self._excused.clear()
-        self.db.failures.clear()
+        self.drop_errors()
         self.ledger.begin()
         self.db.lend(self)
+
+    def drop_errors(self) -> None:
+        """Forget the last command's errors, whose tracebacks keep the replicated object alive."""
+        self._excused.clear()
+        self.db.failures.clear()
 
     def forget(self) -> None:
         """Reset last_insert_rowid() and changes(), so that they do not show the last command."""

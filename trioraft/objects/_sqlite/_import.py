@@ -141,7 +141,7 @@ def finish(database: Database, token: str, size: int, *, replace: bool) -> None:
     try:
         with contextlib.closing(connect(part)) as new:
             _adopt(database, new)
-    except BaseException as error:
+    except BaseException as error:  # noqa: ASYNC103  # runs in a thread, not in a task
         _files.create(part).unlink()
         # The pieces had their checksums, so the caller's file was corrupt, and not this disk.
         if _codes.code_of(error) & 0xFF not in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:

@@ -79,6 +79,12 @@ class Database:
         self._size = 0  # at the last commit, if the file has auto_vacuum
         self._lacks_statement = False
 
+    def __del__(self) -> None:
+        # The writer's SQL functions refer to its guard, and the guard to the writer. The garbage
+        # collector cannot see that cycle, so without this a removed group would keep its files.
+        if self._level >= 0:
+            self.writer.dispose()
+
     @property
     def path(self) -> Path:
         """The present file."""
