@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import shutil
+import sqlite3
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import ClassVar
@@ -147,3 +149,16 @@ async def test_a_database_that_is_no_longer_used_closes_its_files(tmp_path):
     for _ in range(2):  # the first pass frees the cycle that holds the connections
         gc.collect()
     assert open_files() == []
+
+
+async def test_a_generated_value_of_another_type_does_not_prevent_snapshots(tmp_path):
+    script = "CREATE TABLE t (a ANY, b INT AS (a) VIRTUAL) STRICT; INSERT INTO t VALUES ('text');"
+    with contextlib.closing(sqlite3.connect(":memory:")) as plain:
+        try:
+            plain.executescript(script)
+        except sqlite3.IntegrityError:
+            pytest.skip("this version of SQLite rejects such a row")
+    with trio.fail_after(60), patch.object(Family, "schema", {1: script}):
+        async with node(tmp_path, trioraft.MemoryNetwork(), 1, {1}) as group:
+            await group.machine.analyze()
+            assert (await group.snapshot()).index > 0

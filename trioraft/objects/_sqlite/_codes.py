@@ -86,9 +86,22 @@ def check_pages(db: Connection) -> None:
     finally:
         db.run("PRAGMA ignore_check_constraints = OFF")
     for (found,) in findings:
+        # SQLite accepts rows whose generated column has the wrong type, and then reports them.
+        _, is_of_a_value, column = found.partition(" value in ")
+        if is_of_a_value and column in _generated_columns(db):
+            continue
         # From 3.44 on, SQLite compares FTS4 with external content, which statements can change.
         if not found.startswith("malformed inverted index for FTS4"):
             _check(found)
+
+
+def _generated_columns(db: Connection) -> set[str]:
+    """Return the generated columns of all ordinary tables, as ``table.column``."""
+    rows = db.run(
+        "SELECT m.name || '.' || c.name FROM sqlite_master AS m, pragma_table_xinfo(m.name) AS c"
+        " WHERE m.type = 'table' AND m.rootpage > 0 AND c.hidden IN (2, 3)"
+    )
+    return {name for (name,) in rows}
 
 
 def _check(found: str) -> None:
