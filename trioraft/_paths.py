@@ -22,7 +22,7 @@ def expand_home(path: object, name: str = "the path") -> str:
     if not isinstance(text, str) or not text or "\0" in text:
         raise ConfigError(f"{name} must be a file system path, not {repr_of(path)}")
     # Not `Path.expanduser`: `Path` drops the "./" with which users protect a literal "~".
-    expanded = os.path.expanduser(text)  # noqa: PTH111
+    expanded = os.path.expanduser(text)  # noqa: PTH111  # `Path` raises for an unknown user
     if expanded.startswith("~"):
         raise ConfigError(
             f"{name} is {text!r}, but the home directory for {text.partition('/')[0]!r} is unknown:"

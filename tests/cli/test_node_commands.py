@@ -152,7 +152,7 @@ def test_top_ends_by_an_interrupt(here: dict[int, str]) -> None:
         (("status", "--node", "nowhere"), "'nowhere' is no address"),
         (("status", "--node", "127.0.0.1:1"), "127.0.0.1:1 cannot be reached: Connection refused"),
         (("status", "--node", "unix:/no/such"), "unix:/no/such cannot be reached: No such file"),
-        (("change-members", "7", "--voters", "a"), "'a' is no list of node ids, such as 1,2,4"),
+        (("change-members", "7", "--voters", "a"), "'a' is not a list of node ids, such as 1,2,4"),
         (("top", "--interval", "nan"), "'nan' is no time from 0 to 86400 seconds"),
         (("change-members", "7", "--add", "x"), "'x' is not NODE=..., such as 4=10.0.0.4:5001"),
         (("change-members", "7", "--add", "4="), "'4=' is not NODE=..."),

@@ -109,7 +109,7 @@ ODD += [(), [1], ("a", 1), [("a", 0, 1)], {math.nan: 1, None: 2}, nested(56)]
 
 @pytest.mark.parametrize("make", [Map, Set, Queue, Counter, Lock, Election, lambda: Semaphore(2)])
 def test_no_argument_of_a_raw_client_stops_or_splits_a_built_in_object(make: Any) -> None:
-    """One replica goes on from snapshots, and must agree with the one that never restarts."""
+    """One replica resumes from snapshots, and must agree with the one that never restarts."""
     rng, machine, other = random.Random(0), make(), make()
     methods = [*commands_of(type(machine)).values()]
     usual = {"key": "a" if make is Map else 5, "ttl": 9.0, "lease": 9.0, "delay": 0, "overdue": []}

@@ -48,7 +48,7 @@ def node_ids(text: str) -> list[NodeId]:
         return [int(part) for part in text.split(",")] if text else []
     except ValueError:
         raise argparse.ArgumentTypeError(
-            f"{text!r} is no list of node ids, such as 1,2,4"
+            f"{text!r} is not a list of node ids, such as 1,2,4"
         ) from None
 
 
