@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 import re
@@ -19,7 +20,7 @@ from trioraft import CommandFailedError, ConfigError, QuotaExceededError, Storag
 from trioraft.objects import command, query
 from trioraft.objects._answers import open_answer
 from trioraft.objects._methods import UPGRADE, Call
-from trioraft.objects._sqlite import _codes
+from trioraft.objects._sqlite import _codes, _in_memory
 
 from .test_database import Orders, Replica, photograph
 
@@ -114,6 +115,11 @@ STOPPERS: list[tuple[str, list[str], str]] = [
         ],
         "full",
     ),
+    (
+        "run",
+        [f"INSERT INTO counted VALUES ({LAST}, 1), (NULL, 2), (NULL, abs(-{LAST} - 1))"],
+        "full",
+    ),
     ("run", ["DELETE FROM search WHERE rowid = 1"], "malformed"),
     ("run", ["INSERT INTO a VALUES (1)", "RELEASE TRIORAFT"], "(?i)trioraft"),
     ("run", ["INSERT INTO late VALUES (99)"], "FOREIGN KEY constraint failed"),
@@ -187,6 +193,30 @@ def test_a_full_disk_is_never_a_result(tmp_path: Path) -> None:
         pytest.skip("this user cannot mount a small file system")
     program = [sys.executable, "-c", FULL_DISK, tmp_path]
     subprocess.run([*mount, tmp_path, *program], cwd=ROOT, check=True, timeout=60)
+
+
+def test_a_first_script_that_exhausts_a_sequence_is_rejected(tmp_path):
+    with pytest.raises(ConfigError, match=r"schema\[1\].*full"):
+        start(tmp_path / "a", f"{FAULTY} INSERT INTO counted (id) VALUES ({LAST}), (NULL)")
+
+
+def test_the_second_run_after_full_has_a_memory_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(_in_memory, "BYTES_MAX", 1 << 20)
+    replica = start(tmp_path / "a", FAULTY)
+    rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n LIMIT 200)"
+    statements = (
+        f"{rows} INSERT INTO a SELECT zeroblob(300000) FROM n",
+        f"INSERT INTO counted (id) VALUES ({LAST}), (NULL)",
+    )
+    sizes = itertools.count(step=100_000)  # the allocator may reuse memory that is resident already
+    monkeypatch.setattr(_in_memory, "resident_bytes", lambda: next(sizes))
+    with pytest.raises(StorageError, match="no space"):
+        replica.do("run", *statements)
+    monkeypatch.undo()
+    replica.applied = 0
+    with pytest.raises(CommandFailedError, match="full"):
+        replica.do("run", *statements)
+    assert replica.machine._trioraft_database.writer.value("PRAGMA cache_spill")
 
 
 def test_a_write_error_that_the_method_catches_is_never_a_result(tmp_path: Path) -> None:

@@ -48,8 +48,9 @@ from ._methods import (
 )
 from ._quota import check_quota
 from ._replicated import Replicated
-from ._sqlite import _codes, _import, _level0, _quota, _scripts
+from ._sqlite import _codes, _import, _in_memory, _quota
 from ._sqlite._connection import Connection, Options
+from ._sqlite._levels import behavior_at
 from ._sqlite._store import Database
 from ._sqlite._view import DIGESTED_BYTES_MAX
 
@@ -173,7 +174,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         # Of an object that answers queries. It is there for one connection.
         self._trioraft_reader: Connection | None = None
         # The commands in the open transaction, to run them again if a later one rolls it back.
-        self._trioraft_batch = list[tuple[Call, ApplyContext, bool]]()
+        self._trioraft_batch = list[tuple[Call, ApplyContext]]()
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name != "_trioraft" and self._trioraft.running is not None:
@@ -386,9 +387,9 @@ class ReplicatedDatabase(Replicated, is_base=True):
             try:
                 return self._attempt(command, context)
             except Exception:
-                if not (database.guard.saw_full and _runs_out_of_rowids(self, command, context)):
+                if (answer := _retry_in_memory(self, command, context)) is None:
                     raise
-            return self._attempt(command, context, expects_full=True)
+                return answer
         except BaseException as error:
             self._trioraft_batch.clear()
             database.abandon()
@@ -396,15 +397,14 @@ class ReplicatedDatabase(Replicated, is_base=True):
                 raise explained from error  # noqa: ASYNC104  # no checkpoint, so no Cancelled
             raise
 
-    def _attempt(self, command: Call, context: ApplyContext, expects_full: bool = False) -> bytes:
+    def _attempt(self, command: Call, context: ApplyContext) -> bytes:
         """Run a command, and roll back what it changed if it failed."""
         database = self._trioraft_database
         _begin(self, command, context)
         guard = database.guard
-        guard.expects_full = expects_full
         answer = self._run(command, context)
         is_kept = not is_refusal(answer)
-        if guard.denied and not self._trioraft.level:
+        if guard.denied and behavior_at(self._trioraft.level).appends_reason:
             answer = add_reason(answer, guard.denied)
         if (fault := guard.finish(is_kept=is_kept)) is not None:
             is_kept, answer = False, self._fail(command, context, fault)
@@ -417,7 +417,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
                 is_kept, answer = False, self._fail(command, context, fault)
             _repeat_batch(self)
         if is_kept:
-            self._trioraft_batch.append((command, context, expects_full))
+            self._trioraft_batch.append((command, context))
         elif command.name == UPGRADE:
             self._trioraft.version = database.version
         return answer
@@ -425,7 +425,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
     def _run(self, command: Call, context: ApplyContext) -> bytes:
         database = self._trioraft_database
         if command.name == UPGRADE and command.version <= self._trioraft_newest:
-            migrate = _scripts.migrate if self._trioraft.level else _level0.migrate
+            migrate = behavior_at(self._trioraft.level).migrate
             try:
                 for version in range(database.version + 1, command.version + 1):
                     migrate(database.writer, self.schema.get(version, ""))
@@ -441,7 +441,8 @@ class ReplicatedDatabase(Replicated, is_base=True):
             raise
 
     def _fail(self, command: Call, context: ApplyContext, error: Exception) -> bytes:
-        can_be_declared = self._trioraft.level and command.name != UPGRADE
+        behavior = behavior_at(self._trioraft.level)
+        can_be_declared = behavior.declares_commit_errors and command.name != UPGRADE
         method = f"{type(self).__name__}.{command.name or 'upgrade'}"
         return encode_error(
             error, self.declared_errors if can_be_declared else ()
@@ -553,7 +554,7 @@ def _open(machine: ReplicatedDatabase) -> None:
 
 def _begin(machine: ReplicatedDatabase, command: Call, context: ApplyContext) -> None:
     database, level = machine._trioraft_database, machine._trioraft.level
-    is_alone = level > 0 and command.name in _ALONE
+    is_alone = command.name in _ALONE and behavior_at(level).isolates_migrations
     if database.prepare(level, is_alone=is_alone):
         machine._trioraft_batch.clear()
     database.begin(context.time, is_migration=is_alone and command.name == UPGRADE)
@@ -569,28 +570,25 @@ def _repeat_batch(machine: ReplicatedDatabase) -> None:
         machine._trioraft_batch = batch
 
 
-def _runs_out_of_rowids(machine: ReplicatedDatabase, command: Call, context: ApplyContext) -> bool:
-    """Find out whether a command got SQLITE_FULL from AUTOINCREMENT, and not from the disk.
-
-    The error has rolled back the evidence. So this runs the command again, with triggers that watch
-    the sequences. They cannot always be there, because they change how much SQLite rolls back.
-    """
+def _retry_in_memory(
+    machine: ReplicatedDatabase, command: Call, context: ApplyContext
+) -> bytes | None:
+    """Return the result of a command that got SQLITE_FULL. None: the error counts as local."""
     database = machine._trioraft_database
-    database.abandon()
-    _repeat_batch(machine)
-    _begin(machine, command, context)
-    guard = database.guard
-    guard.expects_full, guard.watches_sequences = False, True
-    guard.invalidate()
-    with contextlib.suppress(Exception):
-        machine._run(command, context)
-    is_exhausted = guard.saw_full and guard.is_exhausted
-    guard.watches_sequences = False
+    if not database.guard.saw_full:
+        return None
     database.abandon()
     machine._trioraft.version = database.version
-    if is_exhausted:
-        _repeat_batch(machine)
-    return is_exhausted
+    if not _in_memory.can_decide(database.writer, database.guard.schema):
+        return None
+    try:
+        with database.in_memory():
+            _repeat_batch(machine)
+            return machine._attempt(command, context)
+    except sqlite3.OperationalError as error:
+        if _codes.code_of(error) != sqlite3.SQLITE_INTERRUPT:
+            raise
+        return None
 
 
 async def _send_pieces(machine: ReplicatedDatabase, token: str, path: Path) -> int:

@@ -151,19 +151,13 @@ class Guard(Rules):
         """Whether the present transaction may have changed the schema."""
         self.is_spent = False
         """The connection has state that a new one would not have, and must be replaced."""
-        self.watches_sequences = False
-        """Find out whether AUTOINCREMENT runs out of rowids, which SQLite reports as FULL."""
-        self.is_exhausted = False
-        """It has, in the statement that ran last or in the first one that failed locally."""
-        self.expects_full = False
-        """An earlier run has shown that it does in this command."""
-        self._offered = set[str]()
+        self.is_in_memory = False
+        """The connection writes to no file before it commits: see `_in_memory`."""
         self._local: BaseException | None = None
         self._excused = list[BaseException]()
         self._version: int | None = None
         self._is_dirty = self._has_deferred = self._was_scanned = False
         self._create_tables()
-        sqlite3.Connection.create_function(db, f"{PREFIX}_rowid", 3, self._note_rowid)
         sqlite3.Connection.create_function(db, f"{PREFIX}_no_rowid", 1, self._deny_rowid)
         self.restrict(options)
         self.schema: Schema
@@ -201,7 +195,7 @@ class Guard(Rules):
             self.sync()
         self.forget()
         self.clock.now, self.clock.was_read = now, False
-        self.denied, self._local, self.is_exhausted = "", None, False
+        self.denied, self._local = "", None
         self.drop_errors()
         self.ledger.begin()
         self.db.lend(self)
@@ -267,7 +261,7 @@ class Guard(Rules):
     def failed(self, error: BaseException) -> None:
         code = _codes.code_of(error)
         if (
-            (code == sqlite3.SQLITE_FULL and self.expects_full)
+            (code == sqlite3.SQLITE_FULL and self.is_in_memory)
             or (code == sqlite3.SQLITE_CORRUPT_VTAB and self._has_external_content())
             or (code == _codes.CORRUPT_INDEX and self._has_moving_index())
         ):
@@ -365,8 +359,6 @@ class Guard(Rules):
         """Keep the temporary triggers in step with the schema."""
         if self._is_dirty:
             self.sync()
-        if self.watches_sequences and self._local is None:
-            self.is_exhausted, self._offered = False, set()
         self.statement = kind = keyword(sql)
         if kind in _WATCHED:
             # A statement from the cache is not authorized again, so this goes by the text.
@@ -498,34 +490,17 @@ class Guard(Rules):
     def triggers(self, table: Table) -> Iterator[tuple[str, str]]:
         """Yield name and definition of the triggers that guard a table."""
         yield from _clock.triggers(table)
-        yield from self.sequence_triggers(table)
         if table.rowid is not None and not table.has_sequence:
             # In a BEFORE trigger, a rowid that SQLite has yet to choose is -1.
             body = f"BEGIN SELECT {PREFIX}_no_rowid({literal(table.name)}); END"
             condition = f"WHEN NEW.{table.rowid} = -1 AND {_has_last_rowid(table)}"
             yield trigger("rowid", "BEFORE INSERT", table, f"{condition} {body}")
 
-    def sequence_triggers(self, table: Table) -> Iterator[tuple[str, str]]:
-        if self.watches_sequences and table.has_sequence:
-            name = literal(table.name)
-            is_at_end = (
-                f"{_has_last_rowid(table)} OR EXISTS (SELECT 1 FROM main.sqlite_sequence"
-                f" WHERE name = {name} AND CAST(seq AS INTEGER) = {_LAST_ROWID})"
-            )
-            body = f"BEGIN SELECT {PREFIX}_rowid({name}, NEW.{table.rowid}, {is_at_end}); END"
-            yield trigger("sequence", "BEFORE INSERT", table, body)
-
     def _deny_rowid(self, table: str) -> NoReturn:
         self.deny(
             f"an automatic rowid in {table}, which has the largest one: SQLite would choose at"
             " random. Give the rowid explicitly"
         )
-
-    def _note_rowid(self, table: str, rowid: int, is_at_end: int) -> None:
-        if self._local is None:
-            if rowid == _LAST_ROWID:
-                self._offered.add(table)  # this advances the sequence even if the row is ignored
-            self.is_exhausted = rowid == -1 and (bool(is_at_end) or table in self._offered)
 
 
 def _has_last_rowid(table: Table) -> str:

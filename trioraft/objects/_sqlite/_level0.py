@@ -79,7 +79,7 @@ class OldGuard(Guard):
         self.statement = ""
 
     def triggers(self, table: Table) -> Iterator[tuple[str, str]]:
-        return self.sequence_triggers(table)
+        return iter(())
 
     def forget(self) -> None:
         self.db.run("REPLACE INTO temp.trioraft_forget (rowid) VALUES (0)")  # changes() is 1

@@ -11,10 +11,11 @@ import contextlib
 import sqlite3
 from collections.abc import Iterable
 from itertools import zip_longest
+from pathlib import Path
 from typing import ClassVar, Final, NoReturn
 
 from ..._errors import ConfigError
-from . import _codes, _level0
+from . import _codes, _in_memory, _level0
 from ._connection import Connection, Options, Rules, connect
 from ._guard import REJECTED, TEMPORARY, Guard, set_up
 from ._schema import Schema, is_reserved, keyword, quote, split, tokens, words
@@ -123,15 +124,25 @@ def check_first(script: str, options: Options) -> None:
     Raises:
         ConfigError: it does.
     """
-    with contextlib.closing(connect(None)) as db:
+    try:
+        _check_first(connect(None), script, options, is_in_memory=False)
+    except sqlite3.OperationalError as error:
+        if _codes.code_of(error) == sqlite3.SQLITE_FULL and "autoincrement" in words(script):
+            db = connect(Path("/first"), *_in_memory.PRAGMAS, mode="memory")
+            _check_first(db, script, options, is_in_memory=True)
+        raise
+
+
+def _check_first(db: Connection, script: str, options: Options, *, is_in_memory: bool) -> None:
+    with contextlib.closing(db):
         _prepare(db, options)
         guard = _FirstGuard(db, options)
-        guard.watches_sequences = True
+        guard.is_in_memory = is_in_memory
         guard.begin(0.0)
         try:
             _run_first(db, statements(script))
         except (sqlite3.Error, ValueError) as error:
-            if guard.is_local(error) and not (guard.is_exhausted or _is_wrong_delete(error)):
+            if guard.is_local(error) and not _is_wrong_delete(error):
                 raise
             text = str(error).replace(REJECTED, "it may not use")
             text = text.replace("Pass the value as an argument", "Insert such rows by a command")

@@ -22,9 +22,10 @@ from typing import Any, Final
 
 from ..._errors import ConfigError, StorageError, WireError
 from ..._types import Index
-from . import _codes, _files, _level0, _quota, _scripts
+from . import _codes, _files, _in_memory, _level0, _quota, _scripts
 from ._connection import Connection, Options, connect
 from ._guard import ROLLED_BACK, Guard, set_up
+from ._levels import behavior_at
 from ._readers import Reader
 from ._schema import PREFIX
 from ._view import View
@@ -78,6 +79,7 @@ class Database:
         self._copies = itertools.count()
         self._size = 0  # at the last commit, if the file has auto_vacuum
         self._lacks_statement = False
+        self._memory_ceiling: int | None = None  # within `in_memory`
 
     def __del__(self) -> None:
         # The writer's SQL functions refer to its guard, and the guard to the writer. The garbage
@@ -149,18 +151,23 @@ class Database:
 
     def _connect(self, level: int) -> None:
         """Replace the writer by a new connection to the present file."""
+        is_in_memory = self._memory_ceiling is not None
         db = connect(
             self.path,
             "journal_mode = WAL",
             "synchronous = NORMAL",
             f"journal_size_limit = {_WAL_BYTES}",
             *_PRAGMAS,
-            *(() if level else _level0.PRAGMAS),
+            *behavior_at(level).pragmas,
+            *(_in_memory.PRAGMAS if is_in_memory else ()),
         )
         self.applied = db.value("SELECT applied FROM trioraft_state")
         db.locks = _files.Locks(self.path)
         set_up(db, self.options)
-        guard = (Guard if level else _level0.OldGuard)(db, self.options)
+        guard = behavior_at(level).guard(db, self.options)
+        if is_in_memory:
+            guard.is_in_memory = True
+            db.set_progress_handler(self._exceeds_ceiling, _in_memory.STEPS_PER_CHECK)
         self.usage = _quota.usage(db)
         self._lacks_statement = _scripts.lost_a_statement(self.script) and not _quota.read_setting(
             db, "whole script"
@@ -199,6 +206,9 @@ class Database:
         except OSError as error:
             kind = "full" if error.errno == errno.ENOSPC else "io"
             raise StorageError(kind, str(self.directory), error.strerror or str(error)) from error
+
+    def _must_complete(self, level: int) -> bool:
+        return self._lacks_statement and behavior_at(level).completes_first_script
 
     def _complete_first_script(self) -> None:
         """Make up for the end of the first script, which level 0 skips (`_level0.statements`).
@@ -244,9 +254,23 @@ class Database:
     def _needs_new_connection(self, level: int) -> bool:
         return (
             level != self._level
-            or (level > 0 and self.guard.is_spent)  # at level 0, commands may rely on its state
+            or (self.guard.is_spent and behavior_at(level).replaces_spent_connection)
             or self._next is not None
+            or self.guard.is_in_memory != (self._memory_ceiling is not None)
         )
+
+    @contextlib.contextmanager
+    def in_memory(self) -> Iterator[None]:
+        """Have the commands that begin in this block write to no file before they commit."""
+        self._memory_ceiling = _in_memory.resident_bytes() + _in_memory.BYTES_MAX
+        try:
+            yield
+        finally:
+            self._memory_ceiling = None
+
+    def _exceeds_ceiling(self) -> bool:
+        ceiling = self._memory_ceiling
+        return ceiling is not None and _in_memory.resident_bytes() > ceiling
 
     def prepare(self, level: int, *, is_alone: bool) -> bool:
         """Get the connection ready for a command. Return whether the batch had to be committed,
@@ -256,7 +280,7 @@ class Database:
             is_alone: the command needs a transaction of its own.
         """
         is_due = is_alone or self._needs_new_connection(level)
-        if not (is_due or (level and self._lacks_statement)):
+        if not (is_due or self._must_complete(level)):
             return False
         with self.explained():
             if was_open := self.writer.in_transaction or self._next is not None:
@@ -266,7 +290,7 @@ class Database:
                 order = self.writer.value("PRAGMA reverse_unordered_selects")  # `testing.check`
                 self._connect(level)
                 self.writer.run(f"PRAGMA reverse_unordered_selects = {order}")
-            if level and self._lacks_statement:
+            if self._must_complete(level):
                 self._complete_first_script()
         return was_open
 
@@ -356,7 +380,7 @@ class Database:
         with contextlib.suppress(StorageError, sqlite3.Error):
             if self._size:
                 self._shrink()
-            if self.guard.is_spent or (level and self._lacks_statement):
+            if self.guard.is_spent or self.guard.is_in_memory or self._must_complete(level):
                 self.prepare(level, is_alone=False)
 
     def _commit(self, applied: Index, sessions: Sequence[bytes], *, replace: bool) -> None:
