@@ -19,6 +19,7 @@ Counts = defaultdict[str, Counter[str]]
 
 _NOW_IN_AN_INDEX = "non-deterministic use of"
 _ORPHAN = Outcome("IntegrityError", "FOREIGN KEY constraint failed")
+_LOCKED = Outcome("OperationalError", "database table is locked")
 _OF_THE_PROCEDURE = re.compile("PRAGMA foreign_keys |BEGIN$|COMMIT$")
 """The steps around a migration, which the oracle takes whether or not the script has them."""
 
@@ -29,7 +30,17 @@ class Difference(BaseException):
     def __init__(self, kind: str, where: object, **sides: object) -> None:
         lines = [f"{kind}: {where}", *(f"  {side}: {what}" for side, what in sides.items())]
         super().__init__("\n".join(lines))
-        self.kind = kind
+        self.kind, self.where, self.sides = kind, where, sides
+
+    @property
+    def may_come_from_triggers(self) -> bool:
+        """Whether docs/databases.md lists it among the effects of the guard's triggers."""
+        if self.kind != "a result differs":
+            return False
+        sql, outcomes = self.where.sql, self.sides.values()
+        return ("INSERT" in sql and _ORPHAN in outcomes) or (
+            "DROP TABLE" in sql and self.sides["oracle"] == _LOCKED
+        )
 
 
 def compare(program: Program, record: Record, path: Path, counts: Counts) -> Difference | None:
@@ -114,7 +125,14 @@ class Oracle:
                 if one != other:
                     sides = {f"node {first_node}": one, f"node {node}, later": other}
                     raise Difference("replicas differ", statement, **sides)
-        expected, found = self.transaction(call, first), call.outcome
+        try:
+            expected, found = self.transaction(call, first), call.outcome
+        except Difference as difference:
+            if not difference.may_come_from_triggers:
+                raise
+            self.counts["events"]["commands repeated with an empty trigger on each table"] += 1
+            again = Oracle(self.path, Counts(Counter))
+            expected, found = again.transaction(call, first, has_triggers=True), call.outcome
         if expected == _ORPHAN and _ORPHAN in first and not found.error:
             # SQLite's shortcut for a single-row INSERT keeps counting a deferred violation after
             # an immediate one has failed the statement, so COMMIT fails without cause. The
@@ -139,11 +157,18 @@ class Oracle:
             )
 
     def transaction(
-        self, call: Call, found: list[Outcome], skip: Outcome | None = None
+        self,
+        call: Call,
+        found: list[Outcome],
+        skip: Outcome | None = None,
+        *,
+        has_triggers: bool = False,
     ) -> Outcome | None:
         """Run a method, and return its outcome. None: it continued after a rollback."""
         with plain.connect(self.path, call.time, "foreign_keys = ON") as db:
             set_up(db)
+            if has_triggers:
+                _add_empty_triggers(db)
             db.execute("BEGIN")
             return self.finish(_Follower(self, db, call, found, skip), call)
 
@@ -210,6 +235,10 @@ class _Follower(Body):
             expected = Outcome("", super().attempt(statement))
         except (sqlite3.Error, LookupError) as error:
             self.oracle.count_error(error)
+            if "ALTER" in statement.sql:
+                # A failed DROP COLUMN leaves the column out of SQLite's cached schema until a
+                # statement checks the schema's version. The library's guard always runs one.
+                self.db.execute("SELECT count(*) FROM sqlite_master").fetchall()
             expected = found if _is_now_in_an_index(error, found) else Outcome.of(error)
         if expected != found:
             kind = "rejected without a rule" if found.is_rejection else "a result differs"
@@ -235,6 +264,14 @@ def _match_early_checks(db: sqlite3.Connection, found: Outcome) -> None:
     if table := re.search(pattern, found.text):
         with contextlib.suppress(sqlite3.OperationalError):  # it exists, or the table does not yet
             db.execute(f"CREATE TEMP TRIGGER early BEFORE INSERT ON {table[1]} BEGIN SELECT 1; END")
+
+
+def _add_empty_triggers(db: sqlite3.Connection) -> None:
+    """Add triggers that change nothing but, like the guard's, call a function that might fail."""
+    for (name,) in db.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall():
+        if re.fullmatch(r"t\d+|f\d+_(content|docsize)", name):
+            body = "BEGIN SELECT abs(1); END"
+            db.execute(f"CREATE TEMP TRIGGER empty_{name} BEFORE INSERT ON {name} {body}")
 
 
 def _is_now_in_an_index(error: Exception, found: Outcome) -> bool:

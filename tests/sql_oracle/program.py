@@ -186,8 +186,9 @@ class Body:
                 return cursor.fetchone()
             case "all":
                 cursor = self.db.execute(statement.sql, statement.parameters)
-                # Beside an open cursor, plain FTS5 can leave the rowid of a shadow table there.
-                has_rowid = has_counters and not (self.cursors and statement.sql[:6] == "DELETE")
+                # If a DELETE makes plain FTS5 write pending changes, that leaves a shadow rowid.
+                may_flush = statement.sql.startswith("DELETE" if self.cursors else "DELETE FROM f")
+                has_rowid = has_counters and not may_flush
                 return cursor.fetchall(), cursor.rowcount, cursor.lastrowid if has_rowid else 0
 
 

@@ -68,8 +68,14 @@ class Evidence:
         self.db.set_authorizer(None)
         return any(re.fullmatch(functions, name, re.IGNORECASE) for name in named)
 
+    def adds_column_with(self, pattern: str) -> bool:
+        """SQLite checks a new column in a nested statement, which the bytecode does not show."""
+        return self.begins(rf"ALTER TABLE \w+ ADD .*{pattern}")
+
     def converts_time_zones(self) -> bool:
-        return self.calls(_TIME) and self.has("^String8? (localtime|utc)$")
+        return self.adds_column_with("'(localtime|utc)'") or (
+            self.calls(_TIME) and self.has("^String8? (localtime|utc)$")
+        )
 
     def may_draw_a_rowid(self) -> bool:
         if not self.has("^(NewRowid|VUpdate) "):
@@ -99,7 +105,11 @@ RULES = (
     Rule(
         "function whose result differs",
         _UNREPEATABLE,
-        lambda it: it.calls(_UNREPEATABLE) or it.names(_UNREPEATABLE),
+        lambda it: (
+            it.calls(_UNREPEATABLE)
+            or it.names(_UNREPEATABLE)
+            or it.adds_column_with(rf"\b({_UNREPEATABLE})\(")
+        ),
         is_certain=False,
     ),
     Rule("time zone", "localtime|utc", Evidence.converts_time_zones, is_certain=False),
