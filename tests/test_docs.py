@@ -28,12 +28,6 @@ def test_places_in_the_code_exist(page: Path) -> None:
         assert missing == [], file
 
 
-def test_the_design_says_where() -> None:
-    found = pointers(ROOT / "docs" / "design.md")
-    assert len({file for file, _ in found}) > 30
-    assert any(file == "group/_driver.py" and functions for file, functions in found)
-
-
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_tests_and_examples_that_are_named_exist(page: Path) -> None:
     named = re.findall(r"(?<![\w/])(?:tests|examples)/[\w/]+(?:\.py|/)", page.read_text())

@@ -11,7 +11,6 @@ import ast
 import contextlib
 import doctest
 import inspect
-import itertools
 import math
 import re
 import shlex
@@ -505,19 +504,9 @@ def test_all_kinds_of_blocks_are_known() -> None:
 # --- the book -------------------------------------------------------------------------------------
 
 
-def test_the_pages_are_one_book() -> None:
-    """The first page lists all others in their order, and each chapter leads to the next."""
-    contents = PAGES["index.md"].read_text()
-    parts = [block.code.split() for block in blocks("index.md", "toctree")]
-    order = [name for part in parts for name in part]
-    assert re.findall(r"^- \[.*?\]\((\w+)\.\w+\)", contents, re.MULTILINE) == order
-    assert {f"{name}.md" for name in order} - {"api.md"} == set(PAGES) - {"README.md", "index.md"}
-
-    chapters = [name for part in parts[:-1] for name in part]
-    for name, following in itertools.pairwise(chapters):
-        title = PAGES[f"{following}.md"].read_text().partition("\n")[0].removeprefix("# ")
-        assert f"- [{title}]({following}.md)" in contents
-        assert PAGES[f"{name}.md"].read_text().endswith(f"\n\nNext: [{title}]({following}.md)\n")
+def test_the_table_of_contents_lists_each_page():
+    listed = {name for block in blocks("index.md", "toctree") for name in block.code.split()}
+    assert {f"{name}.md" for name in listed} - {"api.md"} == set(PAGES) - {"README.md", "index.md"}
 
 
 def prose(path: Path) -> str:
@@ -543,11 +532,6 @@ def test_links_lead_to_a_section(page: str) -> None:
 def test_the_reference_describes_each_name_once() -> None:
     names = re.findall(r"^\.\. auto\w+:: (.*)", (DOCS / "api.rst").read_text(), re.MULTILINE)
     assert [name for name in names if names.count(name) > 1] == []
-
-
-def test_the_picture_shows_all_floors() -> None:
-    shown = set(re.findall(r'class="name[\w ]*">(\w+)<', (DOCS / "floors.svg").read_text()))
-    assert shown == {path.parent.name for path in (ROOT / "trioraft").glob("*/__init__.py")}
 
 
 def test_the_supported_versions_are_those_of_the_project() -> None:

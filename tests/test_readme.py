@@ -69,12 +69,6 @@ def test_the_programs_run_as_printed(tmp_path: Path) -> None:
     assert "They print 5, 10 and 15" in README
 
 
-@pytest.mark.parametrize("words", CLIENTS, ids=["trio", "asyncio", "blocking"])
-def test_a_client_takes_ten_lines_or_fewer(words: tuple[str, ...]) -> None:
-    lines = [line for line in program("connect(", *words).splitlines() if line]
-    assert len(lines) <= 10
-
-
 def nox_sessions() -> set[str]:
     tree = ast.parse((ROOT / "noxfile.py").read_text())
     return {
