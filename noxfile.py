@@ -69,7 +69,7 @@ TELLING = (
     "tests/test_pages.py",
     "tests/cli/test_certificates.py",
     "tests/examples/test_counter.py",
-    "tests/group/test_replicated.py",
+    "tests/replicated/test_replicated.py",
     "tests/manager/test_cluster.py",
     "tests/manager/test_tracing.py",
     "tests/storage/test_ring.py",
@@ -151,7 +151,7 @@ def sim(session: nox.Session) -> None:
 def stack(session: nox.Session) -> None:
     """Run whole clusters from many seeds, and check every answer."""
     install(session, "test")
-    session.run("python", "-m", "tests.whole_stack", *session.posargs)
+    session.run("python", "-m", "tests.tools.whole_stack", *session.posargs)
 
 
 @nox.session
@@ -220,7 +220,7 @@ def upgrade(session: nox.Session) -> None:
     ``nox -s upgrade -- --seconds 60``.
     """
     session.install("-c", CONSTRAINTS, "-e", ".[examples]")
-    session.run("python", "-m", "tests.upgrade", *session.posargs, **PATIENCE)
+    session.run("python", "-m", "tests.tools.upgrade", *session.posargs, **PATIENCE)
 
 
 @nox.session
@@ -229,35 +229,35 @@ def torture(session: nox.Session) -> None:
     ``torture.html``.
     """
     install(session, "test")
-    session.run("python", "-m", "tests.torture", *session.posargs, **PATIENCE)
+    session.run("python", "-m", "tests.tools.torture", *session.posargs, **PATIENCE)
 
 
 @nox.session
 def mutants(session: nox.Session) -> None:
     """Plant known bugs, one at a time, and see which test finds each."""
     install(session, "test")
-    session.run("python", "-m", "tests.mutants", *session.posargs, **PATIENCE)
+    session.run("python", "-m", "tests.tools.mutants", *session.posargs, **PATIENCE)
 
 
 @nox.session
 def explore(session: nox.Session) -> None:
     """Try every order of events of a small cluster: ``nox -s explore -- --depth 10``."""
     install(session, "test")
-    session.run("python", "-m", "tests.explorer", *session.posargs)
+    session.run("python", "-m", "tests.tools.explorer", *session.posargs)
 
 
 @nox.session
 def powercuts(session: nox.Session) -> None:
     """Cut the power at every file operation, in every way: ``nox -s powercuts -- --seeds 5``."""
     install(session, "test")
-    session.run("python", "-m", "tests.powercuts", *session.posargs)
+    session.run("python", "-m", "tests.tools.powercuts", *session.posargs)
 
 
 @nox.session
 def fuzz(session: nox.Session) -> None:
     """Give damaged bytes to all decoders: ``nox -s fuzz -- --minutes 10``."""
     install(session, "test")
-    session.run("python", "-m", "tests.fuzz", *session.posargs)
+    session.run("python", "-m", "tests.tools.fuzz", *session.posargs)
 
 
 @nox.session
@@ -266,7 +266,7 @@ def sql(session: nox.Session) -> None:
     ``nox -s sql -- --programs 2000``. ``-- --faults`` shows that known bugs are found.
     """
     install(session, "test")
-    session.run("python", "-m", "tests.sql_oracle", *session.posargs)
+    session.run("python", "-m", "tests.tools.sql_oracle", *session.posargs)
 
 
 @nox.session

@@ -11,7 +11,7 @@ from typing import Any
 from sphinx.application import Sphinx
 
 import trioraft.objects
-from trioraft.objects._methods import Command, Query
+from trioraft.replicated._methods import Command, Query
 
 project = "trioraft"
 author = "The trioraft contributors"

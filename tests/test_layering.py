@@ -15,10 +15,10 @@ PACKAGE = Path(__file__).parent.parent / "trioraft"
 ROOF = {"__init__", "__main__", "blocking"}
 """Modules that only show what floors have."""
 
-GROUND = {"_types", "_errors", "_machine", "_fairness", "_features", "_paths", "_tasks"}
+GROUND = {"_types", "_errors", "_machine", "_fairness", "_features", "_paths", "_tasks", "_wakeup"}
 
-BELOW_GROUPS = {"core", "wire", "observe", "storage", "transport"}
-BELOW_NODES = BELOW_GROUPS | {"group", "objects", "client"}
+BELOW_GROUPS = {"core", "wire", "observe", "storage", "transport", "sessions"}
+BELOW_NODES = BELOW_GROUPS | {"group", "replicated", "objects", "client"}
 
 # Which floors each floor may import, beside itself and the ground.
 # `docs/design.md` draws the same picture.
@@ -28,9 +28,11 @@ FLOORS: dict[str, set[str]] = {
     "observe": {"core", "wire"},
     "storage": {"core", "wire", "observe"},
     "transport": {"core", "wire", "observe"},
+    "sessions": {"core", "wire"},
     "group": BELOW_GROUPS,
-    "objects": BELOW_GROUPS | {"group"},
-    "client": BELOW_GROUPS | {"group", "objects"},
+    "replicated": BELOW_GROUPS | {"group"},
+    "objects": BELOW_GROUPS | {"group", "replicated"},
+    "client": BELOW_GROUPS | {"group", "replicated"},
     "manager": BELOW_NODES,
     "web": BELOW_NODES | {"manager"},
     "bridge": BELOW_NODES | {"manager"},

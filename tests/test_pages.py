@@ -50,7 +50,7 @@ ELSEWHERE = {
     "other_programs.md": "bridge/test_page.py",
     "recovery.md": "examples/test_recovery_drill.py",
     "testing.md": "testing/test_guide.py",
-    "troubleshooting.md": "manager/test_troubleshooting.py",
+    "troubleshooting.md": "manager/admin/test_troubleshooting.py",
 }
 """Pages whose programs another test runs, all of them."""
 

@@ -152,7 +152,7 @@ PROMISES: dict[str, tuple[str, tuple[str, ...]]] = {
         "A fault of one group does not delay another.",
         (
             "manager/test_cluster.py::test_MG_12_a_failing_machine_stops_its_group_and_no_other",
-            "manager/test_disk_trouble.py::test_MG_12_a_slow_machine_in_a_thread_does_not_delay_other_groups",
+            "manager/test_disk_faults.py::test_MG_12_a_slow_machine_in_a_thread_does_not_delay_other_groups",
             "storage/test_fairness.py::test_MG_17_a_small_write_behind_ten_huge_ones_is_in_the_very_next_batch",
         ),
     ),

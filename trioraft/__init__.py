@@ -48,7 +48,6 @@ from .group import (
     RaftGroup as RaftGroup,
     ReadLevel as ReadLevel,
     Reset as Reset,
-    Session as Session,
     StaleRead as StaleRead,
 )
 from .manager import (
@@ -62,12 +61,6 @@ from .manager import (
     PlannedMove as PlannedMove,
     Rights as Rights,
     serve_manager as serve_manager,
-)
-from .objects import (
-    Replicated as Replicated,
-    command as command,
-    migration as migration,
-    query as query,
 )
 from .observe import (
     CallsDelayed as CallsDelayed,
@@ -93,6 +86,13 @@ from .observe import (
     SnapshotFailed as SnapshotFailed,
     SnapshotSaved as SnapshotSaved,
 )
+from .replicated import (
+    Replicated as Replicated,
+    command as command,
+    migration as migration,
+    query as query,
+)
+from .sessions import Session as Session
 from .storage import (
     FileStorage as FileStorage,
     MemoryStorage as MemoryStorage,

@@ -14,6 +14,6 @@ from .bridge import (
     connect_blocking as connect,
     open_manager_blocking as open_manager,
 )
-from .objects import Blocking
+from .replicated import Blocking
 
 __all__ = ["Blocking", "Portal", "connect", "open_manager"]

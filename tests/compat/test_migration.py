@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import trioraft as tr
-from trioraft.group._session_table import SessionTable, encode_call
+from trioraft.sessions._session_table import SessionTable, encode_call
 from trioraft.storage import DiskCall, SimulatedDisk, inspect_directory
 from trioraft.storage._legacy._encodings import SessionRecords
 from trioraft.wire import encode_value

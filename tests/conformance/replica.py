@@ -34,7 +34,7 @@ from trioraft.core import (
     TimePassed,
     Timing,
 )
-from trioraft.group._turn import Turn
+from trioraft.group._scheduler import Turn
 
 Kind = TypeVar("Kind", bound=Message)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.conformance.tables import Case, table
 from trioraft import SessionExpiredError
-from trioraft.group._session_table import Result, SessionTable, encode_call, encode_open
+from trioraft.sessions._session_table import Result, SessionTable, encode_call, encode_open
 from trioraft.wire import decode_value, encode_value
 
 

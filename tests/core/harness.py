@@ -65,7 +65,7 @@ from trioraft.core import (
 from trioraft.core._log import Log
 from trioraft.core._messages import outline_of
 from trioraft.core._progress import Progress, Window
-from trioraft.group._turn import Turn
+from trioraft.group._scheduler import Turn
 from trioraft.testing.sim._schedule import render_message
 
 TIMING = Timing()

@@ -19,7 +19,7 @@ from observer import Observer
 from trioraft import ApplyContext
 from trioraft._types import GroupKey
 from trioraft.core import Entry, EntryKind
-from trioraft.group._session_table import encode_call
+from trioraft.sessions._session_table import encode_call
 from trioraft.wire import encode_value, seal
 
 LIMITS = LogLimits(log_file_size=1 << 20, snapshot_entries=2000)

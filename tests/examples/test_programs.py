@@ -18,7 +18,7 @@ import pytest
 import raft_multi_node
 from ports import free_ports, is_free
 
-from tests.upgrade import NoHistoryError, unpack
+from tests.tools.upgrade import NoHistoryError, unpack
 
 EXAMPLES = Path(raft_multi_node.__file__).resolve().parent
 NODE = str(EXAMPLES / "raft_multi_node.py")

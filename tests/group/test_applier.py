@@ -13,6 +13,17 @@ import pytest
 import trio
 
 import trioraft
+from tests.group.snapshots.taking_kit import (
+    KEY,
+    BlockingRecorder,
+    Caller,
+    Gate,
+    Recorder,
+    Shelf,
+    encoded,
+    entry,
+    until,
+)
 from trioraft import ApplyContext, StateMachineError, StorageError
 from trioraft._errors import CorruptSnapshotError, SnapshotError
 from trioraft._types import EntryId
@@ -25,12 +36,10 @@ from trioraft.group._applier import (
     IndexPassedError,
     ValueCodec,
 )
-from trioraft.group._host import Host
+from trioraft.group._context import Host
 from trioraft.group._inbox import Inbox
-from trioraft.group._waiter import Proposals, Question
+from trioraft.sessions._waiter import Proposals, Question
 from trioraft.storage import LogStorage
-
-from .taking_kit import KEY, BlockingRecorder, Caller, Gate, Recorder, Shelf, encoded, entry, until
 
 AT = EntryId(2, 10)
 

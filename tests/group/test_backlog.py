@@ -7,12 +7,11 @@ from typing import Any, cast
 
 import pytest
 
+from tests.group.snapshots.taking_kit import Caller, shared
 from trioraft import BusyError, GroupConfig, GroupStoppedError
 from trioraft._types import NEVER
 from trioraft.core import Event, Propose, TimePassed
 from trioraft.group._backlog import HELD_MAX, IN_ORDER, PATIENCE, ROOM_MIN, Backlog
-
-from .taking_kit import Caller, shared
 
 SLOW = 0.1
 

@@ -8,11 +8,10 @@ import pytest
 import trio
 import trio.testing
 
+from tests.group.snapshots.taking_kit import LEADING
 from trioraft import GroupStoppedError, LeaderChange, Role
 from trioraft.core import RoleChange
 from trioraft.group._leadership import KEPT_MAX, Leadership
-
-from .taking_kit import LEADING
 
 START = RoleChange(Role.FOLLOWER, 3, None)
 

@@ -12,15 +12,15 @@ import pytest
 import trio
 import trio.testing
 
+from tests.group.snapshots.taking_kit import Recorder
 from trioraft import GroupStoppedError, NotLeaderError, OutcomeUnknownError, ProposalDroppedError
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import Raft
 from trioraft.group._leadership import Fates
-from trioraft.group._waiter import Proposals, Waiter
+from trioraft.sessions._waiter import Proposals, Waiter
 
 from ..manager.cluster import Cluster, eventually, running_cluster
 from ..manager.test_reads import leader_and_other
-from .taking_kit import Recorder
 from .test_applier import Bench
 from .test_parts import Caller
 

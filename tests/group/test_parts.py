@@ -39,8 +39,8 @@ from trioraft.core import (
 )
 from trioraft.core._messages import outline_of
 from trioraft.group._inbox import Inbox
-from trioraft.group._turn import FEW, ROUND_SECONDS, Engine, Turn, WriteGate
-from trioraft.group._waiter import Proposals, Waiter
+from trioraft.group._scheduler import FEW, ROUND_SECONDS, Engine, Turn, WriteGate
+from trioraft.sessions._waiter import Proposals, Waiter
 
 HEARTBEAT = Heartbeat(Member(1), Member(2), 1, 0)
 

@@ -10,10 +10,10 @@ import trio
 import trio.testing
 
 import trioraft
+from tests.group.snapshots.taking_kit import BlockingRecorder, Caller, Recorder, encoded, entry
 from trioraft import ApplyContext, QueryFailedError
-from trioraft.group._waiter import Question
+from trioraft.sessions._waiter import Question
 
-from .taking_kit import BlockingRecorder, Caller, Recorder, encoded, entry
 from .test_applier import AT, Bench
 
 

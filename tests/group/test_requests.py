@@ -10,6 +10,7 @@ from unittest.mock import ANY
 
 import pytest
 
+from tests.group.snapshots.taking_kit import LEADING, Caller, shared
 from trioraft import (
     BusyError,
     ChangeRefusedError,
@@ -33,12 +34,10 @@ from trioraft.core import (
 from trioraft.group._inbox import Inbox
 from trioraft.group._leadership import Leadership, Patience
 from trioraft.group._requests import Requests, encode_change, encode_target
-from trioraft.group._session_table import encode_open
-from trioraft.group._waiter import Question
 from trioraft.observe import Counters
+from trioraft.sessions._session_table import encode_open
+from trioraft.sessions._waiter import Question
 from trioraft.wire import RequestKind, encode_value
-
-from .taking_kit import LEADING, Caller, shared
 
 
 class Bench:

@@ -10,16 +10,16 @@ import pytest
 import trio
 import trio.testing
 
+from tests.group.snapshots.taking_kit import Recorder, entry
 from trioraft import AppliedEntry, ConfigError, GroupStoppedError, Reset, StorageError
 from trioraft._types import EntryId
 from trioraft.core import Entry, EntryKind, LoadEntries, Raft
 from trioraft.group._applier import ValueCodec
-from trioraft.group._session_table import encode_call, encode_open
 from trioraft.group._status import Tail
+from trioraft.sessions._session_table import encode_call, encode_open
 from trioraft.storage import LogStorage
 from trioraft.wire import encode_value
 
-from .taking_kit import Recorder, entry
 from .test_applier import Bench
 
 

@@ -13,7 +13,7 @@ import trio.testing
 
 from trioraft._types import NEVER
 from trioraft.group import Engine
-from trioraft.manager._node import NodeClock
+from trioraft.manager._clock import NodeClock
 from trioraft.manager._ticker import TURNS_WAITING_MAX, DeadlineQueue, Elections
 from trioraft.transport import MemoryNetwork, MemoryTransport
 

@@ -20,7 +20,7 @@ from trioraft import (
     PeerRefused,
     RoleChanged,
 )
-from trioraft.manager._node import Router
+from trioraft.manager._router import Router
 
 from .cluster import Cluster, Journal, SimNode, eventually, propose_until_done, running_cluster
 

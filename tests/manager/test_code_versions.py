@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from tests.manager.placement.test_placement import placing
 from trioraft import (
     ChangeRefusedError,
     CommandFailedError,
@@ -16,13 +17,12 @@ from trioraft import (
     query,
 )
 from trioraft.manager import DIRECTORY
-from trioraft.manager._report import group_report
+from trioraft.manager.admin._report import group_report
 from trioraft.objects import Call, calls_of
-from trioraft.objects._methods import UPGRADE
+from trioraft.replicated._methods import UPGRADE
 
 from ..client.kit import connect
 from .cluster import eventually, running_cluster
-from .test_placement import placing
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from trioraft._types import NOTHING, GroupKey, Member
 from trioraft.core import AppendEntries, Attach, Heartbeat, Message
-from trioraft.manager._node import Dispatcher
+from trioraft.manager._dispatcher import Dispatcher
 from trioraft.observe import Counters
 from trioraft.wire import Envelope
 

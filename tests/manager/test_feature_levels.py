@@ -10,9 +10,9 @@ import trio
 
 from trioraft import ChangeRefusedError, GroupConfig, Replicated, VersionError, command, migration
 from trioraft._features import FEATURE_LEVEL
-from trioraft.manager._report import node_report
+from trioraft.manager.admin._report import node_report
 from trioraft.objects import Map, calls_of, library_method
-from trioraft.objects._methods import of_library
+from trioraft.replicated._methods import of_library
 
 from ..client.kit import connect
 from .cluster import Cluster, Journal, eventually

@@ -24,7 +24,7 @@ from trioraft.storage import DiskCall
 from trioraft.wire import Envelope, PulseKind, PulseLine, RequestKind
 
 from .cluster import Cluster, Journal, SimNode, eventually, running_cluster
-from .test_pulse import TIMING
+from .test_node_heartbeats import TIMING
 
 
 class Caller:

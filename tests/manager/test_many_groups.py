@@ -18,12 +18,12 @@ import trio.testing
 from trioraft import MemoryTransport, MultiRaftManager, PeerLiveness, RaftGroup
 from trioraft._types import GroupId, NodeId
 from trioraft.core import Durable, Heartbeat, HeartbeatReply, PreVote
-from trioraft.group import _turn
+from trioraft.group import _scheduler as _turn
 from trioraft.group._driver import KEPT_SECONDS, Driver
 from trioraft.manager._hosting import Openings
 from trioraft.manager._ticker import Elections
 from trioraft.storage._committer import Mark
-from trioraft.storage._row import Row
+from trioraft.storage._group_metadata import Row
 from trioraft.wire import Envelope
 
 from .cluster import Cluster, SimNode, eventually, propose_until_done, running_cluster

@@ -7,7 +7,10 @@ import trio
 
 from trioraft import SessionExpiredError, VersionError, WireError
 from trioraft.group import Waiter
-from trioraft.group._session_table import (
+from trioraft.manager._config import Rights
+from trioraft.manager.admin._service import NodeService
+from trioraft.objects import Call, CallCodec, calls_of
+from trioraft.sessions._session_table import (
     SessionTable,
     StoredSessions,
     encode_call,
@@ -16,9 +19,6 @@ from trioraft.group._session_table import (
     encode_open,
     with_owner,
 )
-from trioraft.manager._config import Rights
-from trioraft.manager._service import NodeService
-from trioraft.objects import Call, CallCodec, calls_of
 from trioraft.transport import Caller
 from trioraft.wire import Ask, RequestKind, decode_value, encode_value
 

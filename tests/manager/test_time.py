@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from trioraft import ApplyContext, GroupConfig
-from trioraft.manager._node import NodeClock
+from trioraft.manager._clock import NodeClock
 
 from .cluster import Journal, propose_until_done, running_cluster
 

@@ -18,14 +18,9 @@ import pytest
 
 from trioraft import ApplyContext, CommandFailedError, ConfigError, StorageError, VersionError
 from trioraft.objects import ReplicatedDatabase, check_replicated, command, query
-from trioraft.objects._answers import (
-    open_answer,
-)
-from trioraft.objects._methods import (
-    UPGRADE,
-    Call,
-)
 from trioraft.objects._sqlite import _files, _store
+from trioraft.replicated._methods import UPGRADE, Call
+from trioraft.replicated._results import open_answer
 from trioraft.testing import LocalObject
 from trioraft.wire import decode_value, encode_value
 

@@ -18,9 +18,9 @@ import pytest
 
 from trioraft import CommandFailedError, ConfigError, QuotaExceededError, StorageError
 from trioraft.objects import command, query
-from trioraft.objects._answers import open_answer
-from trioraft.objects._methods import UPGRADE, Call
 from trioraft.objects._sqlite import _codes, _in_memory
+from trioraft.replicated._methods import UPGRADE, Call
+from trioraft.replicated._results import open_answer
 
 from .test_database import Orders, Replica, photograph
 
@@ -505,7 +505,7 @@ REPLAY = """
 import ast, sys
 from trioraft import ApplyContext
 from trioraft.objects import ReplicatedDatabase, command
-from trioraft.objects._methods import Call
+from trioraft.replicated._methods import Call
 directory, first, second, log = ast.literal_eval(sys.stdin.read())
 class Shop(ReplicatedDatabase):
     schema = {1: first, 2: second}

@@ -14,6 +14,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests.replicated.kit import OneLog, replay, through_bytes
 from trioraft import (
     CommandFailedError,
     ConfigError,
@@ -38,15 +39,14 @@ from trioraft.objects import (
     Set,
     ShardedMap,
     SortedDict,
-    _state,
     check_call,
     commands_of,
     pack,
 )
 from trioraft.objects._collections import KEY_BYTES_MAX
+from trioraft.replicated import _state
 from trioraft.wire import encode_value
 
-from ..group.replicated_kit import OneLog, replay, through_bytes
 from ..manager.cluster import Cluster
 
 

@@ -14,10 +14,10 @@ import trio
 import trio.testing
 
 from tests.client.kit import connect
-from tests.group.replicated_kit import OneLog
+from tests.replicated.kit import OneLog
 from trioraft import ConfigError, GroupStoppedError, Replicated
 from trioraft._tasks import beside
-from trioraft.manager._node import NodeClock
+from trioraft.manager._clock import NodeClock
 from trioraft.objects import Election, Grant, LeaseLostError, Lock, Semaphore, _lock
 from trioraft.objects._lock import keep_lease
 from trioraft.testing import UNKNOWN, TimedCall, find_violation

@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 from tests.client.kit import connect
-from tests.group.replicated_kit import OneLog
+from tests.replicated.kit import OneLog
 from trioraft import ConfigError, GroupStoppedError, OutcomeUnknownError
 from trioraft.objects import Job, LeaseLostError, Queue, QueueFullError, _queue
 from trioraft.testing import UNKNOWN

@@ -11,6 +11,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests.replicated.kit import OneLog, through_bytes
 from trioraft import ConfigError, QuotaExceededError, command
 from trioraft.objects import Map, Queue, Set, ShardedMap, SortedDict
 from trioraft.objects._collections import CHANGES_BYTES_MAX
@@ -18,7 +19,6 @@ from trioraft.testing import raft_cluster
 from trioraft.wire import encode_value
 
 from ..client.kit import connect
-from ..group.replicated_kit import OneLog, through_bytes
 from ..manager.cluster import eventually, running_cluster
 
 

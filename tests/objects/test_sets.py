@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from tests.group.replicated_kit import OneLog
+from tests.replicated.kit import OneLog
 from trioraft import ConfigError
 from trioraft.objects import Counter, Set
 from trioraft.testing import TimedCall, find_violation

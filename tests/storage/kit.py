@@ -16,15 +16,15 @@ from trioraft._errors import StorageError
 from trioraft._types import EntryId, GroupKey, Member, NodeId
 from trioraft.core import Compaction, Configuration, Entry, HardState, InstallSnapshot, LoadEntries
 from trioraft.storage import GroupRecord, MultiRaftStorage, SimulatedDisk, StorageConfig, WalStorage
-from trioraft.storage._at_rest import GroupDirectories
 from trioraft.storage._committer import Committer
 from trioraft.storage._contract import LogStorage, NodeRecord, RecoveredGroup
 from trioraft.storage._disk import Disk
+from trioraft.storage._group_files import GroupDirectories
 from trioraft.storage._group_log import GroupLog, LogReader
+from trioraft.storage._group_metadata import Row
 from trioraft.storage._log_file import LogEnd, decode_batch_header
+from trioraft.storage._metadata_index import Table
 from trioraft.storage._recovery import Recovery, recover
-from trioraft.storage._row import Row
-from trioraft.storage._table import Table
 from trioraft.testing.storage_suite._parts import HeldGroup, Listener, entries, record
 
 BASE = "data"

@@ -38,9 +38,9 @@ from trioraft._types import GroupKey
 from trioraft.core import HardState
 from trioraft.storage import DiskCall, SimulatedDisk, WalStorage, _committer as committer_module
 from trioraft.storage._committer import Mark
+from trioraft.storage._group_metadata import Row
 from trioraft.storage._log_file import decode_batch_header, decode_group_ids
 from trioraft.storage._memory import Keep
-from trioraft.storage._row import Row
 from trioraft.storage._segment import encode_carried
 
 KEEPS: tuple[Keep, ...] = ("none", "all", "random")

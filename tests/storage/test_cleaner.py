@@ -52,8 +52,8 @@ from trioraft.core import (
 )
 from trioraft.storage import DiskCall, SimulatedDisk, StorageConfig, WalStorage
 from trioraft.storage._cleaner import RETRY_SECONDS_MAX
-from trioraft.storage._row import Row
-from trioraft.storage._table import Table
+from trioraft.storage._group_metadata import Row
+from trioraft.storage._metadata_index import Table
 from trioraft.wire import seal
 
 quiet = trio.testing.wait_all_tasks_blocked

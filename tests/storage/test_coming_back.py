@@ -40,6 +40,7 @@ from trioraft.storage import (
     SimulatedDisk,
     StorageConfig,
 )
+from trioraft.storage._metadata_index import Body, Table
 from trioraft.storage._segment import (
     encode_at_rest,
     encode_carried,
@@ -47,7 +48,6 @@ from trioraft.storage._segment import (
     encode_tombstone,
     encode_write,
 )
-from trioraft.storage._table import Body, Table
 from trioraft.testing.storage_suite._parts import called, joining
 
 quiet = trio.testing.wait_all_tasks_blocked

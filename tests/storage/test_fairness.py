@@ -18,9 +18,9 @@ from trioraft._errors import StorageError
 from trioraft.storage import StorageConfig
 from trioraft.storage._committer import Committer, Common, Mark
 from trioraft.storage._disk import NoSpaceError
-from trioraft.storage._indirect_disks import Shutdown
+from trioraft.storage._disk_wrappers import Shutdown
 from trioraft.storage._log_file import Written
-from trioraft.storage._table import Table
+from trioraft.storage._metadata_index import Table
 
 MIB = 1 << 20
 HUGE = bytes(8 * MIB)

@@ -36,7 +36,7 @@ from trioraft.storage import (
 )
 from trioraft.storage._cleaner import Cleaner
 from trioraft.storage._log_file import SECTOR
-from trioraft.storage._node_home import parse_node_file
+from trioraft.storage._node_directory import parse_node_file
 from trioraft.testing.storage_suite._disk_tests import files_of
 from trioraft.testing.storage_suite._parts import (
     CLUSTER_ID,

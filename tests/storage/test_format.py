@@ -33,11 +33,12 @@ from trioraft.core import Configuration, Entry, EntryKind, HardState, encode_con
 from trioraft.storage import (
     GroupRecord,
     SimulatedDisk,
-    _at_rest as at_rest_module,
+    _group_files as at_rest_module,
     _log_file as batch_module,
     _segment as row_bytes_module,
     _segment as segment_module,
 )
+from trioraft.storage._group_metadata import AtRest, Configurations, Row
 from trioraft.storage._log_file import (
     BadBytesError,
     FileHeader,
@@ -46,7 +47,6 @@ from trioraft.storage._log_file import (
     encode_batch,
     encode_file_header,
 )
-from trioraft.storage._row import AtRest, Configurations, Row
 from trioraft.storage._segment import (
     ENTRIES_HEADER_SIZE,
     EntriesHeader,

@@ -10,7 +10,7 @@ from trioraft._errors import StorageError
 from trioraft._types import EntryId
 from trioraft.core import Compaction
 from trioraft.storage import MemoryStorage, _committer
-from trioraft.storage._table import Body
+from trioraft.storage._metadata_index import Body
 from trioraft.testing.storage_suite._parts import (
     ONE,
     TWO,

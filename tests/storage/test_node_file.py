@@ -29,12 +29,7 @@ from trioraft.storage import (
     WalStorage,
 )
 from trioraft.storage._log_file import LogEnd
-from trioraft.storage._node_home import (
-    NodeFile,
-    find_user,
-    parse_node_file,
-    render_node_file,
-)
+from trioraft.storage._node_directory import NodeFile, find_user, parse_node_file, render_node_file
 from trioraft.testing.storage_suite._parts import entry
 
 PATH = "data/node.toml"

@@ -37,8 +37,8 @@ from trioraft.storage import (
     StorageConfig,
     WalStorage,
 )
-from trioraft.storage._at_rest import group_of_directory
 from trioraft.storage._cleaner import RETRY_SECONDS_MAX
+from trioraft.storage._group_files import group_of_directory
 from trioraft.testing.storage_suite._parts import called, joining
 from trioraft.wire import RECORD_HEADER_SIZE
 

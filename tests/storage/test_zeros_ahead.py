@@ -19,9 +19,9 @@ from trioraft.storage import (
     _recovery,
     inspect_directory,
 )
-from trioraft.storage._inspection import ReadOnlyDisk
 from trioraft.storage._log_file import AHEAD_BYTES_MAX, SECTOR
 from trioraft.storage._memory import Keep
+from trioraft.storage.offline._inspection import ReadOnlyDisk
 from trioraft.testing.storage_suite._parts import entry
 
 LARGE = b"L" * (100 << 10)

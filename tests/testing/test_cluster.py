@@ -12,7 +12,7 @@ import trio.testing
 
 from trioraft import Replicated, command, query
 from trioraft.group import RaftGroup
-from trioraft.group._session_table import SessionTable
+from trioraft.sessions._session_table import SessionTable
 from trioraft.storage import SimulatedDisk
 from trioraft.testing import PropertyViolation, RaftCluster, raft_cluster
 

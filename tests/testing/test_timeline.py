@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from tests.torture.history import Call, find_violation
+from tests.tools.torture.history import Call, find_violation
 from trioraft.testing._timeline import Record, Span, render
 
 

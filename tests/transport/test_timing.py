@@ -15,8 +15,8 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from tests.transport.kit import LOCAL, Cable, Node, append, identity, pulse, vote
-from trioraft._fairness import Wakeup
 from trioraft._types import GroupKey
+from trioraft._wakeup import Wakeup
 from trioraft.transport import RpcServerConfig, TcpTransportConfig
 from trioraft.transport._peer import Backoff
 from trioraft.transport._server import InboundReader

@@ -32,7 +32,7 @@ from typing import Any, Final, NoReturn, Self, TypeVar, cast, overload
 
 from .._errors import ConfigError, RaftError, repr_of
 from .._types import GroupId
-from ..objects import Blocking, Method, Replicated
+from ..replicated import Blocking, Method, Replicated
 from ._signals import on_sigterm
 from ._thread import Bridge, Held, Items, Job, Result, lives_in_loop
 

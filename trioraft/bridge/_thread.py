@@ -35,7 +35,7 @@ import trio
 
 from .._errors import BusyError, OutcomeUnknownError, TransportError, explain
 from .._fairness import giving_way
-from ..objects import Method
+from ..replicated import Method
 
 _log = logging.getLogger("trioraft.bridge")
 

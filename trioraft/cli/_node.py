@@ -4,7 +4,7 @@ Each command opens a connection to the node that it was given. Any node of a gro
 only the leader knows how far the members are. So a command that shows members goes to the leader,
 if that can be reached (`_at_leader`).
 
-What is printed are the reports of `manager/_report.py`, in words. What is wrong comes first.
+What is printed are the reports of `manager/admin/_report.py`, in words. What is wrong comes first.
 
 The parts, in this order: the connection; a node (``status``, ``top``); its groups; one group;
 groups that the cluster has placed; nodes that are gone. The words for a report stand below the

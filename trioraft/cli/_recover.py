@@ -1,6 +1,7 @@
 """``trioraft recover``: makes a working cluster of what is left after a majority is lost for good.
 
-Nothing is changed before the operator has seen the plan and agreed to it. `storage._renewal`
+Nothing is changed before the operator has seen the plan and agreed to it.
+`storage.offline._rebuild`
 carries it out. A recovery that was interrupted is finished by the next call.
 
 **The plan** says which groups have lost their majority, and what is left of them. The directories

@@ -9,7 +9,8 @@ repeats calls until there is an answer (`_group`).
     async with connect_node("127.0.0.1:5001") as connection:
         print(await connection.call("status"))
 
-What can be asked for is in the table of `manager/_service.py`. The node decides what a caller may
+What can be asked for is in the table of `manager/admin/_service.py`. The node decides what a caller
+may
 do. A caller takes no part in consensus.
 
 **Invariants:**

@@ -27,8 +27,8 @@ from .._errors import (
 )
 from .._tasks import beside
 from .._types import GroupId, Index
-from ..group import Home
-from ..objects import Replicated, calls_of, join_group, make_stub
+from ..replicated import Replicated, calls_of, join_group, make_stub
+from ..sessions import Home
 from ..transport import MemoryNetwork, TcpTransportConfig, TlsConfig, parse_address
 from ._connection import Connection, connect_node
 from ._group import RemoteGroup, RemoteTail

@@ -17,10 +17,10 @@ from typing import Any, Final, Self
 import trio
 
 from .._errors import EntryTooLargeError, OutcomeUnknownError, TransportError, WireError
-from .._fairness import Wakeup
 from .._tasks import beside
 from .._types import GroupKey, NodeId
-from ..group import Waiter
+from .._wakeup import Wakeup
+from ..sessions import Waiter
 from ..transport import (
     AnyAddress,
     CallLink,

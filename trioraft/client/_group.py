@@ -40,8 +40,9 @@ from .._errors import (
     explain,
 )
 from .._types import EntryId, GroupId, GroupKey, Index, NodeId
-from ..group import AppliedEntry, Home, ReadLevel, Reset, Session, StaleRead, Waiter, encode_open
-from ..objects import Call, CallCodec, Replicated, calls_of
+from ..group import AppliedEntry, ReadLevel, Reset, StaleRead
+from ..replicated import Call, CallCodec, Replicated, calls_of
+from ..sessions import Home, Session, Waiter, encode_open
 from ..wire import RequestKind, encode_value
 from ._connection import Connection
 

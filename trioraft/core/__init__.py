@@ -105,6 +105,20 @@ from ._events import (
     Unreachable as Unreachable,
     WentAstray as WentAstray,
 )
+from ._fast_path import (
+    acknowledge as acknowledge,
+    append as append,
+    commit as commit,
+    follows as follows,
+    is_open as is_open,
+    is_steady as is_steady,
+    note_applied as note_applied,
+    persisted as persisted,
+    take as take,
+    take_committed as take_committed,
+    take_messages as take_messages,
+    trim_memory as trim_memory,
+)
 from ._log import Durable as Durable
 from ._membership import why_not_changed as why_not_changed
 from ._messages import (
@@ -132,17 +146,3 @@ from ._messages import (
 )
 from ._outline import Outline as Outline
 from ._raft import Raft as Raft
-from ._steady import (
-    acknowledge as acknowledge,
-    append as append,
-    commit as commit,
-    follows as follows,
-    is_open as is_open,
-    is_steady as is_steady,
-    note_applied as note_applied,
-    persisted as persisted,
-    take as take,
-    take_committed as take_committed,
-    take_messages as take_messages,
-    trim_memory as trim_memory,
-)

@@ -376,7 +376,7 @@ class Replica:
         if self.is_sole_voter and self.log.is_configuration_committed:
             self.bound_until = LONG_AGO
 
-        # What goes out next. NB: the short way (`_steady`) looks at no more than these lists.
+        # What goes out next. NB: the short way (`_fast_path`) looks at no more than these lists.
         self.messages: list[Message] = []
         self.after_write: list[Message] = []
         self.accepted: list[tuple[Any, EntryId]] = []
@@ -406,7 +406,7 @@ class Replica:
         self.has_commit_to_tell = False
         """Members may not know the commit index: ask `Raft.tell_commits` before the next pulse."""
         self.is_steady = False
-        """The short way is open (`_steady`)."""
+        """The short way is open (`_fast_path`)."""
         self._told = RoleChange(Role.FOLLOWER, self.term, None)
         self.state: RoleState = Follower(
             leader=None, last_heard=LONG_AGO, election_deadline=self._first_deadline(now)

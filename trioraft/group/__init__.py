@@ -8,7 +8,7 @@ recovered, and starts it (`Driver.start`). This is the task tree::
         └── one task for each work: entries read from the disk, batches of a blocking machine,
             snapshots taken, sent, received and restored, digests
 
-The *turns* of all groups run in one task of the node, the engine (`_turn`). A turn of a group
+The *turns* of all groups run in one task of the node, the engine (`_scheduler`). A turn of a group
 (`_driver`)::
 
     take all events of the inbox; hold back commands that the machine has no room for
@@ -36,14 +36,15 @@ Invariants:
 - Each caller gets one answer. If the group stops, that is an error which says what is known.
 - A failure stops this group and no other.
 
-Read `_group`, `_driver`, `_turn`, `_inbox` and `_applier` first, in this order. Then, by subject:
+Read `_group`, `_driver`, `_scheduler`, `_inbox` and `_applier` first, in this order. Then, by
+subject:
 
 - callers: `_requests`, `_waiter`, `_leadership`, `_backlog`, `_session`, `_session_table`
 - snapshots: `_taking`, `_sending`, `_receiving`, `_restoring`
-- replicas that differ: `_agreement`; states that cannot be serialized: `_checking`
-- what users see: `_status`, with the stream of applied entries; `_trouble`, why a group cannot
+- replicas that differ: `_divergence`; states that cannot be serialized: `_state_check`
+- what users see: `_status`, with the stream of applied entries; `_problems`, why a group cannot
   answer
-- what the parts work with: `_host`, the node and what they share
+- what the parts work with: `_context`, the node and what they share
 
 Not here: the rules of Raft (`core`), files (`storage`), connections (`transport`), which groups run
 and when their deadlines pass (`manager`), and replicated objects (`objects`).
@@ -53,23 +54,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from ._agreement import ComparisonPace as ComparisonPace
-from ._applier import ApplyThreads as ApplyThreads
-from ._checking import SIZE_CLASSES as SIZE_CLASSES, StateCheck as StateCheck
-from ._driver import Driver as Driver, check_limit as check_limit
-from ._group import RaftGroup as RaftGroup
-from ._host import Host as Host, SnapshotTraffic as SnapshotTraffic
-from ._leadership import LeaderChange as LeaderChange
-from ._requests import ReadLevel as ReadLevel, StaleRead as StaleRead
-from ._restoring import (
-    Breather as Breather,
-    LedView as LedView,
-    defines as defines,
-    refuse_generator as refuse_generator,
-)
-from ._session import Session as Session
-from ._session_table import (
+from ..sessions import (
     OWNERS_LEVEL as OWNERS_LEVEL,
+    Home as Home,
+    Session as Session,
+    Token as Token,
+    Waiter as Waiter,
     check_entry as check_entry,
     command_of as command_of,
     describe_error as describe_error,
@@ -79,11 +69,24 @@ from ._session_table import (
     rebuild_error as rebuild_error,
     with_owner as with_owner,
 )
+from ._applier import ApplyThreads as ApplyThreads
+from ._context import Host as Host, SnapshotTraffic as SnapshotTraffic
+from ._divergence import ComparisonPace as ComparisonPace
+from ._driver import Driver as Driver, check_limit as check_limit
+from ._group import RaftGroup as RaftGroup
+from ._leadership import LeaderChange as LeaderChange
+from ._problems import Trouble as Trouble, find_warnings as find_warnings
+from ._requests import ReadLevel as ReadLevel, StaleRead as StaleRead
+from ._scheduler import Engine as Engine
+from ._state_check import SIZE_CLASSES as SIZE_CLASSES, StateCheck as StateCheck
 from ._status import AppliedEntry as AppliedEntry, GroupStatus as GroupStatus, Reset as Reset
-from ._taking import judge as judge
-from ._trouble import Trouble as Trouble, find_warnings as find_warnings
-from ._turn import Engine as Engine
-from ._waiter import Home as Home, Token as Token, Waiter as Waiter
+from .snapshots._restoring import (
+    Breather as Breather,
+    LedView as LedView,
+    defines as defines,
+    refuse_generator as refuse_generator,
+)
+from .snapshots._taking import judge as judge
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer

@@ -43,13 +43,24 @@ from .._fairness import giving_way
 from .._machine import ApplyContext, Codec, StateMachine
 from .._types import NEVER, EntryId, GroupKey, Index
 from ..core import Entry, EntryKind
+from ..sessions import (
+    Answer,
+    IndexWaiters,
+    Proposals,
+    Question,
+    Questions,
+    Result,
+    SessionTable,
+    StoredSessions,
+    Token,
+    Waiter,
+    command_of,
+)
 from ..storage import LogStorage
 from ..wire import decode_value, encode_value
-from ._host import Host
+from ._context import Host
 from ._inbox import Inbox
-from ._restoring import LedView, as_exception, defines, digest_with, restore_machine
-from ._session_table import Result, SessionTable, StoredSessions, command_of
-from ._waiter import Answer, IndexWaiters, Proposals, Question, Questions, Token, Waiter
+from .snapshots._restoring import LedView, as_exception, defines, digest_with, restore_machine
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from typing import Final
 from .._errors import BusyError
 from .._types import NEVER, Millis
 from ..core import Event, Propose
-from ._host import Shared
+from ._context import Shared
 
 ROOM_SECONDS: Final = 0.3
 """How much work may wait in the log for a leader's machine, in seconds that the machine needs for

@@ -1,7 +1,7 @@
 """The driver: what runs a replica.
 
 It carries events from the inbox into the core, and what comes out of the core to the disk, to
-peers, to the machine and to callers. The engine of the node calls it for each turn (`_turn`).
+peers, to the machine and to callers. The engine of the node calls it for each turn (`_scheduler`).
 
 Rules:
 
@@ -9,7 +9,7 @@ Rules:
   takes *one* `Ready`, and hands one write to the log and one batch of messages to each sender.
 - The driver never waits for the disk. The log answers with a completion, which is an event like any
   other.
-- A message that promises durability is held back until that promise is true (`_turn`).
+- A message that promises durability is held back until that promise is true (`_scheduler`).
 - A leader takes no more commands into its log than its machine can keep up with (`Backlog`).
 - A failure of a snapshot does not stop the group: it is announced, and the snapshot is tried
   again. Any other failure stops this group and no other.
@@ -61,22 +61,22 @@ from ..core import (
     take,
 )
 from ..observe import GroupFailed, MachineStuck, ReplicaMismatch, RoleChanged
+from ..sessions import Proposals, Token
 from ..storage import GroupRecord, LogStorage, SnapshotReader
 from ..wire import RECORD_HEADER_SIZE, seal
-from ._agreement import Agreement, Healing
 from ._applier import Applier, codec_of
 from ._backlog import ROOM_MIN, Backlog
-from ._checking import StateCheck
-from ._host import Host, Shared
+from ._context import Host, Shared
+from ._divergence import Agreement, Healing
 from ._inbox import Inbox
 from ._leadership import Leadership, Patience
-from ._receiving import SnapshotReceiver
 from ._requests import Requests
-from ._sending import SnapshotSender
-from ._session import Retries
-from ._taking import SnapshotTaker
-from ._turn import Turn
-from ._waiter import Proposals, Token
+from ._retries import Retries
+from ._scheduler import Turn
+from ._state_check import StateCheck
+from .snapshots._receiving import SnapshotReceiver
+from .snapshots._sending import SnapshotSender
+from .snapshots._taking import SnapshotTaker
 
 MEMORY_STEP: Final = 4096
 """Bytes. The node is told of the memory that a log takes when it has changed by so much, and by an

@@ -35,9 +35,9 @@ from ..core import (
     why_not_committed,
 )
 from ..observe import Observable
+from ..sessions import Home, Proposals
 from ._applier import Applier
-from ._host import Shared
-from ._waiter import Home, Proposals
+from ._context import Shared
 
 if TYPE_CHECKING:
     from ._driver import Driver

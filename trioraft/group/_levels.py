@@ -23,8 +23,8 @@ from typing import Any
 from .._errors import BusyError, ChangeRefusedError, name_nodes
 from .._types import NodeId, Term
 from ..core import EntryKind, Propose, Role
-from ._host import Shared
-from ._session_table import OWNERS_LEVEL, encode_level, without_owner
+from ..sessions import OWNERS_LEVEL, encode_level, without_owner
+from ._context import Shared
 
 
 class Levels:

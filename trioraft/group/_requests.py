@@ -48,12 +48,20 @@ from ..core import (
     Target,
     TransferLeadership,
 )
+from ..sessions import (
+    QueryWaiter,
+    Question,
+    Token,
+    Waiter,
+    check_entry,
+    has_owner,
+    when_left,
+    without_owner,
+)
 from ..wire import RequestKind, decode_value, encode_value
-from ._host import Shared, pause
+from ._context import Shared, pause
 from ._leadership import Leadership, Patience
 from ._levels import Levels
-from ._session_table import check_entry, has_owner, without_owner
-from ._waiter import QueryWaiter, Question, Token, Waiter, when_left
 
 # NB: these are needed for each command, and a look-up in the enum takes longer.
 COMMAND: Final = RequestKind.COMMAND

@@ -27,11 +27,10 @@ from .._machine import Codec
 from .._types import EntryId, GroupId, Index, NodeId, Term
 from ..core import Entry, EntryKind, LoadEntries, Raft, Role
 from ..observe import ReplicaDiffers, ReplicasDisagree
+from ..sessions import Home, command_of
 from ..storage import LogStorage
 from ._applier import Applier
-from ._session_table import command_of
-from ._trouble import find_warnings
-from ._waiter import Home
+from ._problems import find_warnings
 
 if TYPE_CHECKING:
     from ._driver import Driver

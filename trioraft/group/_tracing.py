@@ -22,11 +22,11 @@ from opentelemetry.trace import NonRecordingSpan, Span, SpanContext, Status, Sta
 from .._errors import explain
 from .._types import EntryId, GroupId, Index, NodeId
 from ..core import Entry
+from ..sessions import Token, when_left
 from ..wire import RequestKind
-from ._host import Shared
+from ._context import Shared
 from ._leadership import Leadership, Patience
 from ._requests import Requests
-from ._waiter import Token, when_left
 
 _TRACE_BYTES: Final = 16
 _SPAN_BYTES: Final = 8

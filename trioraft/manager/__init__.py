@@ -44,7 +44,7 @@ that are no nodes may ask), `_certificates` (whose files may change), `_snapshot
 `_backup`, `_config`.
 
 Groups that the cluster places have three files: `_directory` (what should be), `_plan` (what should
-move) and `_placement` (the task that does it). Last, what the node tells of itself: `_lookout`
+move) and `_placement` (the task that does it). Last, what the node tells of itself: `_monitor`
 (what it remembers for that) and `_report`.
 
 **Not here:** the Raft protocol (`core`), the tasks of a group with its state machine and snapshots
@@ -57,13 +57,11 @@ from ._config import (
     PlacementConfig as PlacementConfig,
     Rights as Rights,
 )
-from ._directory import DIRECTORY as DIRECTORY, PlacedGroup as PlacedGroup
-from ._lookout import Happening as Happening
 from ._manager import MultiRaftManager as MultiRaftManager, NodeStatus as NodeStatus
 from ._open import open_manager as open_manager, serve_manager as serve_manager
 from ._peers import PeerStatus as PeerStatus
-from ._plan import PlannedMove as PlannedMove
-from ._report import (
+from .admin._monitor import Happening as Happening
+from .admin._report import (
     ROWS_MAX as ROWS_MAX,
     chronicle_of as chronicle_of,
     group_report as group_report,
@@ -72,3 +70,5 @@ from ._report import (
     why_not_live as why_not_live,
     why_not_ready as why_not_ready,
 )
+from .placement._directory import DIRECTORY as DIRECTORY, PlacedGroup as PlacedGroup
+from .placement._plan import PlannedMove as PlannedMove

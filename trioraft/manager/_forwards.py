@@ -45,8 +45,9 @@ from .._errors import (
     text_of,
 )
 from .._types import Index, NodeId, Term
-from ..group import RaftGroup, Token, describe_error, rebuild_error
+from ..group import RaftGroup
 from ..observe import Announcer
+from ..sessions import Token, describe_error, rebuild_error
 from ..wire import Forward, ForwardOutcome, ForwardReply, RequestKind, decode_value, encode_value
 
 _FOR_MACHINES: Final = frozenset({RequestKind.COMMAND, RequestKind.SESSION, RequestKind.QUERY})

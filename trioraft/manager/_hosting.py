@@ -32,18 +32,20 @@ from .._errors import ConfigError, GroupStoppedError, RaftError, StorageError, c
 from .._machine import StateMachine
 from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import GroupConfig
-from ..group import Driver, Home, Host, RaftGroup, Trouble, Waiter, check_limit, defines
-from ..objects import ReplicatedDatabase, check_replicated, join_group, place_database
+from ..group import Driver, Host, RaftGroup, Trouble, check_limit, defines
+from ..objects import ReplicatedDatabase, place_database
 from ..observe import GroupFailed
+from ..replicated import check_replicated, join_group
+from ..sessions import Home, Waiter
 from ..storage import RecoveredGroup
 from ..wire import RECORD_HEADER_SIZE, PulseLine, RequestKind, encode_value
 from ._address_book import PeerRecords
-from ._checker import StateChecker
 from ._config import Given, PlacementConfig
-from ._directory import DIRECTORY_CLASS, Directory
-from ._inquiry import Inquiries
-from ._startup import Startup
 from ._versions import CodeVersions
+from .admin._checker import StateChecker
+from .admin._inquiry import Inquiries
+from .admin._startup import Startup
+from .placement._directory import DIRECTORY_CLASS, Directory
 
 _log = logging.getLogger("trioraft.node")
 

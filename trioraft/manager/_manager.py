@@ -28,8 +28,9 @@ from .._errors import (
 from .._machine import StateMachine
 from .._types import EntryId, GroupId, GroupKey, Member, NodeId
 from ..core import Configuration, GroupConfig
-from ..group import Home, RaftGroup, defines
+from ..group import RaftGroup, defines
 from ..observe import Counters, SettingDiffers
+from ..sessions import Home
 from ..storage import GroupRecord, RecoveredGroup
 from ..transport import Identity, Receiver, Service
 from ._address_book import AddressBook
@@ -41,15 +42,17 @@ from ._admission import (
     removed_key,
 )
 from ._certificates import Certificates
+from ._clock import NodeClock
 from ._config import Given
-from ._directory import PLACED_IDS, PlacedGroup
 from ._hosting import Hosting, LeasePromise, check_machine, hand_over, plan_balance
-from ._lookout import Lookout
-from ._node import Node, NodeClock, Router
+from ._node import Node
 from ._peers import Peers, PeerStatus
-from ._placement import Placement
-from ._plan import PlannedMove
-from ._service import NodeService
+from ._router import Router
+from .admin._monitor import Lookout
+from .admin._service import NodeService
+from .placement._directory import PLACED_IDS, PlacedGroup
+from .placement._placement import Placement
+from .placement._plan import PlannedMove
 
 T = TypeVar("T", bound=StateMachine)
 

@@ -22,8 +22,9 @@ import trio
 from .._errors import ConfigError, check_kind, checked_node, repr_of
 from .._types import GroupId, NodeId
 from ..core import GroupConfig, PeerDown, PeerUp
-from ..group import Home, make_tracing
+from ..group import make_tracing
 from ..observe import Announcer, Counters, Instrument
+from ..sessions import Home
 from ..storage import MultiRaftStorage
 from ..transport import (
     MultiplexedTransport,
@@ -36,6 +37,7 @@ from ..transport import (
 from ..wire import check_cluster_id
 from ._address_book import AddressBook, KnownStores, PeerRecords, check_addresses
 from ._certificates import Certificates, read_certificates
+from ._clock import NodeClock
 from ._config import (
     Given,
     MachineFactory,
@@ -46,12 +48,13 @@ from ._config import (
 )
 from ._forwards import Forwards
 from ._hosting import Hosting, LeasePromise, leave_to_others
-from ._lookout import Lookout
 from ._manager import MultiRaftManager
-from ._node import Node, NodeClock, Router
+from ._node import Node
 from ._peers import Peers
+from ._router import Router
 from ._ticker import Alarm, DeadlineQueue, DiskWatch, Elections, LoopWatch, run_ticker
 from ._versions import CodeVersions
+from .admin._monitor import Lookout
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer

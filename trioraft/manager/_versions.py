@@ -21,12 +21,13 @@ import trio
 from .._errors import RaftError
 from .._machine import StateMachine
 from .._types import NodeId
-from ..group import RaftGroup, Token, Waiter
-from ..objects import Replicated, newest_version
+from ..group import RaftGroup
+from ..replicated import Replicated, newest_version
+from ..sessions import Token, Waiter
 from ..wire import CLASS_BYTES_MAX, NO_GROUP, ClassVersion, Envelope
 from ._config import Given
-from ._directory import DIRECTORY_CLASS, Directory
 from ._peers import Peers
+from .placement._directory import DIRECTORY_CLASS, Directory
 
 _LEVEL: Final = 1
 

@@ -38,7 +38,7 @@ runs the body in `Replicated.query`.
 - `_unknown.py`: attributes of a snapshot that the class no longer sets.
 - `_migrations.py`: `@migration`, and what replicas do at an upgrade entry.
 - `_methods.py`: `@command` and `@query`, and the way between object and group.
-- `_answers.py`: what a body returned or raised, as bytes.
+- `_results.py`: what a body returned or raised, as bytes.
 - `_state.py`: plain values, `SortedDict` for large states, and the attributes as records of a
   snapshot and as digests.
 - `_limits.py`: how deep values may nest, and the limits of feature level 0.
@@ -51,7 +51,37 @@ The ready-made objects are replicated objects like those of users: `_collections
 Sessions, repeated requests, snapshots and the comparison of replicas are in `group`.
 """
 
-from ._answers import open_answer as open_answer
+from ..replicated import (
+    Blocking as Blocking,
+    Body as Body,
+    Call as Call,
+    CallCodec as CallCodec,
+    Command as Command,
+    Method as Method,
+    Query as Query,
+    Replicated as Replicated,
+    SortedDict as SortedDict,
+    calls_of as calls_of,
+    check_call as check_call,
+    check_replicated as check_replicated,
+    command as command,
+    commands_of as commands_of,
+    digest_attributes as digest_attributes,
+    freeze_attributes as freeze_attributes,
+    join_group as join_group,
+    library_method as library_method,
+    logged_bodies as logged_bodies,
+    make_stub as make_stub,
+    migration as migration,
+    newest_version as newest_version,
+    open_answer as open_answer,
+    pack as pack,
+    query as query,
+    read_attributes as read_attributes,
+    run_alone as run_alone,
+    unpack as unpack,
+    upgrade_to as upgrade_to,
+)
 from ._collections import (
     Change as Change,
     ChangesLostError as ChangesLostError,
@@ -68,37 +98,4 @@ from ._lock import (
     Lock as Lock,
     Semaphore as Semaphore,
 )
-from ._methods import (
-    Blocking as Blocking,
-    Body as Body,
-    Call as Call,
-    CallCodec as CallCodec,
-    Command as Command,
-    Method as Method,
-    Query as Query,
-    command as command,
-    query as query,
-)
-from ._migrations import logged_bodies as logged_bodies, migration as migration
 from ._queue import Job as Job, Queue as Queue, QueueFullError as QueueFullError
-from ._replicated import (
-    Replicated as Replicated,
-    calls_of as calls_of,
-    check_call as check_call,
-    check_replicated as check_replicated,
-    commands_of as commands_of,
-    join_group as join_group,
-    library_method as library_method,
-    make_stub as make_stub,
-    newest_version as newest_version,
-    run_alone as run_alone,
-)
-from ._state import (
-    SortedDict as SortedDict,
-    digest_attributes as digest_attributes,
-    freeze_attributes as freeze_attributes,
-    pack as pack,
-    read_attributes as read_attributes,
-    unpack as unpack,
-)
-from ._upgrade import upgrade_to as upgrade_to

@@ -28,11 +28,17 @@ import trio
 
 from .._errors import ConfigError, NotAllowedError, RaftError, check_whole, repr_of
 from ..group import RaftGroup
-from ._limits import limits_at
-from ._methods import checked, command, query
+from ..replicated import (
+    Replicated,
+    SortedDict,
+    checked,
+    command,
+    limits_at,
+    logical_size,
+    query,
+    weigh,
+)
 from ._quota import WithQuota, check_quota, check_room
-from ._replicated import Replicated
-from ._state import SortedDict, logical_size, weigh
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -33,21 +33,25 @@ from .._errors import (
 from .._machine import ApplyContext, Digest
 from .._paths import absolute_path
 from .._types import GroupId, Index
-from ..wire import encode_value
-from ._answers import add_reason, describe_failure, encode_error, encode_failure, is_refusal
-from ._methods import (
+from ..replicated import (
     LIBRARY_PREFIX,
     TRIAL,
     UPGRADE,
     Call,
     Calls,
+    Replicated,
+    add_reason,
     checked,
     command,
+    describe_failure,
+    encode_error,
+    encode_failure,
+    is_refusal,
     of_library,
     query,
 )
+from ..wire import encode_value
 from ._quota import check_quota
-from ._replicated import Replicated
 from ._sqlite import _codes, _import, _in_memory, _quota
 from ._sqlite._connection import Connection, Options
 from ._sqlite._levels import behavior_at

@@ -64,8 +64,7 @@ from .._errors import (
     repr_of,
 )
 from .._tasks import beside
-from ._methods import checked, command, query
-from ._replicated import Replicated
+from ..replicated import Replicated, checked, command, query
 
 LEASE_MIN: Final = 1.0
 LEASE_MAX: Final = 86_400.0

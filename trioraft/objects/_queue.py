@@ -31,6 +31,7 @@ from .._errors import (
     explain,
     repr_of,
 )
+from ..replicated import SortedDict, checked, command, query
 from ._collections import take_page
 from ._lock import (
     GRACE,
@@ -44,9 +45,7 @@ from ._lock import (
     give_back,
     keep_lease,
 )
-from ._methods import checked, command, query
 from ._quota import WithQuota, check_room
-from ._state import SortedDict
 
 # NB: commands go by these numbers, so other numbers need other versions of the commands.
 DELAY_MAX: Final = 10 * 365 * 86_400.0

@@ -10,11 +10,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from .._errors import QuotaExceededError, check_whole
-from ._methods import checked, command, of_library, query
-from ._replicated import Replicated
+from ..replicated import Replicated, checked, command, of_library, query
 
 if TYPE_CHECKING:
-    from ._state import SortedDict
+    from ..replicated import SortedDict
 
 
 def check_quota(bytes_max: object) -> None:

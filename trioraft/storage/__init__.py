@@ -41,12 +41,13 @@ How to read the files:
 
 1. `_contract`: what the groups rely on. `_wal`: the log that joins the parts, and `WalStorage`.
 2. `_committer`: the loop above. `_log_file`, `_segment`: the bytes that it writes.
-3. `_table`, `_row`: what the log says of each group. `_recovery`: reading the log at a start.
-4. `_group_log`: one group's part of the log. `_at_rest`, `_folder`: its own files.
-5. `_cleaner`: keeping the log short. `_node_home`: the lock and `node.toml`.
-6. `_disk`, `_disk_thread`, `_indirect_disks`: all file operations.
+3. `_metadata_index`, `_group_metadata`: what the log says of each group. `_recovery`: reading the
+log at a start.
+4. `_group_log`: one group's part of the log. `_group_files`, `_folder`: its own files.
+5. `_cleaner`: keeping the log short. `_node_directory`: the lock and `node.toml`.
+6. `_disk`, `_disk_thread`, `_disk_wrappers`: all file operations.
 7. Beside all this: `_file_storage`, `_memory` (with a simulated disk that has faults), and
-   `_inspection` and `_renewal` for tools. `_legacy` migrates directories of an earlier format.
+   `_inspection` and `_rebuild` for tools. `_legacy` migrates directories of an earlier format.
 
 What is not here: when an entry is committed (`core`), what a snapshot contains and when one is made
 (`group`), the encoding of a single entry (`wire`), the specification of the disk format
@@ -76,7 +77,14 @@ from ._disk import (
     RealDisk as RealDisk,
 )
 from ._file_storage import FileStorage as FileStorage
-from ._inspection import (
+from ._memory import (
+    DiskCall as DiskCall,
+    MemoryStorage as MemoryStorage,
+    SimulatedDisk as SimulatedDisk,
+    SimulatedMount as SimulatedMount,
+)
+from ._wal import DirectoryStorage as DirectoryStorage, WalStorage as WalStorage
+from .offline._inspection import (
     AtRestReport as AtRestReport,
     DirectoryReport as DirectoryReport,
     Finding as Finding,
@@ -85,13 +93,7 @@ from ._inspection import (
     SnapshotReport as SnapshotReport,
     inspect_directory as inspect_directory,
 )
-from ._memory import (
-    DiskCall as DiskCall,
-    MemoryStorage as MemoryStorage,
-    SimulatedDisk as SimulatedDisk,
-    SimulatedMount as SimulatedMount,
-)
-from ._renewal import (
+from .offline._rebuild import (
     Renewal as Renewal,
     at_work as at_work,
     draw_incarnation as draw_incarnation,
@@ -104,4 +106,3 @@ from ._renewal import (
     take_groups as take_groups,
     verify as verify,
 )
-from ._wal import DirectoryStorage as DirectoryStorage, WalStorage as WalStorage

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from .._errors import ConfigError
 from .._paths import absolute_path
-from ._node_home import NODE_FILE_NAME
+from ._node_directory import NODE_FILE_NAME
 
 _log = logging.getLogger("trioraft.storage")
 

@@ -40,15 +40,15 @@ import trio
 from .._errors import InvariantError, RaftError, StorageError
 from .._types import GroupId, GroupKey, Index
 from ..core import Entry
-from ._at_rest import GroupDirectories
 from ._committer import Committer, Mark, settle
 from ._disk import Disk
 from ._folder import translated
+from ._group_files import GroupDirectories
 from ._group_log import LogReader
+from ._group_metadata import AtRest, Extent, Row
 from ._log_file import LogFile
-from ._row import AtRest, Extent, Row
+from ._metadata_index import Table
 from ._segment import encode_at_rest, encode_carried
-from ._table import Table
 
 REST_BYTES_MIN = 1 << 20
 """A smaller piece that goes to rest takes along the entries that follow it in newer files, up to

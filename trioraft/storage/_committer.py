@@ -46,15 +46,16 @@ import attrs
 import trio
 
 from .._errors import StorageError
-from .._fairness import FairQueue, Wakeup
+from .._fairness import FairQueue
 from .._types import GroupId
+from .._wakeup import Wakeup
 from ._contract import GroupRecord, StorageConfig, WriteListener
 from ._disk import NoSpaceError
-from ._indirect_disks import HungError, Shutdown
+from ._disk_wrappers import HungError, Shutdown
+from ._group_metadata import Tombstone
 from ._log_file import LogFile, Written
-from ._row import Tombstone
+from ._metadata_index import Body, Table
 from ._segment import encode_end_of_checkpoint
-from ._table import Body, Table
 
 CHECKPOINT_BATCH_BYTES = 1 << 20
 # Other tasks get their turn (a checkpoint of Trio) after so many rows or writes. Each row or write

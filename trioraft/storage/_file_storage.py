@@ -28,14 +28,14 @@ import trio
 
 from .._errors import StorageError
 from .._types import EntryId, GroupId, GroupKey, NodeId
-from ._at_rest import LOGS_DIRECTORY, group_directory_name, group_of_directory
 from ._contract import GroupRecord, LogStorage, NodeRecord, RecoveredGroup
 from ._disk import Disk, remove_leftovers
+from ._disk_wrappers import DiskPool
 from ._folder import SNAPSHOT_DIRECTORY
-from ._indirect_disks import DiskPool
+from ._group_files import LOGS_DIRECTORY, group_directory_name, group_of_directory
 from ._log_file import FIRST_FILE, LOG_DIRECTORY, LogEnd
+from ._metadata_index import Table
 from ._recovery import Recovery, recover
-from ._table import Table
 from ._wal import DirectoryStorage, WriteAheadLog, not_here
 
 WRITERS = 4

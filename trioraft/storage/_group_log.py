@@ -29,14 +29,14 @@ from ..core import (
     LoadEntries,
 )
 from ..wire import RECORD_HEADER_SIZE, open_records
-from ._at_rest import GroupDirectories, GroupDirectory
 from ._committer import Committer, Mark
 from ._contract import LogStorage, SnapshotStorage, WriteListener
 from ._disk import Disk, DiskFile
+from ._group_files import GroupDirectories, GroupDirectory
+from ._group_metadata import AtRest, Extent, Row
 from ._log_file import MISSING
-from ._row import AtRest, Extent, Row
+from ._metadata_index import Table
 from ._segment import WRITE_BYTES_MAX, encode_compacted, encode_write
-from ._table import Table
 
 
 def check_number(before: Member, now: Member) -> None:

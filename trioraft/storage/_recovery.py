@@ -43,6 +43,7 @@ from .._types import GroupId, GroupKey
 from ..core import Entry
 from ..wire import open_records
 from ._disk import Disk
+from ._group_metadata import Row
 from ._log_file import (
     FIRST_FILE,
     MISSING,
@@ -62,9 +63,8 @@ from ._log_file import (
     next_batch,
     own_file_header,
 )
-from ._row import Row
+from ._metadata_index import Body, Table
 from ._segment import ENTRIES_HEADER_SIZE, SegmentKind, decode_segment_header
-from ._table import Body, Table
 
 # One Trio checkpoint after this many batches, so that a long start can be cancelled.
 BATCHES_PER_CHECKPOINT = 64

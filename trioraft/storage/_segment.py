@@ -35,8 +35,8 @@ from ..core import (
 )
 from ..wire import open_records
 from ._contract import GroupRecord
+from ._group_metadata import AtRest, Configurations, Row, Tombstone
 from ._log_file import BadBytesError
-from ._row import AtRest, Configurations, Row, Tombstone
 
 _SEGMENT_HEADER: Final = struct.Struct("<B3xIQI")
 """Kind, bytes of the content that follows, group id, incarnation."""

@@ -29,7 +29,6 @@ import trio
 
 from .._errors import GroupNotFoundError, InvariantError, StorageError, check_kind
 from .._types import EntryId, GroupId, GroupKey, Member, NodeId
-from ._at_rest import GroupDirectories, group_of_directory
 from ._base_dir import locate
 from ._cleaner import Cleaner
 from ._committer import Committer, Common, GroupMarks, Mark
@@ -43,21 +42,16 @@ from ._contract import (
     StorageConfig,
 )
 from ._disk import Disk, RealDisk, remove_leftovers
+from ._disk_wrappers import BoundedDisk, Shutdown
+from ._group_files import GroupDirectories, group_of_directory
 from ._group_log import GroupLog, LogReader
-from ._indirect_disks import BoundedDisk, Shutdown
+from ._group_metadata import Row, Tombstone
 from ._legacy import RELEASE, find_legacy, finish_migration, migrate
 from ._log_file import IDENTITY_BYTES, LOG_DIRECTORY, LogEnd, LogFile, Remember
-from ._node_home import (
-    NODE_FILE_NAME,
-    NodeFile,
-    NodeHome,
-    check_finished,
-    write_node_file,
-)
+from ._metadata_index import Table
+from ._node_directory import NODE_FILE_NAME, NodeFile, NodeHome, check_finished, write_node_file
 from ._recovery import Recovery, recover
-from ._row import Row, Tombstone
 from ._segment import encode_group, encode_tombstone
-from ._table import Table
 
 
 class WriteAheadLog:

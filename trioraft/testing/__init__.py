@@ -43,7 +43,7 @@ from .sim._checkers import (
 )
 from .sim._client_checkers import Checkers as Checkers
 from .sim._command import run_seed as run_seed
-from .sim._plants import PLANTS as PLANTS, planted as planted
+from .sim._injected_bugs import PLANTS as PLANTS, planted as planted
 from .sim._schedule import (
     FAULT_WEIGHTS as FAULT_WEIGHTS,
     Fault as Fault,

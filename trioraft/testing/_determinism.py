@@ -30,15 +30,8 @@ from types import NoneType, UnionType
 from typing import Any, Final, Literal, TypeVar
 
 from .._errors import CommandFailedError, ConfigError, repr_of
-from ..objects import (
-    Body,
-    Query,
-    Replicated,
-    commands_of,
-    open_answer,
-    pack,
-)
-from ..objects._methods import UPGRADE
+from ..replicated import Body, Query, Replicated, commands_of, open_answer, pack
+from ..replicated._methods import UPGRADE
 from ..wire import decode_value, encode_value
 from ._tracebacks import show_own_frames
 from .sim._checkers import PropertyViolation

@@ -8,9 +8,10 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar
 
 from .._errors import ConfigError, VersionError, check_whole, repr_of
 from .._machine import ApplyContext
-from ..objects import Command, Method, Replicated, ReplicatedDatabase, pack, run_alone, unpack
-from ..objects._limits import STORED_DEPTH_MAX
-from ..objects._migrations import UPGRADE_BODY, MigrationError
+from ..objects import ReplicatedDatabase
+from ..replicated import Command, Method, Replicated, pack, run_alone, unpack
+from ..replicated._limits import STORED_DEPTH_MAX
+from ..replicated._migrations import UPGRADE_BODY, MigrationError
 
 P = ParamSpec("P")
 R = TypeVar("R")

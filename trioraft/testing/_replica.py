@@ -25,17 +25,17 @@ from typing import Any, Final, TypeAlias
 
 from .._errors import ResultError, WireError
 from .._machine import ApplyContext
-from ..objects import (
+from ..objects import ReplicatedDatabase
+from ..replicated import (
     Call,
     Method,
     Replicated,
-    ReplicatedDatabase,
     digest_attributes,
     freeze_attributes,
     open_answer,
     read_attributes,
 )
-from ..objects._methods import UPGRADE
+from ..replicated._methods import UPGRADE
 from ..wire import decode_value, encode_value
 
 _FOREIGN: Final = frozenset(

@@ -38,8 +38,8 @@ from .._errors import (
     WireError,
     explain,
 )
-from .._fairness import Wakeup
 from .._types import NodeId
+from .._wakeup import Wakeup
 from ..observe import Repeats
 from ..wire import (
     FRAME_HEADER_SIZE,

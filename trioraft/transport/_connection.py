@@ -53,8 +53,9 @@ from typing import Final
 import trio
 
 from .._errors import RaftError, TransportError, WireError
-from .._fairness import FairQueue, Wakeup
+from .._fairness import FairQueue
 from .._types import GroupKey, NodeId
+from .._wakeup import Wakeup
 from ..core import AppendEntries
 from ..observe import Repeats
 from ..wire import (

@@ -37,8 +37,8 @@ from typing import Final
 import attrs
 import trio
 
-from .._fairness import Wakeup
 from .._types import NodeId
+from .._wakeup import Wakeup
 from ..wire import FRAME_HEADER_SIZE, BodyKind
 from ._config import Address, RpcServerConfig, TcpTransportConfig
 from ._contract import Identity, MultiplexedTransport, Receiver, Service

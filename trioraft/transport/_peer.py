@@ -40,8 +40,8 @@ from typing import Final, TypeAlias
 import trio
 
 from .._errors import TransportError
-from .._fairness import Wakeup
 from .._types import NodeId
+from .._wakeup import Wakeup
 from ..observe import Repeats
 from ..wire import encode_frame
 from ._config import Address, AnyAddress, TcpTransportConfig

@@ -30,8 +30,8 @@ import trio
 
 from .._errors import ConfigError, TransportError, check_flag
 from .._types import NodeId
-from ..group import Home
 from ..manager import MultiRaftManager
+from ..sessions import Home
 from ..transport import Address, close_in_children
 from ._site import Request, Response, Site
 

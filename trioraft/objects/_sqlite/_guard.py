@@ -20,7 +20,7 @@ from typing import ClassVar, Final, NoReturn
 
 from ..._errors import ConfigError, explain
 from ..._machine import tells_of_the_process
-from .._answers import is_result
+from ...replicated import is_result
 from . import _clock, _codes
 from ._connection import Connection, Options, Rules
 from ._quota import Ledger

@@ -28,15 +28,15 @@ from ...wire import (
     SnapshotManifest,
     read_manifest,
 )
-from .._at_rest import HEADER_SIZE, LOGS_DIRECTORY, group_directory_name, group_of_directory
 from .._disk import Disk, DiskFile
 from .._folder import SNAPSHOT_DIRECTORY, snapshot_name
+from .._group_files import HEADER_SIZE, LOGS_DIRECTORY, group_directory_name, group_of_directory
+from .._group_metadata import AtRest, Extent, Row
 from .._log_file import LOG_DIRECTORY, BadBytesError, LogEnd, log_number
-from .._node_home import NodeFile
+from .._metadata_index import Body, LogFiles, Table
+from .._node_directory import NodeFile
 from .._recovery import LogBytes, Recovery, _Reader, recover
-from .._row import AtRest, Extent, Row
 from .._segment import ENTRIES_SEGMENT, SegmentKind, decode_row, decode_segment_header
-from .._table import Body, LogFiles, Table
 from ._encodings import (
     ENTRIES_HEADER,
     SessionRecords,

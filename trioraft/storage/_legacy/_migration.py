@@ -27,9 +27,10 @@ from ..._errors import CorruptLogError, CorruptSnapshotError, StorageError
 from ..._types import NOTHING, GroupId, GroupKey
 from ...core import Entry
 from ...wire import SnapshotEncoder, SnapshotManifest
-from .._at_rest import LOGS_DIRECTORY, at_rest_first, group_of_directory
 from .._disk import TEMPORARY_SUFFIX, Disk, DiskFile, NoSpaceError
 from .._folder import SNAPSHOT_DIRECTORY, snapshot_id
+from .._group_files import LOGS_DIRECTORY, at_rest_first, group_of_directory
+from .._group_metadata import Row
 from .._log_file import (
     FIRST_FILE,
     IDENTITY_BYTES,
@@ -40,10 +41,9 @@ from .._log_file import (
     encode_file_header,
     log_name,
 )
-from .._node_home import Journal, NodeFile, write_node_file
-from .._row import Row
+from .._metadata_index import EncodedRows, Table
+from .._node_directory import Journal, NodeFile, write_node_file
 from .._segment import encode_carried, encode_end_of_checkpoint
-from .._table import EncodedRows, Table
 from ._directory import RELEASE, LegacyDirectory, is_group_log, names_in
 
 _log = logging.getLogger("trioraft.storage")

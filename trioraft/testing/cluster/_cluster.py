@@ -23,7 +23,7 @@ from ..._types import GroupId, NodeId
 from ...client import connect
 from ...core import GroupConfig
 from ...manager import MultiRaftManager, open_manager
-from ...objects import Replicated
+from ...replicated import Replicated
 from ...storage import SimulatedDisk, StorageConfig, WalStorage
 from ...transport import MemoryNetwork, MemoryTransport
 from .._timeline import write_record

@@ -16,7 +16,7 @@ import trio
 from ..._errors import OutcomeUnknownError, RaftError, ResultError, explain
 from ..._machine import ApplyContext
 from ..._types import Index, NodeId
-from ...objects import Body, Call, Query, Replicated, calls_of, logged_bodies
+from ...replicated import Body, Call, Query, Replicated, calls_of, logged_bodies
 from ..sim._checkers import PropertyViolation
 
 

@@ -26,7 +26,7 @@ import trio.testing
 
 from ..._errors import ConfigError
 from ...core import GroupConfig
-from ...objects import Replicated
+from ...replicated import Replicated
 from .._timeline import RECORD, page_path
 from .._tracebacks import show_own_frames
 from ..sim._checkers import PropertyViolation

@@ -30,7 +30,7 @@ from typing import Any, Final, TypeVar
 from ..._errors import explain
 from ..._machine import Digest
 from ..._types import Index, NodeId
-from ...objects import Call, Replicated, calls_of, logged_bodies, open_answer
+from ...replicated import Call, Replicated, calls_of, logged_bodies, open_answer
 from ...wire import encode_value
 from .._histories import Placeable, find_misplaced
 from ._history import ALWAYS, NEVER, Applied, Asked, History, Moment, advise

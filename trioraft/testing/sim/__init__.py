@@ -7,7 +7,7 @@ property.
 - `_node`, `_replica`, `_applier`, `_disk`: a simulated node and its parts.
 - `_faults`: what goes wrong, and changes of members while it does. `_clients`: commands and reads.
 - `_checkers`, `_client_checkers`: the properties, one class each. They see only what leaves a core.
-- `_plants`: bugs that are planted in the core, to prove that the checkers find them.
+- `_injected_bugs`: bugs that are planted in the core, to prove that the checkers find them.
 - `_command`: the program.
 
 Each run depends on its seed alone, so a seed that fails shows the same failure again.

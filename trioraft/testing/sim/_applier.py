@@ -37,7 +37,7 @@ import attrs
 from ..._errors import NotLeaderError
 from ..._types import EntryId, Index, Member, Millis, NodeId
 from ...core import Applied, Entry, InstallSnapshot, SendSnapshot, SnapshotSent, SnapshotTaken
-from ...group._waiter import IndexWaiters, Proposals
+from ...sessions._waiter import IndexWaiters, Proposals
 from ._checkers import PropertyViolation, Who
 from ._disk import Result, SimulatedMachine, Snapshot
 

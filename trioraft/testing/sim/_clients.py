@@ -30,7 +30,7 @@ from ..._errors import (
 )
 from ..._types import NEVER, GroupId, Millis, NodeId
 from ...core import Entry, EntryKind
-from ...group._session_table import encode_call, encode_close, encode_open
+from ...sessions._session_table import encode_call, encode_close, encode_open
 from .._histories import Placeable, find_misplaced
 from ._applier import Outcome
 from ._checkers import PropertyViolation

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import attrs
 
 from ._checkers import PropertyViolation
-from ._plants import PLANTS, planted
+from ._injected_bugs import PLANTS, planted
 from ._schedule import Schedule, Statistics, Trace, describe
 from ._simulator import Simulator
 

@@ -48,7 +48,7 @@ from ...core import (
     Outline,
     decode_configuration,
 )
-from ...group._session_table import SessionTable
+from ...sessions._session_table import SessionTable
 
 Result: TypeAlias = "tuple[Any, Exception | None]"
 """The result of an entry, and its error if it has failed."""

@@ -1,5 +1,5 @@
 """One simulated replica in one life: a core that runs by the turns that the real driver uses
-(`group/_turn.py`), on a simulated disk and network.
+(`group/_scheduler.py`), on a simulated disk and network.
 
 `SimulatedReplica` is the `Ports` of its turns. It shows the checkers everything that leaves a turn,
 and it can end the process at any step of a turn.
@@ -45,7 +45,7 @@ from ...core import (
     TransferLeadership,
     TrimMemory,
 )
-from ...group._turn import Turn
+from ...group._scheduler import Turn
 from ...manager._peers import PulseMessage
 from ._applier import Question, SimulatedApplier, SimulatedReader, SimulatedSnapshots
 from ._checkers import PropertyViolation, Who

@@ -284,7 +284,7 @@ class Schedule:
     are handled in the order of arrival.
     """
     short_way: int = 1000
-    """Per thousand turns: how often the core may take its short way (`core/_steady.py`)."""
+    """Per thousand turns: how often the core may take its short way (`core/_fast_path.py`)."""
     has_former_lives: bool = False
     """Whether nodes have been members before under other replica numbers, and messages of that time
     still arrive.

@@ -1,0 +1,396 @@
+"""The short way through the core comes to the same as the long one, and closes where it must."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import attrs
+import pytest
+
+from tests.core.harness import E, H, make_raft, voters_of
+from tests.ports import Noted
+from trioraft._errors import InvariantError
+from trioraft._types import NEVER, EntryId, Member
+from trioraft.core import (
+    AppendEntries,
+    AppendEntriesReply,
+    Applied,
+    Attach,
+    Committed,
+    Entry,
+    EntryKind,
+    Event,
+    GroupConfig,
+    Heartbeat,
+    PeerDown,
+    Persisted,
+    PreVoteReply,
+    Propose,
+    Raft,
+    Read,
+    Ready,
+    RequestVoteReply,
+    Role,
+    TimePassed,
+    WentAstray,
+    encode_configuration,
+    take,
+)
+from trioraft.core._progress import Progress
+from trioraft.group import _scheduler as _turn
+from trioraft.group._scheduler import Turn
+
+N1, N2, N3 = (Member(node_id, genesis=make_raft().me.genesis) for node_id in (1, 2, 3))
+
+
+def command(index: int, term: int = 1) -> Entry:
+    return Entry(index, term, EntryKind.COMMAND, b"x" * index)
+
+
+def append(first: int, last: int, commit: int, *, term: int = 1, before: int = 1) -> AppendEntries:
+    """Entries `first` to `last` from node 2, which leads; `before` is the term before them."""
+    entries = tuple(command(index, term) for index in range(first, last + 1))
+    return AppendEntries(N2, N1, term, EntryId(before, first - 1), commit, entries)
+
+
+def acknowledge(source: Member, match: int, **fields: Any) -> AppendEntriesReply:
+    return AppendEntriesReply(source, N1, 1, match, **fields)
+
+
+class Driven:
+    """A core with its turns; the disk and the machine are as quick as the test wants."""
+
+    def __init__(self, raft: Raft, *, is_short: bool) -> None:
+        self.raft, self.noted, self.is_short = raft, Noted(), is_short
+        self.took_at_once: list[bool] | None = None
+        """For each event that came alone, whether it was taken without a turn. None: no event
+        is.
+        """
+        self._turn = Turn(raft, self.noted)
+
+    def take(self, *events: Event, now: int) -> None:
+        if not self.is_short:
+            self.raft.is_steady = False
+        if self.took_at_once is not None and len(events) == 1:
+            self.took_at_once.append(self._turn.take(events[0], now))  # type: ignore[arg-type]  # any event
+            if self.took_at_once[-1]:
+                return
+        self._turn.step(events, now)
+        self._turn.finish()
+
+    def settle(self, now: int) -> None:
+        """Write and apply everything that there is."""
+        for _ in range(4):
+            sequence, applied = self.noted.sequence, self.raft.applying.handed_index
+            events: list[Event] = [Persisted(sequence)] if sequence else []
+            self.take(*events, Applied(applied), now=now)
+
+
+def follower(*, is_short: bool) -> Driven:
+    """Node 1 follows node 2 in term 1, and has three entries."""
+    driven = Driven(make_raft(liveness={2: NEVER, 3: NEVER}), is_short=is_short)
+    driven.take(Attach(N2, N1, 1), now=10)
+    driven.settle(10)
+    driven.take(append(1, 3, 0, before=0), now=20)
+    driven.settle(20)
+    driven.take(Heartbeat(N2, N1, 1, 3), now=30)
+    driven.settle(30)
+    assert driven.raft.is_steady, driven.raft.status()
+    return driven
+
+
+def leader(*, is_short: bool, live_until: int = NEVER, config: GroupConfig | None = None) -> Driven:
+    """Node 1 leads term 1. All members have its first entry."""
+    raft = make_raft(liveness={2: live_until, 3: live_until}, config=config)
+    driven = Driven(raft, is_short=is_short)
+    driven.take(TimePassed(), now=3 * E)
+    now = 3 * E + 1
+    for kind, term in ((PreVoteReply, 1), (RequestVoteReply, 1)):
+        driven.settle(now)
+        for voter in (N2, N3):
+            driven.take(kind(voter, raft.me, term, granted=True), now=now)
+    assert raft.role is Role.LEADER
+    for _ in range(2):
+        driven.settle(now)
+        driven.take(acknowledge(N2, 1, commit=1), acknowledge(N3, 1, commit=1), now=now)
+    driven.settle(now)
+    assert raft.is_steady, raft.status()
+    return driven
+
+
+def outcome(driven: Driven) -> Any:
+    noted, raft = driven.noted, driven.raft
+    members = getattr(raft.state, "members", {})
+    return (
+        raft.status(),
+        raft.deadline,
+        raft.dropped,
+        [
+            [getattr(progress, field.name) for field in attrs.fields(Progress)[4:]]
+            for progress in members.values()
+        ],
+        noted.messages,
+        [attrs.evolve(ready, sequence=0) for ready in noted.writes if isinstance(ready, Ready)],
+        noted.to_apply,
+        [token for token, _ in noted.accepted_at],
+        [(token, str(error)) for token, error in noted.refusals],
+    )
+
+
+def by(source: Member, *entries: Entry, term: int = 1) -> Event:
+    return AppendEntries(source, N1, term, EntryId(1, 3), 3, entries)
+
+
+CONFIGURED = Entry(
+    4, 1, EntryKind.CONFIGURATION, encode_configuration(attrs.evolve(voters_of(1, 2), index=4))
+)
+FOLLOWING: dict[str, tuple[bool, Sequence[Event]]] = {
+    "the next entries": (True, [append(4, 6, 3)]),
+    "several messages in a turn": (True, [append(4, 4, 3), append(5, 6, 4)]),
+    "a commit index beyond what is proven": (True, [append(4, 4, 9)]),
+    "a commit index by the pulse": (True, [append(4, 5, 3), Committed(N2, N1, 1, 4)]),
+    "a commit index of another term": (False, [Committed(N2, N1, 2, 3)]),
+    "no entries": (False, [append(4, 3, 3)]),
+    "entries behind a gap": (False, [append(6, 7, 3)]),
+    "the next entry behind a wrong position": (
+        False,
+        [AppendEntries(N2, N1, 1, EntryId(1, 5), 3, (command(4),))],
+    ),
+    "entries that it has": (False, [append(2, 4, 3)]),
+    "a newer term": (False, [append(4, 5, 3, term=2)]),
+    "an older term": (False, [by(N2, command(4), term=0)]),
+    "another leader": (False, [by(N3, command(4, 2), term=2)]),
+    "a hole": (False, [by(N2, command(4), command(6))]),
+    "a configuration": (False, [by(N2, CONFIGURED)]),
+    "a heartbeat": (False, [Heartbeat(N2, N1, 1, 3)]),
+}
+LEADING: dict[str, tuple[bool, Sequence[Event]]] = {
+    "commands": (True, [Propose("a", b"a"), Propose("b", b"b")]),
+    "a command that is too large": (False, [Propose("a", bytes(1 << 24)), Propose("b", b"b")]),
+    "acknowledgements": (True, [acknowledge(N2, 1, commit=1), acknowledge(N3, 1, applied=1)]),
+    "an acknowledgement of what never was": (False, [acknowledge(N2, 99)]),
+    "a rejection": (False, [acknowledge(N2, 0, rejected=1, hint=EntryId(0, 0))]),
+    "a former replica": (False, [AppendEntriesReply(Member(2, EntryId(1, 1)), N1, 1, 1)]),
+    "an answer of another term": (False, [AppendEntriesReply(N2, N1, 2, 1)]),
+}
+
+
+@pytest.fixture
+def taken(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
+    """For each turn that was offered to the short way, whether all its events were taken."""
+    taken: list[bool] = []
+
+    def offer(raft: Raft, events: Sequence[Event], now: int) -> int:
+        count = take(raft, events, now)
+        taken.append(count == len(events) and raft.is_steady)
+        return count
+
+    monkeypatch.setattr(_turn, "take", offer)
+    return taken
+
+
+@pytest.mark.parametrize("name", [*FOLLOWING, *LEADING])
+def test_either_way_comes_to_the_same(name: str, taken: list[bool]) -> None:
+    make = follower if name in FOLLOWING else leader
+    expects_short, events = {**FOLLOWING, **LEADING}[name]
+    outcomes = []
+    for is_short in (True, False):
+        driven = make(is_short=is_short)
+        taken.clear()
+        driven.take(*events, now=4 * E)
+        assert (taken == [True]) is (is_short and expects_short)
+        outcomes.append(outcome(driven))
+        driven.settle(4 * E + 1)
+        outcomes[-1] += outcome(driven)
+    assert outcomes[0] == outcomes[1]
+
+
+def test_a_follower_that_goes_astray_between_two_turns_counts_as_far_behind() -> None:
+    driven = follower(is_short=True)
+    driven.raft.step(WentAstray(), 40)
+    driven.noted.take()
+    driven.take(append(4, 5, 3), now=50)
+    driven.take(Persisted(driven.noted.sequence), now=50)
+    assert [message.applied for message in driven.noted.messages] == [0]  # type: ignore[union-attr]  # replies
+
+
+def test_a_leader_looks_at_the_clock_although_its_clients_keep_it_busy() -> None:
+    driven = leader(is_short=True, live_until=4 * E)
+    for number in range(40):
+        driven.take(Propose(number, b"x"), now=3 * E + number * H)
+    assert driven.raft.role is Role.FOLLOWER
+
+
+def test_nothing_is_acknowledged_before_it_is_durable() -> None:
+    driven = follower(is_short=True)
+    driven.noted.take()
+    driven.take(append(4, 5, 3), now=4 * E)
+    assert driven.noted.messages == []
+    driven.take(Persisted(driven.noted.sequence), now=4 * E)
+    assert [message.match for message in driven.noted.messages] == [5]  # type: ignore[union-attr]  # replies
+
+
+def test_a_slow_member_is_told_the_commit_index_soon() -> None:
+    driven = leader(is_short=True)
+    now = 3 * E + 2
+    driven.take(Propose("a", b"a"), now=now)
+    driven.take(acknowledge(N2, 2), now=now)
+    driven.settle(now)
+    assert driven.raft.tell_commits(now + H) == [Committed(N1, N2, 1, 2)]  # too early for node 3
+    assert driven.raft.has_commit_to_tell
+    assert driven.raft.tell_commits(now + H) == []
+    driven.take(acknowledge(N3, 2, commit=1), now=now + 2 * H)
+    assert driven.raft.tell_commits(now + 2 * H) == [Committed(N1, N3, 1, 2)]
+    assert not driven.raft.has_commit_to_tell
+
+
+@pytest.mark.parametrize("name", [*FOLLOWING, *LEADING])
+def test_a_message_that_comes_alone_needs_no_turn(name: str) -> None:
+    make = follower if name in FOLLOWING else leader
+    expects_short, events = {**FOLLOWING, **LEADING}[name]
+    outcomes = []
+    for at_once in (True, False):
+        driven = make(is_short=at_once)
+        driven.took_at_once = [] if at_once else None
+        for event in events:
+            driven.take(event, now=4 * E)
+            outcomes.append(outcome(driven))
+            if at_once and type(event) is not Propose:
+                assert driven.took_at_once == [expects_short]
+                driven.took_at_once = []
+        driven.settle(4 * E + 1)
+        outcomes.append(outcome(driven))
+    half = len(outcomes) // 2
+    assert outcomes[:half] == outcomes[half:]
+
+
+def test_an_answer_that_completes_a_majority_lets_the_machine_go_on_at_once() -> None:
+    driven = leader(is_short=True)
+    driven.take(Propose("a", b"a"), now=3 * E + 2)
+    driven.take(Persisted(driven.noted.sequence), now=3 * E + 2)
+    driven.noted.take()
+    driven.took_at_once = []
+    driven.take(acknowledge(N2, 2), now=3 * E + 2)
+    assert driven.took_at_once == [True]
+    assert [entry.payload for entry in driven.noted.to_apply] == [b"a"]
+
+
+def test_an_answer_that_makes_room_sends_more_at_once() -> None:
+    driven = leader(is_short=True, config=GroupConfig(window_messages=1))
+    for token in "ab":
+        driven.take(Propose(token, b"x"), now=3 * E + 2)
+    driven.noted.take()
+    driven.took_at_once = []
+    driven.take(acknowledge(N2, 2), now=3 * E + 2)
+    assert driven.took_at_once == [True]
+    [message] = driven.noted.messages
+    assert isinstance(message, AppendEntries)
+    assert (message.target, [entry.index for entry in message.entries]) == (N2, [3])
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_random_events_come_to_the_same_either_way(seed: int) -> None:
+    draw = random.Random(seed)
+    make, kinds = draw.choice([(follower, FOLLOWING), (leader, LEADING)])
+    chosen = [draw.choice([*kinds.values()])[1] for _ in range(12)]
+    both = [make(is_short=True), make(is_short=False), make(is_short=True)]
+    both[2].took_at_once = []
+    for number, events in enumerate(chosen):
+        errors = []
+        for driven in both:
+            try:
+                driven.take(*events, now=4 * E + number * 30)
+                if number % 3 == 0:
+                    driven.settle(4 * E + number * 30)
+            except InvariantError as error:  # made-up leaders contradict each other
+                errors.append(str(error))
+        outcomes = [outcome(driven) for driven in both]
+        assert outcomes == outcomes[:1] * 3, f"after {chosen[: number + 1]}"
+        if errors:
+            assert len(errors) == 3
+            break
+
+
+def test_an_append_of_an_earlier_term_of_the_same_leader_is_refused() -> None:
+    outcomes = []
+    for is_short in (True, False):
+        driven = follower(is_short=is_short)
+        driven.take(Attach(N2, N1, 2), now=4 * E)
+        driven.settle(4 * E)
+        driven.take(Heartbeat(N2, N1, 2, 3), now=4 * E)
+        driven.settle(4 * E)
+        assert driven.raft.is_steady
+        driven.take(append(4, 5, 3), now=4 * E)
+        assert driven.raft.log.last_index == 3
+        outcomes.append(outcome(driven))
+    assert outcomes[0] == outcomes[1]
+
+
+def test_the_short_way_is_closed_while_members_change() -> None:
+    driven = follower(is_short=True)
+    driven.take(by(N2, CONFIGURED), now=4 * E)
+    driven.settle(4 * E)
+    assert not driven.raft.is_steady
+    driven.take(Heartbeat(N2, N1, 1, 4), now=4 * E)
+    driven.settle(4 * E)
+    assert driven.raft.is_steady
+
+
+def test_a_write_that_commits_is_told_although_the_machine_takes_no_more() -> None:
+    """The driver has no turn after a write from which nothing follows. Without one, the next pulse
+    does not tell members what is committed.
+    """
+    driven = leader(is_short=True, config=GroupConfig(apply_entries_max=1))
+    raft, noted, turn = driven.raft, driven.noted, driven._turn
+    driven.take(Propose(None, b"1"), now=4000)
+    driven.take(Persisted(noted.sequence), acknowledge(N2, 2), now=4000)
+    assert raft.applying.handed_index == 2, "the machine is busy with it from here on"
+    driven.take(Propose(None, b"2"), Read([None]), now=4000)
+    driven.take(acknowledge(N2, 3), now=4000)
+    raft.tell_commits(4000)
+    assert not raft.is_steady
+    assert raft.commit_index == 2
+    assert turn.persisted(noted.sequence, 4000)
+    assert raft.commit_index == 3
+    assert [told.index for told in raft.tell_commits(4000)] == [3]
+
+
+def test_a_member_that_is_down_does_not_close_the_short_way(taken: list[bool]) -> None:
+    outcomes = []
+    for is_short in (True, False):
+        driven = leader(is_short=is_short)
+        driven.raft.liveness[3] = 4 * E  # type: ignore[index]  # the node's part
+        driven.take(PeerDown(3), now=5 * E)
+        driven.noted.take()
+        taken.clear()
+        driven.take(Propose("a", b"a"), now=5 * E)
+        driven.take(Persisted(driven.noted.sequence), acknowledge(N2, 2), now=5 * E)
+        assert [message.target for message in driven.noted.messages] == [N2]
+        assert driven.raft.commit_index == 2
+        driven.take(acknowledge(N3, 1), now=5 * E)
+        assert taken == ([True, True, False] if is_short else [])
+        outcomes.append(outcome(driven))
+    assert outcomes[0] == outcomes[1]
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_many_commands_of_a_turn_meet_the_same_limits_either_way(seed: int) -> None:
+    config = GroupConfig(entry_bytes_max=8, uncommitted_bytes_max=24, uncommitted_entries_max=6)
+    draw, kinds = random.Random(seed), [EntryKind.COMMAND, EntryKind.SESSION]
+    both = [leader(is_short=is_short, config=config) for is_short in (True, False)]
+    for now in range(4 * E, 4 * E + 20):
+        sizes = draw.choices(range(10), k=draw.randint(2, 5))
+        events: list[Event] = [Propose(object(), bytes(size), draw.choice(kinds)) for size in sizes]
+        if draw.random() < 0.5:
+            events = [*events[2:], acknowledge(N2, both[0].raft.log.last_index)]
+        offset = draw.randrange(9)
+        for driven in both:
+            driven.raft.state.time_offset = offset  # type: ignore[union-attr]  # it leads
+            driven.take(*events, now=now)
+            driven.settle(now)
+        short, long = (
+            (outcome(each), each.noted.accepted_at, each.raft.last_time) for each in both
+        )
+        assert short == long

@@ -1,0 +1,360 @@
+"""What a node says of its groups and of itself when something is wrong: the cause in words, with
+the next step, within three seconds and without a look at all groups.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+from collections.abc import Callable, Iterable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+import trio
+import trio.testing
+
+import trioraft
+from tests.manager.cluster import (
+    Journal,
+    SimNode,
+    eventually,
+    propose_until_done,
+    running_cluster,
+)
+from trioraft.group import Trouble, Waiter
+from trioraft.manager import group_report, group_rows, node_report
+from trioraft.manager._hosting import Hosting
+from trioraft.manager.admin._inquiry import Inquiries
+from trioraft.manager.admin._monitor import ANSWER_AGE_MAX, Chronicle, Lookout
+from trioraft.observe import Announcer, Counters, PeerLiveness, RoleChanged
+from trioraft.storage import DiskCall
+from trioraft.wire import RequestKind, encode_value
+
+
+def report_of(node: SimNode) -> dict[str, Any]:
+    report = node_report(node.up)
+    json.dumps(report, allow_nan=False)
+    return report
+
+
+async def is_named(node: SimNode, title: str, text: str = "") -> None:
+    """Wait until the node names a problem. The election timeout comes first: before that, it cannot
+    know.
+    """
+
+    def is_there() -> bool:
+        problems = report_of(node)["problems"]
+        return any(
+            re.search(title, each["title"]) and re.search(text, each["text"]) for each in problems
+        )
+
+    await eventually(is_there, ANSWER_AGE_MAX + 1)
+
+
+async def is_well(node: SimNode) -> None:
+    await eventually(lambda: report_of(node)["is_well"])
+
+
+async def test_silent_nodes_and_a_lost_majority(autojump_clock: trio.testing.MockClock) -> None:
+    async with running_cluster(groups=3) as cluster:
+        first = cluster.nodes[1]
+        await is_well(first)
+        assert report_of(first)["headline"]["text"] == "3 groups answer, and 3 nodes are up."
+        assert first.group().explain() is None
+        await cluster.crash(3)
+        await is_named(first, "Node 3 is silent", r"last heard \d s ago: start it")
+        await eventually(lambda: first.group().explain() is None)  # two of three are a majority
+        await cluster.crash(2)
+        why = "nodes 2 and 3 are silent, and without them there is no majority: start them"
+        await is_named(first, "3 groups cannot answer", why)
+        await trio.sleep(3)
+        problem = next(p for p in report_of(first)["problems"] if p["kind"] == "groups-stuck")
+        assert problem["severity"] == "failure"
+        explained = first.group().explain()
+        assert explained is not None
+        assert re.search(r"node 2 was last heard \d s ago, node 3 was last heard \d+ s", explained)
+        assert [row["group"] for row in group_rows(first.up, troubled=True, after=1)] == [2, 3]
+        await cluster.start(2)
+        await eventually(lambda: not group_rows(first.up, troubled=True))
+
+
+async def test_a_full_disk(autojump_clock: trio.testing.MockClock) -> None:
+    async with running_cluster() as cluster:
+        leader = await cluster.leader()
+        leader.disk.capacity = 0
+        with trio.move_on_after(1):
+            await propose_until_done(lambda: leader.group().propose("x"))
+        await is_named(leader, f"The disk of node {leader.node_id} is full", "Free some space")
+        leader.disk.capacity = None
+        await is_well(leader)
+
+
+async def test_a_disk_that_hangs_is_named_by_the_other_nodes_too(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    async with running_cluster() as cluster:
+        leader = await cluster.leader()
+        (other, *_) = set(cluster.node_ids) - {leader.node_id}
+        hung = trio.Event()
+
+        async def hang(call: DiskCall) -> None:
+            if call.verb == "sync":
+                await hung.wait()
+
+        leader.disk.hook = hang
+        with trio.move_on_after(0.1):
+            await leader.group().propose("x")
+        title = f"The disk of node {leader.node_id} does not finish a write"
+        await is_named(leader, title, "Look at the disk")
+        await is_named(cluster.nodes[other], title)
+        leader.disk.hook = None
+        hung.set()
+        await is_well(leader)
+
+
+async def test_a_failed_disk(autojump_clock: trio.testing.MockClock) -> None:
+    async with running_cluster() as cluster:
+        leader = await cluster.leader()
+        leader.disk.failing_syncs = 1
+        with pytest.raises(trioraft.RaftError):
+            await leader.group().propose("x")
+        await is_named(leader, f"The log of node {leader.node_id} has failed")
+        assert "remove the cause, and start the node again" in str(leader.group().explain())
+        (other, *_) = set(cluster.node_ids) - {leader.node_id}
+        await is_named(cluster.nodes[other], f"The log of node {leader.node_id} has failed")
+
+
+class Hanging(Journal):
+    blocking = True
+    released = threading.Event()
+
+    def apply(self, command: Any, context: trioraft.ApplyContext) -> Any:
+        if command == "hang":
+            self.released.wait(timeout=30)
+        return super().apply(command, context)
+
+
+async def test_a_machine_that_hangs() -> None:
+    async with running_cluster(machine=Hanging) as cluster:
+        with trio.fail_after(30):
+            leader = await cluster.leader()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(leader.group().propose, "hang")
+                why = rf"state machine of node {leader.node_id} has come no further than entry \d"
+                await is_named(leader, "Group 1 cannot answer", f"{why}.*find out what it waits")
+                Hanging.released.set()
+            await is_well(leader)
+
+
+async def test_a_member_that_takes_nothing(autojump_clock: trio.testing.MockClock) -> None:
+    async with running_cluster() as cluster:
+        leader = await cluster.leader()
+        (other, *_) = set(cluster.node_ids) - {leader.node_id}
+        cluster.nodes[other].disk.capacity = 0
+        with trio.move_on_after(8):
+            while True:
+                await leader.group().propose("x")
+                report_of(leader)
+                await trio.sleep(0.05)
+        assert leader.group().explain() is None
+        behind = {node["node"]: node["behind"] for node in report_of(leader)["nodes"]}
+        assert behind.pop(other) > 50 > max(behind.values())
+        text = rf"Node {other} is up and \d+ entries behind: if that lasts, look at its disk"
+        await is_named(leader, "Group 1 answers, but not all is well", text)
+
+
+async def test_a_change_that_waits(autojump_clock: trio.testing.MockClock) -> None:
+    async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
+        leader = await cluster.leader()
+        await leader.group().propose("x")
+        async with trio.open_nursery() as nursery:
+            change = leader.group().change_membership
+            nursery.start_soon(lambda: change(voters={1, 2, 3, 4}))  # node 4 has not joined
+            await is_named(leader, "Group 1 answers", "A change of members waits|group 1: a change")
+            await cluster.join(4)
+        await is_well(leader)
+
+
+async def test_replicas_that_are_no_members(autojump_clock: trio.testing.MockClock) -> None:
+    async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
+        await cluster.leader()
+        await cluster.join(4)
+        newcomer = cluster.nodes[4]
+        assert "no leader has called it yet: have a member name it" in str(
+            newcomer.group().explain()
+        )
+        assert group_rows(newcomer.up, troubled=True) == [], "it may wait"
+        removed = newcomer.group()
+        await newcomer.up.remove_group(1)
+        assert "ask another node" in str(removed.explain())
+
+
+async def test_a_group_that_was_begun_twice(autojump_clock: trio.testing.MockClock) -> None:
+    async with running_cluster(groups=0) as cluster:
+        first, second, third = (cluster.nodes[node_id] for node_id in (1, 2, 3))
+        await first.up.add_group(7, Journal(), members={1})
+        for node in (second, third):
+            await node.up.add_group(7, Journal(), members={1, 2, 3})
+        await is_named(first, "Group 7 answers", "another group of the same name")
+
+
+class Unsaved(Journal):
+    def snapshot(self) -> Iterable[Any]:
+        raise ValueError("no snapshot today")
+
+
+async def test_a_snapshot_that_fails(autojump_clock: trio.testing.MockClock) -> None:
+    config = trioraft.GroupConfig(snapshot_entries=5)
+    async with running_cluster(machine=Unsaved, group_config=config) as cluster:
+        leader = await cluster.leader()
+        for _ in range(10):
+            await leader.group().propose("x")
+        await is_named(leader, "Group 1 answers", "A snapshot failed, and the log grows: .*today")
+
+
+async def test_a_machine_that_is_too_slow(autojump_clock: trio.testing.MockClock) -> None:
+    async with running_cluster() as cluster:
+        leader = await cluster.leader()
+        applier = leader.group().driver.applier
+        applier._paces = (0.2, 0.2)  # seconds for a command
+        for _ in range(40):
+            leader.group().hand_over(RequestKind.COMMAND, encode_value("x"), Waiter())
+        leader.group().driver.turn(leader.up._clock.now())
+        assert "commands behind, for" in str(leader.group().explain())
+
+
+async def test_a_group_that_cannot_be_opened(autojump_clock: trio.testing.MockClock) -> None:
+    def fail() -> Journal:
+        raise OSError("the database is locked")
+
+    async with running_cluster(lazy=True) as cluster:
+        await (await cluster.leader()).group().propose("x")
+        await cluster.stop(3)
+        make, cluster.machine = cluster.machine, fail
+        await cluster.start(3)
+        await is_named(cluster.nodes[3], "Group 1 cannot answer", "database is locked")
+        row = group_report(cluster.nodes[3].up, 1)
+        assert (row["role"], row["trouble"]["kind"]) == (None, "stopped")
+        cluster.machine = make
+
+
+async def test_who_leads_is_counted_without_a_look_at_the_groups(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running_cluster(groups=9) as cluster:
+        first = cluster.nodes[1]
+        await is_well(first)
+        leads = {node["node"]: node["leads"] for node in report_of(first)["nodes"]}
+        assert leads == {node.node_id: node.up.status().leading for node in cluster.running()}
+        assert sum(leads.values()) == 9
+
+        def fail(*_: object) -> None:
+            raise AssertionError("a group that is well was looked at")
+
+        monkeypatch.setattr(trioraft.RaftGroup, "status", fail)
+        monkeypatch.setattr(trioraft.RaftGroup, "find_trouble", fail)
+        await trio.sleep(5)
+        assert report_of(first)["is_well"]
+        monkeypatch.undo()
+        await first.up.remove_group(1, force=True)
+        assert sum(node["leads"] for node in report_of(first)["nodes"]) == 8
+
+
+async def test_writes_are_followed_by_sampling(autojump_clock: trio.testing.MockClock) -> None:
+    async with running_cluster(sync_seconds=0.02) as cluster:
+        leader = await cluster.leader()
+
+        async def write() -> None:
+            while True:
+                await leader.group().propose("x")
+                await trio.sleep(0.02)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write)
+            # A look finds a write under way or not, as chance has it.
+            await eventually(lambda: report_of(leader)["latency"]["samples"] > 2, 300)
+            latency = report_of(leader)["latency"]
+            nursery.cancel_scope.cancel()
+        assert 0.02 <= latency["disk"]["median"] < 0.04
+        assert latency["majority"]["median"] >= latency["disk"]["median"]
+
+
+async def test_thousands_of_groups_in_doubt_have_their_turn_in_time(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    troubles: dict[int, Trouble | None] = dict.fromkeys(range(10_000), Trouble.NO_LEADER)
+    hosting = SimpleNamespace(
+        damaged=list, find_trouble=troubles.get, inquiries=Inquiries({}, cast(Any, None))
+    )
+    lookout = Lookout(cast(Hosting, hosting), (), Announcer(Counters()))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lookout.run)
+        for group_id in troubles:
+            lookout.doubt(group_id)
+        await trio.sleep(ANSWER_AGE_MAX)
+        assert len(lookout.troubled) == len(troubles)
+        troubles.clear()
+        await trio.sleep(ANSWER_AGE_MAX)
+        assert lookout.troubled == {}
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_burst_of_events_is_shown_as_a_few_and_a_number(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    chronicle = Chronicle()
+    for group_id in range(1000):
+        chronicle.put(RoleChanged(group_id, trioraft.Role.FOLLOWER, 1, 2))
+    chronicle.put(PeerLiveness(2, False))
+    assert [event.kind for event in chronicle.after(9)] == ["RoleChanged", "PeerLiveness"]
+    await trio.sleep(1)
+    assert chronicle.has_rest
+    chronicle.flush()
+    (last,) = chronicle.after(11)
+    assert last.text == "group 999: follower in term 1, led by node 2 (989 more like it)"
+    assert not chronicle.has_rest
+    assert chronicle.after(12) == []
+
+
+async def test_a_snapshot_on_its_way(autojump_clock: trio.testing.MockClock) -> None:
+    config = trioraft.MultiRaftConfig(snapshot_bandwidth=50_000, snapshot_piece_bytes=1024)
+    group_config = trioraft.GroupConfig(snapshot_entries=20, keep_entries=0)
+    async with running_cluster(config=config, group_config=group_config) as cluster:
+        leader = await cluster.leader()
+        (other, *_) = set(cluster.node_ids) - {leader.node_id}
+        await cluster.stop(other)
+        for number in range(60):
+            await leader.group().propose(cluster.rng.randbytes(2000) + bytes([number]))
+        await cluster.start(other)
+        moves: list[Any] = []
+
+        def is_moving() -> bool:
+            moves[:] = report_of(leader)["snapshots"]
+            return bool(moves)
+
+        await eventually(is_moving)
+        assert (moves[0]["group"], moves[0]["node"], moves[0]["is_sent"]) == (1, other, True)
+        assert 0 <= moves[0]["done"] < moves[0]["size"]
+        await eventually(lambda: report_of(cluster.nodes[other])["snapshots"] != [])
+        assert not report_of(cluster.nodes[other])["snapshots"][0]["is_sent"]
+        await cluster.settle()
+        await eventually(lambda: not report_of(leader)["snapshots"])
+
+
+async def test_nothing_happens_while_all_is_well_and_no_one_asks(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running_cluster() as cluster:
+        await eventually(lambda: not cluster.nodes[1].up._lookout._in_doubt)
+        looks: list[object] = []
+        look: Callable[..., None] = type(cluster.nodes[1].up._lookout)._look_at_some
+
+        def note(*arguments: object) -> None:
+            looks.append(arguments)
+            look(*arguments)
+
+        monkeypatch.setattr(type(cluster.nodes[1].up._lookout), "_look_at_some", note)
+        await trio.sleep(10)
+        assert len(looks) <= len(cluster.nodes)  # the last one before the lookout sleeps

@@ -1,0 +1,378 @@
+"""Each recipe of the page "When things go wrong" is run as it stands there, in a
+situation that it is for.
+"""
+
+from __future__ import annotations
+
+import random
+import re
+import textwrap
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+import trio
+import trio.testing
+
+import trioraft
+from tests.manager.cluster import Cluster, Journal, SimNode, eventually
+from tests.manager.test_joining import damage
+from trioraft import Replicated, command
+from trioraft.objects import Queue
+from trioraft.storage import SimulatedDisk
+
+PAGE = Path(__file__).parents[3] / "docs" / "troubleshooting.md"
+RECIPES = dict(
+    re.findall(
+        r"```\{code-block\} python\n:name: ([\w-]+)\n\n(.*?)```", PAGE.read_text(), re.DOTALL
+    )
+)
+
+
+async def run(name: str, **given: Any) -> dict[str, Any]:
+    """Run a recipe with the names that it expects; return those that it defines."""
+    names = {"trio": trio, "trioraft": trioraft, "random": random, **given}
+    source = f"async def recipe():\n{textwrap.indent(RECIPES[name], '    ')}\n    return locals()\n"
+    exec(compile(source, str(PAGE), "exec", dont_inherit=True), names)
+    defined: dict[str, Any] = await names["recipe"]()
+    return defined
+
+
+def test_each_recipe_has_a_test() -> None:
+    tests = {
+        name.removeprefix("test_").replace("_", "-")
+        for name in globals()
+        if name.startswith("test_")
+    }
+    assert set(RECIPES) <= tests
+
+
+class Counter(Replicated):
+    def __init__(self) -> None:
+        self.value = 0
+
+    @command
+    def add(self, amount: int) -> int:
+        self.value += amount
+        return self.value
+
+
+@asynccontextmanager
+async def cluster_of(
+    machine: type[trioraft.StateMachine], **options: Any
+) -> AsyncIterator[Cluster]:
+    """Three nodes whose group 7 has that machine, for five minutes of the test's clock."""
+    with trio.fail_after(300):
+        async with trio.open_nursery() as nursery:
+            # The kit does no more with a machine than to make it.
+            cluster = Cluster(nursery, machine=cast("Callable[[], Journal]", machine), **options)
+            cluster.group_ids = range(7, 7 + len(cluster.group_ids))
+            await cluster.start()
+            yield cluster
+            nursery.cancel_scope.cancel()
+
+
+def machine_of(cluster: Cluster, node_id: int = 1) -> Any:
+    return cluster.nodes[node_id].machines[7]
+
+
+async def test_settle_an_address(autojump_clock: trio.testing.MockClock) -> None:
+    async with cluster_of(Journal) as cluster:
+        await run("settle-an-address", manager=cluster.nodes[1].up)
+        await eventually(lambda: cluster.nodes[3].up.addresses[2] == "10.0.1.2:5001")
+
+
+async def test_forget_a_node(autojump_clock: trio.testing.MockClock) -> None:
+    async with cluster_of(Journal) as cluster:
+        await cluster.stop(3)
+        leader = await cluster.leader(7)
+        await leader.group(7).propose("x")
+        await run("forget-a-node", group=leader.group(7), manager=leader.up)
+        await eventually(lambda: all(3 not in node.up.addresses for node in cluster.running()))
+
+
+async def test_bound_the_wait(
+    autojump_clock: trio.testing.MockClock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with cluster_of(Counter) as cluster:
+        counter, group = machine_of(cluster), cluster.nodes[1].group(7)
+        assert await counter.add(1) == 1
+        cluster.network.isolate(1)
+        await trio.sleep(5)
+        reasons = []
+
+        async def look() -> None:
+            await trio.sleep(4)
+            reasons.append(group.status().calls_wait_for)
+
+        began = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(look)
+            await run("bound-the-wait", counter=counter)
+        assert trio.current_time() - began == pytest.approx(5, abs=0.1)
+        assert capsys.readouterr().out == "no answer yet\n"
+        assert "no leader of group 7 can be asked" in reasons[0]
+        cluster.network.heal_all()
+        assert await counter.add(1) in (2, 3)  # what was given up may be applied, once
+
+
+async def test_declare_errors(autojump_clock: trio.testing.MockClock) -> None:
+    defined = await run("declare-errors")
+    async with cluster_of(defined["Jobs"]) as cluster:
+        for node_id in cluster.nodes:
+            with pytest.raises(defined["NoSuchJob"], match="nothing"):
+                await machine_of(cluster, node_id).finish("nothing")
+        await machine_of(cluster).put("laundry", "wash")
+        assert await machine_of(cluster, 2).finish("laundry") == "wash"
+
+
+async def test_settle_dead_letters(autojump_clock: trio.testing.MockClock) -> None:
+    async with cluster_of(partial(Queue, attempts=1)) as cluster:  # type: ignore[arg-type]  # makes one
+        queue: Queue[str] = machine_of(cluster)
+        for reason in ("no such address", "no connection"):
+            await queue.put("a mail", id=reason)
+            await queue.fail((await queue.take()).key, reason)
+        await run("settle-dead-letters", queue=queue)
+        assert await queue.counts() == {"waiting": 1, "taken": 0, "dead": 0}
+        assert (await queue.take()).id == "no connection"
+
+
+async def test_call_from_a_thread() -> None:
+    network = trioraft.MemoryNetwork()
+    with trio.fail_after(30):
+        async with trioraft.open_manager(
+            node_id=1,
+            cluster_id="c",
+            storage=trioraft.MemoryStorage(),
+            transport=trioraft.MemoryTransport(network),
+        ) as manager:
+            counter = Counter()
+            await manager.add_group(7, counter, members={1})
+            defined = await run("call-from-a-thread", counter=counter)
+            assert await trio.to_thread.run_sync(defined["in_another_thread"]) == 5
+
+
+async def test_ask_for_the_fate(autojump_clock: trio.testing.MockClock) -> None:
+    async with cluster_of(Journal) as cluster:
+        leader = await cluster.leader(7)
+        await leader.group(7).propose("before")
+        cluster.network.isolate(leader.node_id)
+
+        async def heal() -> None:
+            await trio.sleep(20)
+            await (
+                (await cluster.leader(7, among={1, 2, 3} - {leader.node_id}))
+                .group(7)
+                .propose("another")
+            )
+            cluster.network.heal_all()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(heal)
+            defined = await run("ask-for-the-fate", group=leader.group(7))
+        assert defined["answer"] == 3
+        assert await cluster.settle(7) == ["before", "another", "pay 5"]
+
+
+async def test_use_a_session(autojump_clock: trio.testing.MockClock) -> None:
+    async with cluster_of(Journal) as cluster:
+        await cluster.leader(7)
+        defined = await run("use-a-session", group=cluster.nodes[1].group(7))
+        assert defined["answer"] == 1
+
+
+async def test_run_in_threads(thread_clock: trio.testing.MockClock) -> None:
+    ledger = (await run("run-in-threads"))["Ledger"]
+    async with cluster_of(ledger) as cluster:
+        await cluster.leader(7)
+        assert await cluster.nodes[1].group(7).propose("x") is None
+
+
+class BrokenReports(Replicated):
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+
+    @command
+    def add(self, line: str) -> int:
+        import fancy_reports  # type: ignore[import-not-found]  # it is installed nowhere: that is the situation
+
+        self.lines.append(fancy_reports.adorn(line))
+        return len(self.lines)
+
+
+BrokenReports.__name__ = "Reports"
+
+
+async def test_mend_a_body(autojump_clock: trio.testing.MockClock) -> None:
+    async with cluster_of(BrokenReports) as cluster:
+        with pytest.raises(trioraft.RaftError):
+            await machine_of(cluster).add("first")
+        await eventually(
+            lambda: sum(node.group(7).failure is not None for node in cluster.nodes.values()) >= 2
+        )
+        for node_id in cluster.node_ids:
+            await cluster.quit(node_id)
+        cluster.machine = (await run("mend-a-body"))["Reports"]
+        await cluster.start()
+        assert await machine_of(cluster).add("second") == 2
+        await eventually(
+            lambda: all(
+                machine_of(cluster, node_id).lines == ["first", "second"]
+                for node_id in cluster.nodes
+            )
+        )
+
+
+async def test_bring_the_dice(autojump_clock: trio.testing.MockClock) -> None:
+    defined = await run("bring-the-dice")
+    async with cluster_of(defined["Dice"]) as cluster:
+        for node_id in cluster.nodes:
+            await defined["roll"](machine_of(cluster, node_id))
+        await eventually(
+            lambda: all(len(machine_of(cluster, node_id).rolls) == 3 for node_id in cluster.nodes)
+        )
+        assert (
+            machine_of(cluster, 1).rolls
+            == machine_of(cluster, 2).rolls
+            == machine_of(cluster, 3).rolls
+        )
+
+
+async def test_replace_a_damaged_replica(autojump_clock: trio.testing.MockClock) -> None:
+    async with cluster_of(Counter, lazy=True) as cluster:
+        for manager in (node.up for node in cluster.nodes.values()):
+            await manager.add_group(7, members={1, 2, 3})
+        for _ in range(3):
+            await machine_of(cluster).add(0x5EED)
+        await eventually(lambda: machine_of(cluster, 3).value == 3 * 0x5EED)
+        await cluster.stop(3)
+        damage(cluster.nodes[3], b"amount")
+        await cluster.start(3)
+        with pytest.raises(trioraft.CorruptLogError):
+            await cluster.nodes[3].up.add_group(7, members={1, 2, 3})
+        await run(
+            "replace-a-damaged-replica",
+            group=cluster.nodes[1].group(7),
+            damaged_node=cluster.nodes[3].up,
+            Counter=Counter,
+        )
+        replica = cluster.nodes[3].group(7)
+        await eventually(
+            lambda: (
+                replica.status().applied_index == cluster.nodes[1].group(7).status().commit_index
+            )
+        )
+        assert cast("Counter", replica.machine).value == 3 * 0x5EED
+
+
+async def test_replace_a_damaged_placed_replica(autojump_clock: trio.testing.MockClock) -> None:
+    """That of a group, and that of the directory."""
+    settings = trioraft.PlacementConfig(objects=[Counter], directory=[1, 2, 3])
+    async with cluster_of(Counter, lazy=True, groups=0, placement=lambda _: settings) as cluster:
+        manager = cluster.nodes[1].up
+        placed = await manager.create_group("counter", Counter)
+        counter = cast("Counter", manager.get_group(placed.id).machine)
+        await counter.add(0x5EED)
+        for group_id, text in ((placed.id, b"amount"), (10**12, b"newest_id")):
+            await trio.sleep(5)
+            await cluster.stop(3)
+            damage(cluster.nodes[3], text)
+            await cluster.start(3)
+            with pytest.raises(trioraft.CorruptLogError):
+                cluster.nodes[3].group(group_id)
+            await run(
+                "replace-a-damaged-placed-replica",
+                group=manager.get_group(group_id),
+                damaged_node=cluster.nodes[3].up,
+            )
+            await cluster.stop(3)
+            await cluster.start(3)
+            await eventually(lambda: len(cluster.nodes[3].up.group_ids) == 2)
+            replica, leader = cluster.nodes[3].group(group_id), manager.get_group(group_id)
+            await eventually(
+                lambda replica=replica, leader=leader: (  # type: ignore[misc]  # both are groups
+                    replica.status().voters == {1, 2, 3}
+                    and replica.status().applied_index == leader.status().commit_index
+                )
+            )
+        again = cast("Counter", cluster.nodes[3].group(placed.id).machine)
+        assert again.value == 0x5EED
+        assert await again.add(1) == 0x5EED + 1
+
+
+async def test_delete_a_leftover_group(
+    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = trioraft.PlacementConfig(objects=[Counter], directory=[1])
+    async with cluster_of(Counter, lazy=True, groups=0, placement=lambda _: settings) as cluster:
+        placed = await cluster.nodes[1].up.create_group("counter", Counter)
+        await cluster.crash(2)
+        await trio.sleep(3)
+        await cluster.nodes[1].up.rebalance(without=[2])
+        await eventually(lambda: not _directory(cluster.nodes[1]).is_balancing)
+        await cluster.nodes[1].up.delete_group("counter")
+        await eventually(lambda: 2 not in _directory(cluster.nodes[1]).nodes)
+        await cluster.start(2)
+        await eventually(lambda: "the directory does not know them" in caplog.text)
+        await run("delete-a-leftover-group", manager=cluster.nodes[2].up, group_id=placed.id)
+        assert cluster.nodes[2].up.group_ids == [10**12]
+
+
+def _directory(node: SimNode) -> Any:
+    return node.group(10**12).machine
+
+
+async def test_replace_a_disk(autojump_clock: trio.testing.MockClock) -> None:
+    async with cluster_of(Counter, lazy=True) as cluster:
+        for manager in (node.up for node in cluster.nodes.values()):
+            await manager.add_group(7, members={1, 2, 3})
+        await machine_of(cluster).add(5)
+        await cluster.crash(3)
+        cluster.nodes[3].disk = SimulatedDisk(cluster.rng)
+        cluster.group_ids = range(0)  # the new disk has no groups, and begins none
+        await cluster.start(3)
+        first, second, third = (cluster.nodes[node_id].up for node_id in (1, 2, 3))
+        await run(
+            "replace-a-disk",
+            group=first.get_group(7),
+            first=first,
+            second=second,
+            third=third,
+            Counter=Counter,
+        )
+        replica = third.get_group(7)
+        await eventually(lambda: cast("Counter", replica.machine).value == 5)
+        assert replica.status().voters == {1, 2, 3}
+
+
+async def test_keep_one_of_two_groups(autojump_clock: trio.testing.MockClock) -> None:
+    async with cluster_of(Counter, lazy=True, groups=0) as cluster:
+        first, second, third = (cluster.nodes[node_id].up for node_id in (1, 2, 3))
+        group = await first.add_group(7, members={1})
+        for manager in (second, third):
+            await manager.add_group(7, members={1, 2, 3})
+        await machine_of(cluster, 1).add(5)
+        await machine_of(cluster, 2).add(7)
+        await eventually(lambda: 2 in group.status().mismatches)
+        await run("keep-one-of-two-groups", group=group, given_up=(second, third), Counter=Counter)
+        joined = [manager.get_group(7) for manager in (second, third)]
+        await eventually(
+            lambda: all(cast("Counter", replica.machine).value == 5 for replica in joined)
+        )
+        assert all(replica.status().voters == {1, 2, 3} for replica in joined)
+
+
+async def test_find_differing_settings(
+    autojump_clock: trio.testing.MockClock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with cluster_of(Counter) as cluster:
+        await cluster.quit(1)
+        cluster.config = trioraft.MultiRaftConfig(election_timeout=5)
+        await cluster.start(1)
+        manager = cluster.nodes[2].up
+        await eventually(lambda: manager.status().differences != ())
+        await run("find-differing-settings", manager=manager)
+        assert "election_timeout is 1.0 on node 2 and 5.0 on node 1" in capsys.readouterr().out

@@ -1,0 +1,611 @@
+"""Groups that the cluster places: whole nodes on a mock clock. Nodes die, also in the middle of a
+move, and the groups get to where they should be all the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+import trioraft
+from tests.client.kit import connect
+from tests.manager.cluster import Cluster, SimNode, eventually
+from trioraft import MultiRaftConfig, PlacedGroup, PlacementConfig, Replicated, Rights, command
+from trioraft.manager.admin._service import NodeService
+from trioraft.manager.placement._directory import DIRECTORY, Directory
+from trioraft.objects import Call
+from trioraft.storage import SimulatedDisk
+from trioraft.transport import Caller
+from trioraft.wire import Ask, RequestKind
+
+CALM = MultiRaftConfig(heartbeat_interval=0.5, election_timeout=2.5, forward_timeout=5)
+"""Hours of the test's clock must not take minutes."""
+
+
+class Jobs(Replicated):
+    def __init__(self) -> None:
+        self.done = 0
+
+    @command
+    def finish(self) -> int:
+        self.done += 1
+        return self.done
+
+
+class Notes(Replicated):
+    pass
+
+
+def settings(
+    *,
+    without_jobs: Collection[int] = (),
+    replace_after: float | None = None,
+    groups_max: int = 100,
+) -> Callable[[int], PlacementConfig]:
+    """Nodes 1, 2 and 3 begin the directory."""
+
+    def make(node_id: int) -> PlacementConfig:
+        return PlacementConfig(
+            objects=[Notes] if node_id in without_jobs else [Jobs, Notes],
+            directory=[1, 2, 3],
+            replace_after=replace_after,
+            groups_max=groups_max,
+        )
+
+    return make
+
+
+@asynccontextmanager
+async def placing(
+    nodes: int = 5,
+    *,
+    started: Collection[int] = (),
+    seed: int = 1,
+    seconds: float = 300,
+    placement: Callable[[int], PlacementConfig | None] | None = None,
+    **options: Any,
+) -> AsyncIterator[Cluster]:
+    """A cluster whose only groups are those that it places, for minutes of the test's clock."""
+    with trio.fail_after(seconds):
+        async with trio.open_nursery() as nursery:
+            cluster = Cluster(
+                nursery,
+                seed=seed,
+                nodes=nodes,
+                groups=0,
+                lazy=True,
+                placement=placement or settings(**options),
+                config=CALM,
+            )
+            await cluster.start(*started)
+            yield cluster
+            nursery.cancel_scope.cancel()
+
+
+def directory_of(node: SimNode) -> Directory:
+    machine = node.group(DIRECTORY).machine
+    assert isinstance(machine, Directory)
+    return machine
+
+
+def is_settled(cluster: Cluster) -> bool:
+    """Whether each running node knows of nothing that is left to do on a running node."""
+    for node in cluster.running():
+        if DIRECTORY not in node.up.groups:
+            return False
+        directory = directory_of(node)
+        up = [each.node_id for each in cluster.running()]
+        if directory.changing or directory.is_balancing:
+            return False
+        if any(directory.todo.get(node_id) for node_id in up) or not {*up} <= {*directory.nodes}:
+            return False
+    return len({len(directory_of(node).groups) for node in cluster.running()}) == 1
+
+
+async def settle(cluster: Cluster, seconds: float = 120) -> None:
+    with trio.fail_after(seconds):
+        calm = 0
+        while calm < 5:  # a node that has just started may have more to say
+            await trio.sleep(0.3)
+            calm = calm + 1 if is_settled(cluster) else 0
+
+
+async def check(cluster: Cluster) -> None:
+    """The nodes have exactly the replicas that they should have, and each group answers on all of
+    its running members.
+    """
+    await settle(cluster)
+    directory = directory_of(cluster.running()[0])
+    for node in cluster.running():
+        wanted = {
+            group_id for group_id, row in directory.groups.items() if node.node_id in row["nodes"]
+        }
+        assert {*node.up.group_ids} - {DIRECTORY} == wanted, f"node {node.node_id}"
+        for group_id in wanted:
+            await finish(node, group_id)
+            status = node.group(group_id).status()
+            assert sorted(status.voters) == directory.groups[group_id]["nodes"]
+            assert not status.learners
+    for node_id, row in directory.nodes.items():
+        count = sum(node_id in group["nodes"] for group in directory.groups.values())
+        assert row["load"] == count
+
+
+async def finish(node: SimNode, group_id: int) -> int:
+    jobs = node.group(group_id).machine
+    assert isinstance(jobs, Jobs)
+    with trio.fail_after(30):
+        return await jobs.finish()
+
+
+def up(cluster: Cluster, *but: int) -> SimNode:
+    return next(node for node in cluster.running() if node.node_id not in but)
+
+
+# --- creating and finding -------------------------------------------------------------------------
+
+
+async def test_a_group_is_created_from_any_node_and_answers_at_once(
+    autojump_clock: MockClock,
+) -> None:
+    async with placing() as cluster:
+        first = await cluster.nodes[5].up.create_group("first", Jobs)
+        began = trio.current_time()
+        second = await cluster.nodes[4].up.create_group("second", "Jobs", replicas=2)
+        assert trio.current_time() - began < CALM.election_timeout, (
+            "it waited for an election timeout"
+        )
+        assert (len(first.nodes), second.nodes) == (3, (4, 5)), "the emptiest nodes take it"
+        assert first.id != second.id
+        assert await finish(cluster.nodes[first.nodes[0]], first.id) == 1
+        for node in cluster.running():
+            assert await node.up.find_group("second") == second
+            assert await node.up.list_groups() == [first, second]
+        await check(cluster)
+
+
+async def test_two_callers_who_create_one_name_get_one_group(autojump_clock: MockClock) -> None:
+    async with placing() as cluster:
+        found = list[PlacedGroup]()
+
+        async def create(node: SimNode) -> None:
+            found.append(await node.up.create_group("jobs", Jobs))
+
+        async with trio.open_nursery() as nursery:
+            for node in cluster.running():
+                nursery.start_soon(create, node)
+        assert len(found) == 5
+        assert len({*found}) == 1
+        for other in ({"kind": Notes}, {"kind": Jobs, "replicas": 1}):
+            with pytest.raises(trioraft.GroupExistsError, match="with class Jobs and 3 replicas"):
+                await cluster.nodes[2].up.create_group("jobs", **other)
+        await check(cluster)
+
+
+async def test_a_node_without_the_class_gets_no_group_of_it(autojump_clock: MockClock) -> None:
+    async with placing(without_jobs=(1, 2)) as cluster:
+        group = await cluster.nodes[4].up.create_group("jobs", Jobs)
+        assert group.nodes == (3, 4, 5)
+        with pytest.raises(trioraft.ConfigError, match="Jobs'> is not in `objects`"):
+            await cluster.nodes[1].up.create_group("more", Jobs)
+        await cluster.crash(5)
+        await trio.sleep(5)
+        with pytest.raises(trioraft.PlacementError) as refused:
+            await cluster.nodes[1].up.create_group("more", "Jobs")
+        assert str(refused.value) == (
+            "group 'more' needs 3 nodes, and 2 can take it: node 1 does not name Jobs in its"
+            " `objects`; node 2 does not name Jobs in its `objects`; node 5 is silent"
+        )
+        with pytest.raises(trioraft.GroupNotFoundError, match="no group 'more'"):
+            await cluster.nodes[1].up.find_group("more")
+
+
+async def test_a_node_gets_no_more_groups_than_it_allows(autojump_clock: MockClock) -> None:
+    async with placing(3, groups_max=2) as cluster:
+        for name in ("one", "two"):
+            await cluster.nodes[1].up.create_group(name, Jobs)
+        with pytest.raises(trioraft.PlacementError, match=r"node 2 has its 2 groups"):
+            await cluster.nodes[1].up.create_group("three", Jobs)
+        await cluster.nodes[1].up.delete_group("one")
+        await cluster.nodes[1].up.create_group("three", Jobs)
+        await check(cluster)
+
+
+async def test_nodes_that_take_no_part_are_left_alone(autojump_clock: MockClock) -> None:
+    """As those of an earlier version, which know nothing of placement."""
+
+    def some(node_id: int) -> PlacementConfig | None:
+        return None if node_id == 4 else settings()(node_id)
+
+    async with placing(5, placement=some) as cluster:
+        await eventually(lambda: len(directory_of(cluster.nodes[1]).nodes) == 4)
+        with pytest.raises(trioraft.PlacementError):
+            await cluster.nodes[5].up.create_group("jobs", Jobs, replicas=5)
+        group = await cluster.nodes[5].up.create_group("jobs", Jobs, replicas=4)
+        assert group.nodes == (1, 2, 3, 5)
+        assert cluster.nodes[4].up.group_ids == []
+
+
+async def test_the_caller_waits_for_nodes_that_have_yet_to_start(autojump_clock: MockClock) -> None:
+    async with placing(started=(1, 2)) as cluster:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cluster.nodes[1].up.create_group, "jobs", Jobs)
+            await trio.sleep(3)
+            await cluster.start(4)
+        assert (await cluster.nodes[4].up.find_group("jobs")).nodes == (1, 2, 4)
+        await cluster.start(3, 5)
+        await check(cluster)
+
+
+async def test_ids_of_placed_groups_are_for_the_cluster(autojump_clock: MockClock) -> None:
+    async with placing(3) as cluster:
+        manager = cluster.nodes[1].up
+        with pytest.raises(trioraft.ConfigError, match="choose another one, or call create_group"):
+            await manager.add_group(10**12 + 7, Jobs(), members=[1, 2, 3])
+        await manager.add_group(10**12 - 1, Jobs(), members=[1])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        (("", Jobs), "a text of 1 to 200 characters, not ''"),
+        (("a\nb", Jobs), "a text of 1 to 200 characters"),
+        (("a", Jobs, 0), "a whole number from 1 to 99, not 0"),
+        (("a", 7), "7 is not in `objects`"),
+    ],
+)
+async def test_an_impossible_wish_is_refused_at_once(
+    autojump_clock: MockClock, arguments: Any, text: str
+) -> None:
+    async with placing(started=(1,)) as cluster:
+        name, kind, *replicas = arguments
+        with pytest.raises(trioraft.ConfigError, match=text):
+            await cluster.nodes[1].up.create_group(
+                name, kind, **({"replicas": replicas[0]} if replicas else {})
+            )
+
+
+async def test_a_node_that_takes_no_part_says_so(autojump_clock: MockClock) -> None:
+    with trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            cluster = Cluster(nursery, nodes=1)
+            await cluster.start()
+            with pytest.raises(trioraft.ConfigError, match="give open_manager `placement`"):
+                await cluster.nodes[1].up.create_group("jobs", Jobs)
+            nursery.cancel_scope.cancel()
+
+
+# --- clients --------------------------------------------------------------------------------------
+
+
+async def test_a_client_creates_a_group_and_uses_it(autojump_clock: MockClock) -> None:
+    async with placing() as cluster:
+        async with connect(cluster, 5, 4) as client:
+            jobs = await client.create_group("jobs", Jobs)
+            assert await jobs.finish() == 1
+            assert await client.create_group("jobs", Jobs) is jobs
+            with pytest.raises(trioraft.GroupExistsError):
+                await client.create_group("jobs", Notes)
+            await cluster.crash(5)
+            assert await client.find_group("jobs", Jobs) is jobs
+            with pytest.raises(trioraft.GroupNotFoundError):
+                await client.find_group("others", Jobs)
+            assert await jobs.finish() == 2
+        async with connect(cluster, 4, patience=3) as client:
+            await cluster.crash(1, 2)
+            with pytest.raises(trioraft.NotLeaderError, match="has not answered within 3 s"):
+                await client.find_group("jobs", Jobs)
+
+
+async def test_only_operators_change_the_directory(autojump_clock: MockClock) -> None:
+    """The right to call commands of objects is not enough: the directory is one of them."""
+    async with placing(3) as cluster:
+        await cluster.nodes[1].up.create_group("jobs", Jobs)
+        rights = {"shop": Rights({"query", "command"}), "ops": Rights({"operate"})}
+        service = NodeService(cluster.nodes[1].up, rights)
+        command = Directory.codec.encode(Call("delete", 1, {"name": "jobs"}))
+        request = Ask(1, cluster.nodes[1].group(DIRECTORY).key, RequestKind.SESSION, command)
+        with pytest.raises(trioraft.NotAllowedError, match="no right to operate"):
+            service._find(Caller("", "shop"), request)
+        with pytest.raises(trioraft.NotAllowedError, match="no right to operate"):
+            await service.call(Caller("", "shop"), "delete-group", ["jobs"], None)
+        await service.call(Caller("", "ops"), "delete-group", ["jobs"], None)
+
+
+# --- starts ---------------------------------------------------------------------------------------
+
+
+async def test_a_node_opens_its_groups_without_the_directory(autojump_clock: MockClock) -> None:
+    """What the group is of stands on the node's own disk."""
+    async with placing() as cluster:
+        await cluster.nodes[1].up.create_group("one", Jobs)
+        group = await cluster.nodes[1].up.create_group("two", Jobs, replicas=2)
+        assert group.nodes == (4, 5)
+        assert await finish(cluster.nodes[4], group.id) == 1
+        await cluster.crash(1, 2, 3, 4, 5)
+        await cluster.start(4, 5)
+        assert await finish(cluster.nodes[5], group.id) == 2
+        await cluster.start(1, 2, 3)
+        await check(cluster)
+
+
+async def test_a_program_that_no_longer_has_the_class_is_told(autojump_clock: MockClock) -> None:
+    async with placing(3) as cluster:
+        group = await cluster.nodes[1].up.create_group("jobs", Jobs)
+        await cluster.stop(3)
+        cluster.placement = settings(without_jobs=(3,))
+        await cluster.start(3)
+        with pytest.raises(
+            trioraft.ConfigError, match=r"class Jobs, which this node does not have"
+        ):
+            cluster.nodes[3].group(group.id)
+        assert await finish(cluster.nodes[1], group.id) == 1
+
+
+# --- deleting -------------------------------------------------------------------------------------
+
+
+async def test_a_deleted_group_is_gone_everywhere_and_its_name_is_free(
+    autojump_clock: MockClock,
+) -> None:
+    async with placing(3) as cluster:
+        manager = cluster.nodes[1].up
+        old = await manager.create_group("jobs", Jobs)
+        assert await finish(cluster.nodes[1], old.id) == 1
+        await cluster.crash(3)
+        await manager.delete_group("jobs")
+        with pytest.raises(trioraft.GroupNotFoundError, match="`trioraft groups`"):
+            await manager.delete_group("jobs")
+        await cluster.start(3)
+        new = await manager.create_group("jobs", Jobs)
+        assert new.id > old.id
+        assert await finish(cluster.nodes[1], new.id) == 1, "it is another group"
+        await check(cluster)
+        assert old.id not in cluster.nodes[3].up.group_ids
+
+
+# --- moving ---------------------------------------------------------------------------------------
+
+
+async def test_a_plan_shows_what_is_moved_to_new_nodes(autojump_clock: MockClock) -> None:
+    async with placing(started=(1, 2, 3)) as cluster:
+        for number in range(10):
+            await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
+        assert await cluster.nodes[1].up.plan() == []
+        await cluster.start(4, 5)
+        await settle(cluster)
+        plan = await cluster.nodes[5].up.plan()
+        assert plan == await cluster.nodes[1].up.plan()
+        assert (len(plan), {move.into for move in plan}) == (12, {4, 5})
+        assert plan[0].reason == "node 3 has 10 groups, node 4 has 0"
+        assert {len(node.up.group_ids) for node in cluster.running()} == {1, 11}, "nothing moved"
+        assert await cluster.nodes[4].up.rebalance() == plan
+        await check(cluster)
+        assert {row["load"] for row in directory_of(up(cluster)).nodes.values()} == {6}
+
+
+async def test_a_cluster_grows_from_one_node(autojump_clock: MockClock) -> None:
+    """It survives the loss of that node, with the directory and what was created before."""
+
+    def first(_: int) -> PlacementConfig:
+        return PlacementConfig(objects=[Jobs], directory=[1])
+
+    async with placing(started=[1], placement=first) as cluster:
+        one = cluster.nodes[1].up
+        group = await one.create_group("jobs", Jobs, replicas=1)
+        assert await finish(cluster.nodes[1], group.id) == 1
+        await cluster.start(2)
+        await settle(cluster)
+        assert cluster.nodes[1].group(DIRECTORY).status().voters == {1}, "two would be worse"
+        await cluster.start(3)
+        await settle(cluster)
+        await eventually(lambda: cluster.nodes[1].group(DIRECTORY).status().voters == {1, 2, 3})
+        with pytest.raises(trioraft.GroupNotFoundError):
+            await one.resize_group("job", replicas=3)
+        await one.resize_group("jobs", replicas=3)
+        with pytest.raises(trioraft.PlacementError, match="can only get more, not 2"):
+            await one.resize_group("jobs", replicas=2)
+        assert {move.into for move in await one.rebalance()} == {2, 3}
+        await check(cluster)
+        await cluster.crash(1)
+        two = cluster.nodes[2].up
+        assert (await two.create_group("jobs", Jobs)).nodes == (1, 2, 3)
+        assert await finish(cluster.nodes[2], group.id) > 1
+        assert (await two.create_group("notes", Jobs, replicas=2)).nodes == (2, 3)
+
+
+async def test_a_node_is_emptied_before_it_is_taken_away(autojump_clock: MockClock) -> None:
+    async with placing(4) as cluster:
+        for number in range(4):
+            await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
+        with pytest.raises(trioraft.ConfigError, match=r"nodes \[9\] take no part in placement"):
+            await cluster.nodes[1].up.rebalance(without=[9])
+        await cluster.nodes[1].up.rebalance(without=[2])
+        await check(cluster)
+        assert cluster.nodes[2].up.group_ids == [DIRECTORY]
+        await cluster.stop(2)
+        await eventually(lambda: 2 not in directory_of(cluster.nodes[1]).nodes)
+        await cluster.nodes[1].up.forget_node(2)
+        await cluster.nodes[1].up.create_group("another", Jobs)
+        await check(cluster)
+
+
+async def test_a_lost_disk_is_replaced_though_there_is_no_other_node(
+    autojump_clock: MockClock,
+) -> None:
+    async with placing(3) as cluster:
+        group = await cluster.nodes[1].up.create_group("jobs", Jobs)
+        assert await finish(cluster.nodes[1], group.id) == 1
+        await cluster.crash(3)
+        await trio.sleep(5)
+        (move,) = await cluster.nodes[1].up.rebalance(without=[3])
+        assert (move.out, move.into) == (3, None)
+        await eventually(lambda: 3 not in directory_of(cluster.nodes[1]).nodes)
+        for node_id in (1, 2):
+            await cluster.nodes[node_id].up.forget_store(3)
+        cluster.nodes[3].disk = SimulatedDisk(cluster.rng, sync_seconds=0.001)
+        await cluster.start(3)
+        await settle(cluster)
+        (move,) = await cluster.nodes[3].up.rebalance()
+        assert move.reason == "the group has 2 of 3 replicas"
+        await check(cluster)
+        assert await finish(cluster.nodes[3], group.id) > 1
+
+
+async def test_a_dead_member_is_replaced_after_the_stated_time(autojump_clock: MockClock) -> None:
+    async with placing(replace_after=20) as cluster:
+        group = await cluster.nodes[1].up.create_group("jobs", Jobs)
+        assert group.nodes == (1, 2, 3)
+        await cluster.crash(3)
+        await trio.sleep(17)
+        assert (await cluster.nodes[1].up.find_group("jobs")).nodes == (1, 2, 3)
+        await cluster.start(3)  # it was only restarted
+        await trio.sleep(10)
+        await cluster.crash(3)
+        await trio.sleep(17)
+        assert (await cluster.nodes[1].up.find_group("jobs")).nodes == (1, 2, 3)
+        await trio.sleep(8)
+        assert (await cluster.nodes[1].up.find_group("jobs")).nodes == (1, 2, 4)
+        await check(cluster)
+        assert cluster.nodes[1].group(DIRECTORY).status().voters == {1, 2, 4}
+        await cluster.start(3)
+        await trio.sleep(10)  # it has to hear that it was left out
+        await check(cluster)
+        assert cluster.nodes[3].up.group_ids == [DIRECTORY], "its old replica is gone"
+
+
+async def test_a_node_that_dies_while_it_replaces_another_one_is_replaced(
+    autojump_clock: MockClock,
+) -> None:
+    async with placing(replace_after=20) as cluster:
+        group = await cluster.nodes[1].up.create_group("jobs", Jobs)
+        dead = next(each for each in group.nodes if each != 1)
+        await settle(cluster)
+        await cluster.crash(dead)
+        directory = directory_of(cluster.nodes[1])
+        while group.id not in directory.changing:
+            await directory.wait_change(cluster.nodes[1].group(DIRECTORY).status().applied_index)
+        second = directory.changing[group.id]["into"]
+        assert second is not None
+        await cluster.crash(second)
+        await trio.sleep(60)
+        await check(cluster)
+        found = await cluster.nodes[1].up.find_group("jobs")
+        assert len(found.nodes) == 3
+        assert not {dead, second} & {*found.nodes}
+        assert cluster.nodes[1].group(group.id).status().voters == {*found.nodes}
+
+
+async def test_nothing_is_replaced_while_a_majority_is_silent(autojump_clock: MockClock) -> None:
+    async with placing(replace_after=20) as cluster:
+        await cluster.nodes[1].up.create_group("jobs", Jobs)
+        for node_id in (3, 4, 5):
+            cluster.network.isolate(node_id)
+        await trio.sleep(40)
+        cluster.network.heal_all()
+        await check(cluster)
+
+
+async def test_a_silent_node_is_never_replaced_unless_that_is_wanted(
+    autojump_clock: MockClock,
+) -> None:
+    async with placing() as cluster:
+        group = await cluster.nodes[1].up.create_group("jobs", Jobs)
+        await cluster.crash(3)
+        await trio.sleep(40)
+        assert await cluster.nodes[1].up.find_group("jobs") == group
+
+
+async def test_a_node_that_only_the_directory_does_not_hear_is_kept(
+    autojump_clock: MockClock,
+) -> None:
+    async with placing(replace_after=20) as cluster:
+        leader = await cluster.leader(DIRECTORY)
+        silent = next(each for each in (4, 5) if each != leader.node_id)
+        for number in range(6):
+            await leader.up.create_group(f"jobs {number}", Jobs)
+        kept = [
+            group
+            for group in await leader.up.list_groups()
+            if silent in group.nodes and leader.node_id not in group.nodes
+        ]
+        assert kept
+        cluster.network.cut(leader.node_id, silent)
+        await trio.sleep(35)
+        assert directory_of(leader).nodes[silent]["returned"], "no group has taken it back"
+        for group in kept:
+            assert await leader.up.find_group(group.name) == group
+
+
+async def test_placed_groups_cost_nothing_while_they_are_idle(autojump_clock: MockClock) -> None:
+    async with placing(3) as cluster:
+        for number in range(10):
+            await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
+        await settle(cluster)
+        await trio.sleep(5)
+        before = [node.up.counters.messages_out for node in cluster.running()]
+        await trio.sleep(60)
+        assert [node.up.counters.messages_out for node in cluster.running()] == before
+
+
+# --- crashes at every step ------------------------------------------------------------------------
+
+
+async def crash_at(cluster: Cluster, index: int, *, is_leader: bool) -> None:
+    """Crash the leader of the directory, or another node, when the directory has `index`."""
+    leader = await cluster.leader(DIRECTORY)
+    victim = leader if is_leader else up(cluster, leader.node_id)
+    with trio.move_on_after(20):
+        await leader.group(DIRECTORY).wait_applied(index)
+        await cluster.crash(victim.node_id)
+        await trio.sleep(3)
+        await cluster.start(victim.node_id)
+
+
+@pytest.mark.parametrize(
+    ("step", "is_leader"), [*((step, True) for step in range(8)), (1, False), (4, False)]
+)
+async def test_a_creation_survives_a_crash_at_each_step(
+    autojump_clock: MockClock, step: int, is_leader: bool
+) -> None:
+    async with placing(4, seed=step) as cluster:
+        await settle(cluster)
+        index = (await cluster.leader(DIRECTORY)).group(DIRECTORY).status().last_index
+
+        async def create() -> None:
+            for number in range(2):
+                done = False
+                while not done:
+                    try:
+                        await up(cluster).up.create_group(f"jobs {number}", Jobs)
+                        done = True
+                    except (trioraft.RaftError, AssertionError):
+                        await trio.sleep(0.5)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(create)
+            await crash_at(cluster, index + 1 + step, is_leader=is_leader)
+        await check(cluster)
+
+
+@pytest.mark.parametrize(
+    ("step", "is_leader"), [*((step, True) for step in range(6)), (0, False), (3, False)]
+)
+async def test_a_move_survives_a_crash_at_each_step(
+    autojump_clock: MockClock, step: int, is_leader: bool
+) -> None:
+    async with placing(4, seed=10 + step, replace_after=200) as cluster:
+        for number in range(2):
+            await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
+        await settle(cluster)
+        leader = await cluster.leader(DIRECTORY)
+        index = leader.group(DIRECTORY).status().last_index
+        await up(cluster).up.rebalance(without=[2])
+        await crash_at(cluster, index + 1 + step, is_leader=is_leader)
+        await check(cluster)
+        assert cluster.nodes[2].up.group_ids == [DIRECTORY]

@@ -1,0 +1,352 @@
+"""A client's session against a group of a few lines: what is asked for, in which form and
+when, and how a call ends.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import attrs
+import pytest
+import trio
+import trio.testing
+
+from trioraft import (
+    BusyError,
+    GroupStoppedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    ProposalDroppedError,
+    SessionExpiredError,
+    WireError,
+)
+from trioraft.sessions._session import CLAIMS, WINDOW_MAX, Session
+from trioraft.sessions._session_table import _CALL, ANSWER_BYTES_MAX, encode_close, encode_open
+
+ID = 5
+TURNED_AWAY = (
+    NotLeaderError(2),
+    BusyError("full"),
+    ProposalDroppedError("replaced"),
+    OutcomeUnknownError("lost"),
+)
+
+
+@attrs.define(eq=False)
+class FakeGroup:
+    """Answers what the test says; None: what was asked, as (sequence, acknowledged, command). It
+    stands in for `Retries` as well.
+    """
+
+    answers: list[Any] = attrs.Factory(list)
+    asked: list[tuple[int, int, bytes]] = attrs.Factory(list)
+    opened: list[int] = attrs.Factory(list)
+    closed: list[bytes] = attrs.Factory(list)
+    holds: dict[int, trio.Event] = attrs.Factory(dict)
+    """By sequence, what the answer waits for; 0: the opening."""
+
+    def session(self, next_sequence: int = 1, session_id: int = ID) -> Session:
+        return Session(
+            session_id, next_sequence, encode=self._encode, retries=self, opening=encode_open(9)
+        )  # type: ignore[arg-type]  # it has what is called
+
+    async def insist(self, attempt: Callable[[], Awaitable[Any]]) -> Any:
+        while True:
+            try:
+                return await attempt()
+            except (NotLeaderError, BusyError, ProposalDroppedError, OutcomeUnknownError):
+                pass
+
+    def _encode(self, command: Any) -> bytes:
+        if not isinstance(command, str):
+            raise WireError("no text")
+        return command.encode()
+
+    async def ask(self, payload: bytes) -> Any:
+        sequence = 0
+        if payload == encode_close(ID):
+            self.closed.append(payload)
+        elif payload == encode_open(9):
+            self.opened.append(ID + len(self.opened))
+        else:
+            _, session_id, sequence, acknowledged = _CALL.unpack_from(payload)
+            assert session_id == ID
+            self.asked.append((sequence, acknowledged, payload[_CALL.size :]))
+        await trio.lowlevel.checkpoint()
+        if sequence in self.holds:
+            await self.holds[sequence].wait()
+        answer = (
+            self.answers.pop(0)
+            if self.answers
+            else sequence or self.opened[-1]
+            if self.opened
+            else sequence
+        )
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    @property
+    def acknowledged(self) -> list[tuple[int, int]]:
+        return [(sequence, acknowledged) for sequence, acknowledged, _ in self.asked]
+
+
+async def test_what_may_be_asked_again_is_asked_again_by_the_same_name() -> None:
+    group = FakeGroup([*TURNED_AWAY, "done"])
+    with trio.fail_after(5):
+        assert await group.session().propose("x") == "done"
+    assert group.asked == [(1, 0, b"x")] * 5
+
+
+@pytest.mark.parametrize("answer", [ValueError("declared"), WireError("refused")])
+async def test_an_answer_is_an_answer(answer: Exception) -> None:
+    group = FakeGroup([answer])
+    session = group.session()
+    with trio.fail_after(5):
+        with pytest.raises(type(answer)):
+            await session.propose("x")
+        await session.propose("y")
+    assert group.asked == [(1, 0, b"x"), (2, 1, b"y")]
+
+
+async def test_a_command_that_cannot_be_encoded_takes_no_number() -> None:
+    group = FakeGroup()
+    session = group.session()
+    with trio.fail_after(5), pytest.raises(WireError):
+        await session.propose(5)
+    assert (session.next_sequence, group.asked) == (1, [])
+
+
+@pytest.mark.parametrize("before", TURNED_AWAY, ids=lambda error: type(error).__name__)
+@pytest.mark.parametrize(
+    "end", [GroupStoppedError(7), SessionExpiredError(ID)], ids=lambda error: type(error).__name__
+)
+async def test_a_call_that_ends_without_an_answer_tells_whether_it_may_be_in_a_log(
+    before: Exception, end: Exception
+) -> None:
+    group = FakeGroup([before, BusyError("full"), end])
+    session = group.session(next_sequence=9)
+    is_unknown = isinstance(before, OutcomeUnknownError)
+    with (
+        trio.fail_after(5),
+        pytest.raises(OutcomeUnknownError if is_unknown else type(end)) as caught,
+    ):
+        await session.propose("x")
+    assert str(end) in str(caught.value)
+    if is_unknown:
+        assert caught.value.request_id == (ID, 9)  # type: ignore[attr-defined]  # it is the one that has it
+    with trio.fail_after(5), pytest.raises(type(end)):
+        group.answers = [end]
+        await session.propose("the next one is not the worse for it")
+
+
+class TestAcknowledging:
+    async def test_what_is_under_way_is_not_said_to_be_done_with(self) -> None:
+        held = trio.Event()
+        group = FakeGroup(holds={2: held})
+        session = group.session()
+        with trio.fail_after(5):
+            await session.propose("a")
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(session.propose, "b")
+                await trio.testing.wait_all_tasks_blocked()
+                await session.propose("c")
+                await session.propose("d")
+                held.set()
+            await session.propose("e")
+        assert group.acknowledged == [(1, 0), (2, 1), (3, 1), (4, 1), (5, 4)]
+
+    async def test_a_cancelled_command_can_be_asked_for_again_for_a_while(self) -> None:
+        group = FakeGroup(holds={1: trio.Event()})
+        session = group.session()
+        with trio.fail_after(5):
+            with trio.move_on_after(0):
+                await session.propose("given up")
+            for _ in range(CLAIMS):
+                await session.propose("x")
+            assert {acknowledged for _, acknowledged in group.acknowledged} == {0}, (
+                "its answer is kept"
+            )
+            group.holds.clear()
+            assert await session.propose("given up", sequence=1) == 1
+            assert group.asked[-1] == (1, 0, b"given up")
+            await session.propose("y")
+            assert group.acknowledged[-1][1] == CLAIMS + 1
+
+    async def test_one_that_is_not_asked_for_again_is_done_with_in_the_end(self) -> None:
+        group = FakeGroup(holds={1: trio.Event()})
+        session = group.session()
+        with trio.fail_after(5):
+            with trio.move_on_after(0):
+                await session.propose("given up")
+            for _ in range(CLAIMS + 1):
+                await session.propose("x")
+            assert group.acknowledged[-1] == (CLAIMS + 2, CLAIMS + 1)
+
+    async def test_very_many_that_are_cancelled_hold_up_nothing(self) -> None:
+        group = FakeGroup(holds={sequence: trio.Event() for sequence in range(1, 2001)})
+        session = group.session()
+        with trio.fail_after(10):
+            async with trio.open_nursery() as patient:
+                patient.start_soon(session.propose, "for as long as it takes")
+                await trio.testing.wait_all_tasks_blocked()
+                for _ in range(1999):
+                    with trio.move_on_after(0):
+                        await session.propose("given up")
+                assert len(session._given_up) <= 2 * CLAIMS, "while the first one holds up the rest"
+                group.holds[1].set()
+            assert await session.propose("next") == 2001
+            assert group.acknowledged[-1] == (2001, 2000 - CLAIMS)
+            assert len(session._given_up) <= CLAIMS
+
+    async def test_a_resumed_session_goes_on_where_it_was_told(self) -> None:
+        group = FakeGroup()
+        session = group.session(next_sequence=7)
+        with trio.fail_after(5):
+            assert await session.propose("old", sequence=4) == 4
+            assert await session.propose("new") == 7
+        assert group.asked == [(4, 3, b"old"), (7, 6, b"new")]
+        assert session.next_sequence == 8
+
+    async def test_while_an_old_one_is_asked_for_its_answer_is_needed(self) -> None:
+        group = FakeGroup(holds={4: trio.Event()})
+        session = group.session(next_sequence=7)
+        with trio.fail_after(5):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(lambda: session.propose("old", sequence=4))
+                await trio.testing.wait_all_tasks_blocked()
+                await session.propose("new")
+                group.holds[4].set()
+            await session.propose("newer")
+        assert group.acknowledged == [(4, 3), (7, 3), (8, 7)]
+
+
+class TestWindow:
+    """How many commands are under way goes by how large their answers are."""
+
+    async def test_it_begins_small_and_grows_with_small_answers(self) -> None:
+        group = FakeGroup(
+            holds={0: trio.Event()} | {sequence: trio.Event() for sequence in range(1, 3_001)}
+        )
+        session, reached = group.session(), []
+        with trio.fail_after(60):
+            async with trio.open_nursery() as nursery:
+                for _ in range(3_000):
+                    nursery.start_soon(session.propose, "x")
+                while len(group.asked) < 3_000:
+                    await trio.testing.wait_all_tasks_blocked()
+                    reached.append(len(group.asked))
+                    for sequence, _, _ in group.asked:
+                        group.holds[sequence].set()
+                    await trio.testing.wait_all_tasks_blocked()
+                for hold in group.holds.values():
+                    hold.set()
+        assert reached[0] == 128
+        assert len(reached) <= 3, "each round trip lets more of them go than were under way"
+        assert sorted(sequence for sequence, _, _ in group.asked) == list(range(1, 3_001))
+        assert session._window == WINDOW_MAX
+
+    @pytest.mark.parametrize(
+        "answer", [b"x" * ANSWER_BYTES_MAX, b"x" * 10 * ANSWER_BYTES_MAX, {"of": "any size"}]
+    )
+    async def test_a_large_answer_makes_it_small_at_once(self, answer: Any) -> None:
+        group = FakeGroup()
+        session = group.session()
+        with trio.fail_after(10):
+            for _ in range(100):
+                await session.propose("x")
+            assert session._window == WINDOW_MAX
+            group.answers = [answer]
+            await session.propose("x")
+            assert session._window == 128
+
+    async def test_those_behind_it_go_in_their_order(self) -> None:
+        seed = random.randrange(1 << 30)
+        generator = random.Random(seed)
+        group = FakeGroup(holds={sequence: trio.Event() for sequence in range(1, 301)})
+        session = group.session()
+        with trio.fail_after(20):
+            async with trio.open_nursery() as nursery:
+                for _ in range(300):
+                    nursery.start_soon(session.propose, "x" * generator.randrange(9))
+                while len(group.asked) < 300:
+                    await trio.testing.wait_all_tasks_blocked()
+                    waiting = [
+                        sequence
+                        for sequence, _, _ in group.asked
+                        if not group.holds[sequence].is_set()
+                    ]
+                    assert max(waiting) < min(waiting) + session._window, seed
+                    group.answers = [b"x" * ANSWER_BYTES_MAX]
+                    group.holds[generator.choice(waiting)].set()
+                for hold in group.holds.values():
+                    hold.set()
+
+
+class TestOpening:
+    """A session of the library's own is opened by its first command."""
+
+    async def test_all_wait_for_one_opening(self) -> None:
+        group = FakeGroup()
+        session = group.session(session_id=0)
+        assert group.opened == []
+        with trio.fail_after(5):
+            async with trio.open_nursery() as nursery:
+                for _ in range(50):
+                    nursery.start_soon(session.propose, "x")
+        assert group.opened == [ID]
+        assert len(group.asked) == 50
+
+    @pytest.mark.parametrize("refusal", TURNED_AWAY, ids=lambda error: type(error).__name__)
+    async def test_it_is_tried_again(self, refusal: Exception) -> None:
+        group = FakeGroup([refusal, ID])
+        session = group.session(session_id=0)
+        with trio.fail_after(5):
+            async with trio.open_nursery() as nursery:
+                for _ in range(50):
+                    nursery.start_soon(session.propose, "x")
+        assert len(group.opened) == 2
+        assert len(group.asked) == 50
+
+    async def test_another_one_opens_it_if_the_first_gives_up(self) -> None:
+        group = FakeGroup(holds={0: trio.Event()})
+        session = group.session(session_id=0)
+        with trio.fail_after(5):
+            async with trio.open_nursery() as others, trio.open_nursery() as first:
+                first.start_soon(session.propose, "x")
+                await trio.testing.wait_all_tasks_blocked()
+                for _ in range(50):
+                    others.start_soon(session.propose, "y")
+                await trio.testing.wait_all_tasks_blocked()
+                group.holds.clear()
+                group.answers = [ID]
+                first.cancel_scope.cancel()
+        assert len(group.opened) == 2
+        assert [command for _, _, command in group.asked] == [b"y"] * 50
+
+    async def test_a_replica_that_has_stopped_tells_all(self) -> None:
+        group = FakeGroup([GroupStoppedError(7)] * 50)
+        session, errors = group.session(session_id=0), list[Exception]()
+
+        async def ask() -> None:
+            try:
+                await session.propose("x")
+            except GroupStoppedError as error:
+                errors.append(error)
+
+        with trio.fail_after(5):
+            async with trio.open_nursery() as nursery:
+                for _ in range(50):
+                    nursery.start_soon(ask)
+        assert len(errors) == 50
+
+
+@pytest.mark.parametrize("answer", [None, NotLeaderError(None), GroupStoppedError(7)])
+async def test_closing_is_tried_once(answer: Exception | None) -> None:
+    group = FakeGroup([answer])
+    with trio.fail_after(5):
+        async with group.session():
+            pass
+    assert len(group.closed) == 1

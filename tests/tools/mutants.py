@@ -1,0 +1,938 @@
+"""Bugs that other Raft systems had or could have had, planted one at a time: which test finds each?
+
+A mutant replaces one piece of the code. It is applied to a copy of the project, and the tests run
+there until one fails. First come the tests of the floor that was changed, then the simulator, then
+all others. Run it from the root of the project::
+
+    python -m tests.tools.mutants                # all of them: about half an hour on two cores
+    python -m tests.tools.mutants votes-twice    # some of them
+    python -m tests.tools.mutants --list
+
+The exit status is 1 if a mutant that touches safety was not found, or more than one in twenty of
+all. `tests/tools/test_mutants.py` sees to it that each mutant still fits the code.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Final
+
+import attrs
+
+ROOT: Final = Path(__file__).parents[2]
+SECONDS_MAX: Final = 600
+"""A run of tests that takes longer counts as a find: something waits for ever."""
+
+FLOORS: Final = {
+    "core": ("tests/core", "tests/conformance"),
+    "wire": ("tests/wire", "tests/transport"),
+}
+"""The tests to run first, by the folder that was changed. All others: the tests of that name."""
+
+
+@attrs.frozen
+class Mutant:
+    """One bug."""
+
+    name: str
+    schedule: str
+    """What goes wrong by it."""
+    path: str
+    """In `trioraft/`."""
+    old: str
+    """Stands in the file exactly once."""
+    new: str
+    is_safety: bool = True
+    """False: the bug costs time or availability, and no data."""
+
+    def apply(self, text: str) -> str:
+        if text.count(self.old) != 1:
+            raise ValueError(
+                f"{self.name}: {text.count(self.old)} times in {self.path}: {self.old}"
+            )
+        return text.replace(self.old, self.new)
+
+
+MUTANTS: Final = (
+    # Elections
+    Mutant(
+        "votes-twice",
+        "two candidates of one term both get this replica's vote, and both lead",
+        "core/_election.py",
+        "replica.ballot.vote is None and replica.leader is None",
+        "replica.leader is None",
+    ),
+    Mutant(
+        "vote-without-log-check",
+        "a replica without committed entries is elected, and removes them everywhere",
+        "core/_election.py",
+        "is_up_to_date = message.last >= replica.log.last",
+        "is_up_to_date = True",
+    ),
+    Mutant(
+        "vote-for-the-longer-log",
+        "a long log of an old term wins against committed entries of a newer one",
+        "core/_election.py",
+        "is_up_to_date = message.last >= replica.log.last",
+        "is_up_to_date = message.last.index >= replica.log.last.index",
+    ),
+    Mutant(
+        "pre-vote-without-log-check",
+        "a replica that cannot win disturbs the group with one election after the other",
+        "core/_election.py",
+        "        is_free\n        and message.last >= replica.log.last\n",
+        "        is_free\n",
+        is_safety=False,
+    ),
+    Mutant(
+        "own-vote-counts-too-early",
+        "a candidate wins, crashes before its vote is on the disk, and votes for another one",
+        "core/_election.py",
+        "    if replica.ballot.is_durable:\n        _count_vote(",
+        "    if True:\n        _count_vote(",
+    ),
+    Mutant(
+        "vote-told-before-it-is-durable",
+        "a voter crashes behind its answer, forgets the vote, and votes again in that term",
+        "core/_election.py",
+        "replica.promise(RequestVoteReply(replica.me, message.source, replica.term, granted=True))",
+        "replica.messages.append(\n"
+        "        RequestVoteReply(replica.me, message.source, replica.term, granted=True)\n"
+        "    )",
+    ),
+    Mutant(
+        "strangers-vote",
+        "the vote of a removed replica completes a majority that is none",
+        "core/_election.py",
+        "    if not replica.is_counted(message.source):\n"
+        '        replica.drop("stranger")\n'
+        "    else:\n"
+        "        _count_vote(",
+        '    if False:\n        replica.drop("stranger")\n    else:\n        _count_vote(',
+    ),
+    Mutant(
+        "full-disk-grants-pre-votes",
+        "a replica that cannot write promises a vote that it cannot give",
+        "core/_election.py",
+        "is_free = replica.has_space and not replica.is_sticky(",
+        "is_free = not replica.is_sticky(",
+        is_safety=False,
+    ),
+    Mutant(
+        "transfer-to-a-lagging-voter",
+        "the target of a transfer campaigns without the end of the log, and cannot win",
+        "core/_election.py",
+        "    if progress.match == replica.log.last_index:\n        call_election(",
+        "    if True:\n        call_election(",
+        is_safety=False,
+    ),
+    Mutant(
+        "anyone-calls-an-election",
+        "a late message of a former leader makes a follower depose the present one",
+        "core/_election.py",
+        '    if state.leader != message.source:\n        replica.drop("not the leader")',
+        '    if False:\n        replica.drop("not the leader")',
+        is_safety=False,
+    ),
+    Mutant(
+        "a-live-leader-is-deposed",
+        "a replica that was cut off comes back with a higher term, and ends a healthy leadership",
+        "core/_raft.py",
+        "            and self.is_sticky(message.source, message.term, now)\n",
+        "            and False\n",
+        is_safety=False,
+    ),
+    Mutant(
+        "pre-vote-raises-the-term",
+        "asking whether an election could be won already changes the term of the voters",
+        "core/_raft.py",
+        "            or kind is PreVote\n",
+        "",
+        is_safety=False,
+    ),
+    Mutant(
+        "old-leader-is-obeyed",
+        "a leader of an earlier term goes on to write into the logs of its followers",
+        "core/_raft.py",
+        "        return self._admits_lower(message, kind)\n",
+        "        self._admits_lower(message, kind)\n        return True\n",
+    ),
+    Mutant(
+        "restart-forgets-the-vote",
+        "a voter that was restarted votes a second time in the same term",
+        "core/_roles.py",
+        "self.vote: NodeId | None = durable.vote",
+        "self.vote: NodeId | None = None",
+    ),
+    Mutant(
+        "vote-is-not-written",
+        "the vote of the present term never reaches the disk",
+        "core/_roles.py",
+        "        self.vote = vote\n        self._changed()\n",
+        "        self.vote = vote\n",
+    ),
+    Mutant(
+        "ballot-durable-too-early",
+        "the end of an earlier write counts for a vote that is still being written",
+        "core/_roles.py",
+        "if not self.has_unwritten and self._sequence <= sequence:",
+        "if not self.has_unwritten:",
+    ),
+    Mutant(
+        "term-told-before-it-is-durable",
+        "a replica answers in a term that it forgets by a crash",
+        "core/_replica.py",
+        "(self.messages if self.ballot.is_durable else self.after_write).append(message)",
+        "self.messages.append(message)",
+    ),
+    # The log of a follower
+    Mutant(
+        "commits-beyond-the-proof",
+        "a follower commits entries of a dead leader that its log has behind the proven ones",
+        "core/_following.py",
+        "log.commit_to(min(message.commit, matched))",
+        "log.commit_to(min(message.commit, log.last_index))",
+    ),
+    Mutant(
+        "acknowledges-its-whole-log",
+        "a follower acknowledges more than the message has, which may differ from the leader's",
+        "core/_following.py",
+        "matched = previous.index + len(message.entries)",
+        "matched = log.last_index",
+    ),
+    Mutant(
+        "acknowledges-before-the-sync",
+        "a crash takes back what was acknowledged, and what was committed by it",
+        "core/_following.py",
+        "    replica.promise(\n        AppendEntriesReply(\n            replica.me,\n"
+        "            message.source,\n            replica.term,\n            match=matched,",
+        "    replica.messages.append(\n        AppendEntriesReply(\n            replica.me,\n"
+        "            message.source,\n            replica.term,\n            match=matched,",
+    ),
+    Mutant(
+        "appends-without-the-check",
+        "entries follow an entry that differs from the leader's",
+        "core/_following.py",
+        "if not log.holds(previous) and previous.index > log.start.index:",
+        "if previous.index > log.last_index:",
+    ),
+    Mutant(
+        "an-old-append-cuts-the-log",
+        "an append that comes late or twice cuts off entries that were acknowledged since",
+        "core/_log.py",
+        "conflict = self.find_conflict(entries)",
+        "conflict = entries[0].index if entries else 0",
+    ),
+    Mutant(
+        "committed-entries-are-replaced",
+        "a leader without a committed entry removes it here, instead of being refused",
+        "core/_log.py",
+        "            index <= self.commit_index\n            and self.outline.at(index)",
+        "            False\n            and self.outline.at(index)",
+    ),
+    Mutant(
+        "replacements-are-not-written",
+        "entries that replace others stay in memory only",
+        "core/_log.py",
+        "        self._unwritten = min(self._unwritten, index)\n",
+        "",
+    ),
+    Mutant(
+        "a-write-in-flight-counts",
+        "entries count as durable while they are still being written",
+        "core/_log.py",
+        "writing = map(_first, self._writes)",
+        "writing = ()",
+    ),
+    Mutant(
+        "one-completion-ends-all-writes",
+        "the end of the first of several writes counts for all of them",
+        "core/_log.py",
+        "        if writes and writes[-1][0] <= sequence and not self._installing:\n",
+        "        if writes and not self._installing:\n",
+    ),
+    Mutant(
+        "configuration-is-not-rolled-back",
+        "a change of members stays in force although its entry was replaced",
+        "core/_outline.py",
+        "        self._roll_back(last_index)\n",
+        "",
+    ),
+    Mutant(
+        "malformed-appends-are-taken",
+        "a message with a hole in its entries damages the log",
+        "core/_raft.py",
+        "if kind is AppendEntries and not is_well_formed(",
+        "if kind is AppendEntries and False and not is_well_formed(",
+    ),
+    # The leader
+    Mutant(
+        "commits-an-old-term-by-counting",
+        "figure 8 of the paper: a later leader replaces what counted as committed",
+        "core/_replication.py",
+        "if index > before and log.outline.at(index) == replica.ballot.term:",
+        "if index > before:",
+    ),
+    Mutant(
+        "leader-counts-what-it-has-not-written",
+        "an entry is committed by the leader's memory and one disk of three",
+        "core/_replication.py",
+        "state.match[replica.me.node_id] = log.persisted_index",
+        "state.match[replica.me.node_id] = log.last_index",
+    ),
+    Mutant(
+        "impossible-acknowledgement",
+        "an acknowledgement of entries that the leader never had counts",
+        "core/_replication.py",
+        "    if message.match > log.last_index:\n",
+        "    if False:\n",
+    ),
+    Mutant(
+        "leads-without-a-quorum",
+        "a leader that reaches no majority goes on to lead, and its callers wait for ever",
+        "core/_replication.py",
+        "        if now >= state.quorum_until:\n            become_follower(",
+        "        if False:\n            become_follower(",
+        is_safety=False,
+    ),
+    Mutant(
+        "one-rejection-for-each-entry",
+        "a follower that differs in ten thousand entries needs ten thousand round trips",
+        "core/_replication.py",
+        "hint = log.find_term(message.hint.index, message.hint.term)",
+        "hint = message.rejected - 1",
+        is_safety=False,
+    ),
+    Mutant(
+        "stale-entries-from-the-disk",
+        "entries that were replaced while they were being read are sent all the same",
+        "core/_replication.py",
+        "        or not log.agrees(load.first, entries)\n",
+        "",
+    ),
+    Mutant(
+        "no-first-entry",
+        "a new leader without clients never learns what is committed",
+        "core/_roles.py",
+        '    log.append(Entry(log.last_index + 1, replica.term, EntryKind.NOOP, b"", time))\n',
+        "",
+        is_safety=False,
+    ),
+    Mutant(
+        "old-rejection-counts",
+        "a rejection that comes late takes back what a member has acknowledged since",
+        "core/_progress.py",
+        "if index <= self.match or index >= self.next:",
+        "if index >= self.next:",
+    ),
+    Mutant(
+        "old-acknowledgement-counts",
+        "an acknowledgement that comes late takes back a newer one",
+        "core/_progress.py",
+        "        if match <= self.match:\n            return False\n        self.match = match\n",
+        "        if match == self.match:\n            return False\n        self.match = match\n",
+    ),
+    Mutant(
+        "probing-makes-no-progress",
+        "the leader asks for the same position again and again",
+        "core/_progress.py",
+        "self.next = max(min(index, hint_index + 1), self.match + 1)",
+        "self.next = max(hint_index + 1, self.match + 1)",
+        is_safety=False,
+    ),
+    Mutant(
+        "lost-appends-fill-the-window",
+        "after enough losses the leader sends a member nothing more",
+        "core/_progress.py",
+        "        self.pending_snapshot = 0\n        self.window.reset()\n",
+        "        self.pending_snapshot = 0\n",
+        is_safety=False,
+    ),
+    Mutant(
+        "heartbeat-commits-too-much",
+        "a heartbeat commits entries in which the follower may differ from the leader",
+        "core/_progress.py",
+        "    commit = min(replica.log.commit_index, progress.match)\n",
+        "    commit = replica.log.commit_index\n",
+    ),
+    # Quorums and members
+    Mutant(
+        "a-minority-commits",
+        "one disk of three is enough",
+        "core/_configuration.py",
+        "return low if last <= low else last if last < high else high",
+        "return max(high, last)",
+    ),
+    Mutant(
+        "half-is-a-majority",
+        "two voters of four are enough",
+        "core/_configuration.py",
+        "[(count - 1) // 2]",
+        "[count // 2]",
+    ),
+    Mutant(
+        "joint-needs-one-half",
+        "old and new members decide without each other while the members change",
+        "core/_configuration.py",
+        "    return min(\n        majority_index(configuration.voters, values), majority_index("
+        "configuration.outgoing, values)\n    )",
+        "    return majority_index(configuration.voters, values)",
+    ),
+    Mutant(
+        "joint-vote-needs-one-half",
+        "a candidate wins with the new members alone",
+        "core/_configuration.py",
+        "    if not configuration.outgoing:\n        return result\n",
+        "    if True:\n        return result\n",
+    ),
+    Mutant(
+        "two-voters-change-at-once",
+        "two majorities without a common member exist for a moment",
+        "core/_configuration.py",
+        "if len(configuration.voters ^ target.voters) <= 1:",
+        "if True:",
+    ),
+    Mutant(
+        "change-before-the-own-term",
+        "the error in single-server changes of 2015: two leaders each change another configuration",
+        "core/_membership.py",
+        "    if log.outline.at(log.commit_index) != replica.term:\n",
+        "    if False:\n",
+    ),
+    Mutant(
+        "second-change-while-one-is-pending",
+        "a change is built on one that may never be committed",
+        "core/_membership.py",
+        "    if not log.is_configuration_committed:\n        pending",
+        "    if False:\n        pending",
+    ),
+    Mutant(
+        "joint-left-too-early",
+        "the old members are left out before the new ones have the joint configuration",
+        "core/_membership.py",
+        "    if replica.log.is_configuration_committed:\n        at = _next_entry(replica)",
+        "    if True:\n        at = _next_entry(replica)",
+    ),
+    Mutant(
+        "new-member-counts-at-once",
+        "a member that was just added counts as if it had the whole log",
+        "core/_membership.py",
+        "state.match[member.node_id] = 0",
+        "state.match[member.node_id] = replica.log.last_index",
+    ),
+    Mutant(
+        "silent-member-gets-a-vote",
+        "a voter that never answers is added, and the next failure stops the group",
+        "core/_membership.py",
+        "if match == 0 or match + replica.config.promotion_lag_max < last:",
+        "if False:",
+        is_safety=False,
+    ),
+    Mutant(
+        "removal-told-before-it-is-committed",
+        "a voter is silenced by a removal that is rolled back",
+        "core/_membership.py",
+        "return replica.log.outline.configuration_at(replica.log.commit_index)",
+        "return replica.configuration",
+        is_safety=False,
+    ),
+    Mutant(
+        "former-replica-speaks",
+        "a message of a replica that was replaced counts for the new one on that node",
+        "core/_membership.py",
+        '    if is_superseded:\n        replica.drop("former replica")',
+        '    if False:\n        replica.drop("former replica")',
+    ),
+    # Reads
+    Mutant(
+        "read-before-the-own-term",
+        "a new leader answers a read before it knows what was acknowledged before",
+        "core/_reads.py",
+        "    return replica.log.outline.at(replica.log.commit_index) == replica.term\n",
+        "    return True\n",
+    ),
+    Mutant(
+        "round-number-reused",
+        "a late answer to an earlier round confirms a leader that was replaced since",
+        "core/_reads.py",
+        "    replica.rounds += 1\n",
+        "    replica.rounds = 1\n",
+    ),
+    Mutant(
+        "read-without-a-majority",
+        "a leader that was replaced without knowing it answers from the past",
+        "core/_reads.py",
+        "    if joint_index(replica.configuration, heard) < current.number:\n",
+        "    if False:\n",
+    ),
+    Mutant(
+        "lease-survives-a-call-for-election",
+        "a leader that has told another one to campaign goes on to answer by its lease",
+        "core/_reads.py",
+        " or state.has_called_election:",
+        ":",
+    ),
+    Mutant(
+        "lease-binds-no-voter",
+        "a voter elects another leader while a lease counts on it",
+        "core/_replica.py",
+        "return now < self.bound_until and asker != self.bound_to",
+        "return False",
+    ),
+    # Snapshots
+    Mutant(
+        "older-snapshot-is-installed",
+        "a snapshot that comes late takes the log back",
+        "core/_snapshots.py",
+        "    if replica.needs_snapshot(at.index):\n",
+        "    if True:\n",
+    ),
+    Mutant(
+        "snapshot-acknowledged-too-early",
+        "a crash takes back a snapshot that the leader counts on",
+        "core/_snapshots.py",
+        "    replica.promise(\n",
+        "    replica.messages.append(\n",
+    ),
+    Mutant(
+        "log-cut-behind-what-is-applied",
+        "entries are cut off that the machine still needs",
+        "core/_snapshots.py",
+        "start = min(kept, log.persisted_index, replica.applying.applied_index)",
+        "start = max(kept, replica.applying.handed_index)",
+    ),
+    # The machine and its callers
+    Mutant(
+        "applied-before-it-is-durable",
+        "a machine shows what this replica loses by a crash",
+        "core/_replica.py",
+        "        if handed + count > log.persisted_index:\n",
+        "        if False:\n",
+    ),
+    Mutant(
+        "any-sync-releases-all-messages",
+        "messages leave with the first write that ends, and not with the one they wait for",
+        "group/_scheduler.py",
+        "        if not held or held[0][0] > sequence:\n",
+        "        if not held:\n",
+    ),
+    Mutant(
+        "driver-sends-before-the-sync",
+        "the core says what has to wait, and the driver does not wait",
+        "group/_scheduler.py",
+        "        if self.handed <= self._durable:\n",
+        "        if True:\n",
+    ),
+    # The short way through the core
+    Mutant(
+        "short-way-for-another-term",
+        "a follower takes entries of a leader that was replaced",
+        "core/_fast_path.py",
+        "        or term != message.term\n",
+        "",
+    ),
+    Mutant(
+        "short-way-behind-a-gap",
+        "a follower appends entries behind a lost one, and acknowledges them",
+        "core/_fast_path.py",
+        "message.previous != (term, log.last_index)",
+        "message.previous.term != term",
+    ),
+    Mutant(
+        "short-way-over-a-configuration",
+        "new members are in the log, and the old ones decide",
+        "core/_fast_path.py",
+        " or entry.kind is CONFIGURATION:",
+        ":",
+    ),
+    Mutant(
+        "short-way-commits-what-it-lacks",
+        "a follower commits up to the leader's index, beyond what this message proves",
+        "core/_fast_path.py",
+        "log.commit_to(min(last, commit))",
+        "log.commit_to(commit)",
+    ),
+    Mutant(
+        "short-way-for-a-former-replica",
+        "an acknowledgement of a replica that was replaced counts for its successor",
+        "core/_fast_path.py",
+        "        or progress.member != source\n",
+        "",
+    ),
+    Mutant(
+        "short-way-takes-a-rejection",
+        "a follower that differs counts as one that has acknowledged",
+        "core/_fast_path.py",
+        "        or message.rejected\n",
+        "",
+        is_safety=False,
+    ),
+    Mutant(
+        "short-way-for-a-member-that-was-down",
+        "a member that is back does not count as attached, and its node's pulse is of no use",
+        "core/_fast_path.py",
+        "        or progress.waiting\n",
+        "",
+        is_safety=False,
+    ),
+    Mutant(
+        "short-way-sends-to-a-member-that-is-down",
+        "the leader stops at the first command after a member went down",
+        "core/_fast_path.py",
+        "        if progress.waiting:\n            continue\n",
+        "",
+        is_safety=False,
+    ),
+    Mutant(
+        "short-way-beyond-the-limit",
+        "a leader takes one command more than may wait to be committed",
+        "core/_fast_path.py",
+        "len(sizes) > config.uncommitted_entries_max",
+        "len(sizes) - 1 > config.uncommitted_entries_max",
+        is_safety=False,
+    ),
+    Mutant(
+        "short-way-lets-time-fall",
+        "commands get an earlier time than the entry before them",
+        "core/_fast_path.py",
+        "max(replica.now + state.time_offset, log.outline.time)",
+        "replica.now + state.time_offset",
+    ),
+    Mutant(
+        "short-way-without-the-clock",
+        "a leader that reaches no majority goes on to lead while its clients keep it busy",
+        "core/_fast_path.py",
+        "        if check_leader(replica, state, now):\n",
+        "        if False:\n",
+    ),
+    Mutant(
+        "short-way-while-members-change",
+        "a joint configuration is decided by one half",
+        "core/_fast_path.py",
+        "        and log.is_configuration_committed\n"
+        "        and not replica.configuration.outgoing\n",
+        "",
+    ),
+    Mutant(
+        "short-way-answers-before-the-sync",
+        "what a follower acknowledges leaves with the write, and not behind it",
+        "group/_scheduler.py",
+        "            self._gate.keep(sequence, answer)\n",
+        "            ports.send([answer])\n",
+    ),
+    Mutant(
+        "short-way-forgets-its-write",
+        "an answer is taken for one that waits for no write",
+        "group/_scheduler.py",
+        "            self._gate.handed = sequence\n        if messages",
+        "        if messages",
+    ),
+    Mutant(
+        "a-write-that-decides-waits",
+        "the end of a write commits entries, and their callers wait for the next event",
+        "group/_driver.py",
+        "            if self._turn.persisted(sequence, engine.now) and",
+        "            if not self._turn.persisted(sequence, engine.now) and",
+        is_safety=False,
+    ),
+    Mutant(
+        "a-write-without-a-turn-stops-a-restore",
+        "a snapshot is installed, and the machine is never restored from it",
+        "group/_scheduler.py",
+        "            if core.has_ready or core.has_commit_to_tell:\n                return True\n",
+        "",
+        is_safety=False,
+    ),
+    Mutant(
+        "votes-of-another-term-are-ignored",
+        "a voter refuses with a higher term, and the candidate never learns that term",
+        "core/_raft.py",
+        "[type(message)] is _ignore and self._is_plain(message)",
+        "[type(message)] is _ignore",
+        is_safety=False,
+    ),
+    Mutant(
+        "a-leader-steps-down-in-silence",
+        "members rely on the pulse of a leader that leads no longer, and elect no other one",
+        "group/_driver.py",
+        "If it leads no longer, a turn must tell.\n                return False\n",
+        "\n                return core.ignores(message)\n",
+        is_safety=False,
+    ),
+    Mutant(
+        "answer-of-another-command",
+        "a caller gets the result of the command that replaced its own",
+        "sessions/_waiter.py",
+        "            if entry_term != term:\n",
+        "            if False:\n",
+    ),
+    Mutant(
+        "command-applied-twice",
+        "a command that is sent again in its session is carried out again",
+        "sessions/_session_table.py",
+        "        if known is not None:\n",
+        "        if False:\n",
+    ),
+    Mutant(
+        "read-before-it-is-applied",
+        "a read is answered before the machine has what was acknowledged",
+        "group/_applier.py",
+        "        elif index > self.applied_index:\n            self._wait(index, question)",
+        "        elif False:\n            self._wait(index, question)",
+    ),
+    # The disk
+    Mutant(
+        "log-is-not-synced",
+        "a power cut takes acknowledged entries from all nodes at once",
+        "storage/_log_file.py",
+        "sync or self.sync_on_write",
+        "sync",
+    ),
+    Mutant(
+        "damage-taken-for-a-torn-write",
+        "a damaged sector in the last batch silently removes what was acknowledged",
+        "storage/_recovery.py",
+        "if count_zero_sectors(self.data, place, end) <= header.zero_sectors:",
+        "if False:",
+    ),
+    Mutant(
+        "last-batch-dropped-at-start",
+        "the last batch of a killed process is taken for a torn one, and acknowledged writes go",
+        "storage/_recovery.py",
+        "        group_ids = decode_group_ids(log.data, place, header)\n        if group_ids",
+        "        if is_newest and place + header.size == len(log.data):\n"
+        "            self.cut = offset\n"
+        "            return False\n"
+        "        group_ids = decode_group_ids(log.data, place, header)\n        if group_ids",
+    ),
+    Mutant(
+        "damaged-body-is-read",
+        "a flipped bit reaches the machine",
+        "storage/_log_file.py",
+        "return zlib.crc32(view[start:end]) == header.body_checksum",
+        "return True",
+    ),
+    Mutant(
+        "missing-batch-is-not-noticed",
+        "the log goes on behind a hole",
+        "storage/_recovery.py",
+        "if header.sequence != self.end.sequence + 1 and not self.place_lost:",
+        "if False:",
+    ),
+    Mutant(
+        "failed-sync-is-tried-again",
+        "the second sync succeeds although the first has lost the data",
+        "storage/_committer.py",
+        '                common.fail(StorageError("io", self._log.directory, text))\n',
+        "                del text\n",
+    ),
+    Mutant(
+        "checkpoint-without-the-refused",
+        "a group that was refused for damage comes back empty, and votes a second time",
+        "storage/_committer.py",
+        "is_whole = not self._table.has_damage",
+        "is_whole = True",
+    ),
+    Mutant(
+        "write-that-does-not-sync",
+        "a batch counts as synced by its write, and the file was opened without O_DSYNC",
+        "storage/_disk.py",
+        " | (os.O_DSYNC if syncs_writes else 0)",
+        "",
+    ),
+    Mutant(
+        "failed-sync-passes-for-a-full-disk",
+        "the log goes on although a write that syncs has failed in its sync",
+        "storage/_disk.py",
+        "if file.syncs_writes and os.fstat(",
+        "if False and os.fstat(",
+    ),
+    Mutant(
+        "zeros-stay-in-an-old-file",
+        "the next start takes the zeros for damage, and refuses all groups",
+        "storage/_log_file.py",
+        "        if self._zeros_end > self.end.size:\n",
+        "        if False:\n",
+    ),
+    # The wire
+    Mutant(
+        "checksum-is-not-checked",
+        "an entry that was damaged on its way is committed",
+        "wire/_frame.py",
+        "if crc32(whole[_SEALED_PART]) != checksum:",
+        "if False:",
+    ),
+    Mutant(
+        "entries-of-another-group",
+        "entries of one group land in the log of another one",
+        "wire/_frame.py",
+        "        if group_id != own_id or incarnation != own_incarnation:\n",
+        "        if False:\n",
+    ),
+    Mutant(
+        "another-cluster-is-let-in",
+        "a node of a test cluster at an old address takes part in the real one",
+        "transport/_connection.py",
+        "    if hello.cluster_id != me.cluster_id:\n",
+        "    if False:\n",
+    ),
+    Mutant(
+        "forward-carried-out-twice",
+        "an old connection brings a write again, which takes back what was written since",
+        "manager/_router.py",
+        "if seen.incarnation != request.incarnation or not seen.is_news(request.number):",
+        "if seen.incarnation != request.incarnation:",
+    ),
+    Mutant(
+        "wiped-node-votes-again",
+        "a node whose disk was replaced votes a second time in the same term",
+        "manager/_address_book.py",
+        "        elif known != store_id:\n",
+        "        elif False:\n",
+    ),
+    # Ready-made objects
+    Mutant(
+        "lease-counts-from-the-answer",
+        "a holder whose renewal was answered late goes on when another process has the lock",
+        "objects/_lock.py",
+        "scope.deadline, due = asked + seconds,",
+        "scope.deadline, due = trio.current_time() + seconds,",
+    ),
+    Mutant(
+        "lock-taken-over-too-early",
+        "a holder that is cut off still works when another process has the lock",
+        "objects/_lock.py",
+        "_PATIENCE: Final = 1.25",
+        "_PATIENCE: Final = 0.5",
+    ),
+    Mutant(
+        "lock-taken-over-although-renewed",
+        "a holder loses its lock that has renewed it at the last moment, and goes on",
+        "objects/_lock.py",
+        "if holder is not None and Holder(*holder).stamp == stamp:",
+        "if holder is not None:",
+    ),
+)
+
+
+@attrs.frozen
+class Outcome:
+    """What the tests said to a mutant."""
+
+    mutant: Mutant
+    found_by: str
+    """The first test that failed; empty: none did."""
+    stage: str
+    seconds: float
+
+
+def stages(path: str) -> Iterator[tuple[str, Sequence[str]]]:
+    """Yield the tests to run, one step after the other."""
+    floor = path.split("/", maxsplit=1)[0]
+    first = FLOORS.get(floor, (f"tests/{floor}",))
+    yield "own tests", first
+    yield "simulation", ("tests/testing/sim",)
+    yield "all others", ("tests", *(f"--ignore={each}" for each in (*first, "tests/testing/sim")))
+
+
+def try_mutant(mutant: Mutant, tree: Path) -> Outcome:
+    """Apply a mutant to a copy of the project, and run tests until one fails."""
+    file, begun = tree / "trioraft" / mutant.path, time.monotonic()
+    original = file.read_text()
+    file.write_text(mutant.apply(original))
+    try:
+        for stage, tests in stages(mutant.path):
+            found = first_failure(tree, tests)
+            if found:
+                return Outcome(mutant, found, stage, time.monotonic() - begun)
+    finally:
+        file.write_text(original)
+    return Outcome(mutant, "", "", time.monotonic() - begun)
+
+
+def first_failure(tree: Path, tests: Sequence[str]) -> str:
+    """Run tests until one fails, and return its name; empty: all passed."""
+    command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", *tests]
+    environment = {**os.environ, "PYTHONPATH": str(tree)}
+    try:
+        run = subprocess.run(
+            command,
+            cwd=tree,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=SECONDS_MAX,
+            check=False,  # a failed test is what is looked for
+        )
+    except subprocess.TimeoutExpired:
+        return f"no end after {SECONDS_MAX} s"
+    if run.returncode == 0:
+        return ""
+    failed = re.search(r"^(?:FAILED|ERROR) (\S+)", run.stdout, re.MULTILINE)
+    return failed[1] if failed else "the tests could not run"
+
+
+def copy_project(to: Path) -> Path:
+    names = subprocess.run(
+        ["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, check=True, text=True
+    ).stdout
+    for name in filter(None, names.split("\0")):
+        if (ROOT / name).is_file():
+            (to / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(ROOT / name, to / name)
+    return to
+
+
+def run_all(mutants: Sequence[Mutant], jobs: int) -> list[Outcome]:
+    """Try mutants, several at a time, and print each outcome as it comes."""
+    outcomes: list[Outcome] = []
+    with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(jobs) as pool:
+        trees: SimpleQueue[Path] = SimpleQueue()
+        for number in range(jobs):
+            trees.put(copy_project(Path(folder, str(number))))
+
+        def run(mutant: Mutant) -> Outcome:
+            tree = trees.get()
+            try:
+                return try_mutant(mutant, tree)
+            finally:
+                trees.put(tree)
+
+        for outcome in pool.map(run, mutants):
+            outcomes.append(outcome)
+            found = f"{outcome.stage}: {outcome.found_by}" if outcome.found_by else "NOT FOUND"
+            print(f"{outcome.mutant.name:42} {outcome.seconds:5.0f} s  {found}", flush=True)
+    return outcomes
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
+    parser.add_argument("names", nargs="*", help="mutants to try; default: all")
+    parser.add_argument("--list", action="store_true", help="print the mutants")
+    parser.add_argument("--jobs", type=int, default=2, help="how many at a time (default 2)")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.names) - {mutant.name for mutant in MUTANTS}:
+        parser.error(f"no such mutants: {', '.join(sorted(unknown))}")
+    chosen = [each for each in MUTANTS if not arguments.names or each.name in arguments.names]
+    if arguments.list:
+        for mutant in chosen:
+            print(f"{mutant.name:42} {mutant.schedule}")
+        return 0
+    missed = [outcome.mutant for outcome in run_all(chosen, arguments.jobs) if not outcome.found_by]
+    print(f"{len(chosen) - len(missed)} of {len(chosen)} mutants were found")
+    return int(any(mutant.is_safety for mutant in missed) or 20 * len(missed) > len(chosen))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,41 @@
+"""Upgrades clusters of the latest release to this version, node by node and under load.
+
+The first run writes to a database and a map (`tests.compat.rolling`). The second is
+`examples/cluster.py`, which takes any further options. Run this from the root of the project::
+
+    python -m tests.tools.upgrade --seconds 60
+    python -m tests.tools.upgrade --seconds 60 --churn
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import trio
+
+from tests.compat.releases import RELEASES, ROOT, NoHistoryError, unpack
+from tests.compat.rolling import upgrade_under_load
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run both upgrades; return the exit status."""
+    with tempfile.TemporaryDirectory(prefix="trioraft-") as directory:
+        try:
+            unpack(Path(directory))
+        except NoHistoryError as error:
+            print(f"error: {error}", file=sys.stderr)
+            return 2
+        orders = trio.run(upgrade_under_load, Path(directory), 500)
+        print(
+            f"upgraded from {RELEASES[-1]}: {orders} orders, none lost, replicas equal", flush=True
+        )
+        command = [sys.executable, "examples/cluster.py", "--upgrade-from", directory, *arguments]
+        return subprocess.run(command, cwd=ROOT, check=False).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,158 @@
+"""The whole library from many seeds: real nodes under all faults in virtual time, with every answer
+checked. Each run takes at least 20 virtual seconds, and one in a hundred has 200 groups.
+
+    nox -s stack -- --seeds 2000
+
+It prints how much faster than real time that is, and how often rare things happened. If one of them
+never happens in many runs, these prove less than they should, and the exit status is 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import math
+import os
+import random
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import redirect_stderr
+from multiprocessing import get_context
+from typing import Any, Final
+
+import trio
+
+from trioraft import query
+from trioraft.core import _log, _replication
+from trioraft.objects import Map
+from trioraft.sessions import _session_table
+from trioraft.storage import _recovery
+from trioraft.testing import SimulationReport, simulate
+from trioraft.testing.cluster._simulate import REPLAY
+
+SECONDS: Final = 20
+GROUPS: Final = 200
+GROUPS_EVERY: Final = 100
+"""One seed in so many has `GROUPS`."""
+CHUNK: Final = 20
+"""Seeds that a process takes at once."""
+ENOUGH: Final = 500
+"""In so many runs everything rare should happen."""
+
+RARE: Final[dict[str, tuple[Any, str]]] = {
+    "ends of logs replaced by another leader's": (_log.Log, "_truncate"),
+    "leaders that stepped down by themselves": (_replication, "become_follower"),
+    "commands that came twice": (_session_table.SessionTable, "_decode"),
+    "torn ends of log files": (_recovery._Reader, "_skip_unreadable"),
+}
+"""Functions of the library that only run when something rare happens."""
+
+
+class Users(Map[int]):
+    """A map that any replica can be asked."""
+
+    @query(level="follower")
+    def version_anywhere(self) -> int:
+        return self._version
+
+    @query(level="stale")
+    def version_lately(self) -> int:
+        return self._version
+
+
+async def use_map(users: Users, rng: random.Random) -> None:
+    """Be one client, for as long as a run takes. Some calls are given up."""
+    end = trio.current_time() + SECONDS
+    while trio.current_time() < end:
+        with trio.move_on_after(rng.choice((0.3, math.inf, math.inf, math.inf))):
+            await make_call(users, rng)
+        await trio.sleep(rng.random())
+
+
+async def make_call(users: Users, rng: random.Random) -> None:
+    key, value = str(rng.randrange(5)), rng.randrange(100)
+    match rng.randrange(8):
+        case 0:
+            await users.put_if(key, value, rng.randrange(50))
+        case 1:
+            await users.delete(key)
+        case 2 | 3 | 4:
+            await users.put(key, value)
+        case 5:
+            await users.get(key)
+        case 6:
+            await users.version_anywhere()
+        case _:
+            await users.version_lately()
+
+
+_counts: Final = Counter[str]()
+
+
+def watch_rare() -> None:
+    """Count from now on how often the functions in `RARE` run. To be called once in a process."""
+    for name, (owner, attribute) in RARE.items():
+        setattr(owner, attribute, counted(name, getattr(owner, attribute)))
+
+
+def counted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    def count_and_run(*args: Any, **kwargs: Any) -> Any:
+        _counts[name] += 1
+        return function(*args, **kwargs)
+
+    return count_and_run
+
+
+def run_seed(seed: int) -> SimulationReport:
+    """Do the run of one seed, or repeat it as the environment says."""
+    groups = GROUPS if seed % GROUPS_EVERY == 0 else 1
+    return simulate(
+        Users, use_map, seeds=1, first_seed=seed, groups=groups, clients=max(5, groups // 10)
+    )
+
+
+def run_seeds(seeds: range) -> SimulationReport:
+    """Run some seeds, and return what they have shown."""
+    _counts.clear()
+    total = SimulationReport()
+    for seed in seeds:
+        with redirect_stderr(io.StringIO()):  # `main` tells of the progress
+            add(total, run_seed(seed))
+    total.reached.update({name: _counts[name] for name in RARE})
+    return total
+
+
+def add(total: SimulationReport, more: SimulationReport) -> None:
+    total.runs += more.runs
+    total.virtual_seconds += more.virtual_seconds
+    total.reached.update(more.reached)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", type=int, default=2000)
+    parser.add_argument("--first", type=int, default=0)
+    parser.add_argument("--jobs", type=int, default=os.cpu_count())
+    given = parser.parse_args()
+    if replay := os.environ.get(REPLAY):
+        run_seed(int(replay.partition(":")[0]))
+        return 0
+    end = given.first + given.seeds
+    chunks = [range(each, min(each + CHUNK, end)) for each in range(given.first, end, CHUNK)]
+    total, begun = SimulationReport(), time.perf_counter()
+    with ProcessPoolExecutor(given.jobs, get_context("spawn"), watch_rare) as pool:
+        for report in pool.map(run_seeds, chunks):
+            add(total, report)
+            total.real_seconds = time.perf_counter() - begun
+            speed = total.virtual_seconds / total.real_seconds
+            text = f"{total.runs} of {given.seeds} runs, {speed:.0f} times as fast as real time"
+            print(text, flush=True)
+    print(f"Every answer was right: {total}")
+    return int(total.runs >= ENOUGH and not all(total.reached.values()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

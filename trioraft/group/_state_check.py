@@ -1,0 +1,360 @@
+"""Checks the state of one replica in the background, for two mistakes in a replicated class.
+
+- **A command leaves a state that cannot be serialized.** The check encodes a view of the state as a
+  snapshot would, and writes nothing.
+- **A query changes the state.** The check hashes what it encodes. Some queries on a small state are
+  *sampled*: a view is taken before and after them, and the hashes are compared later. For all other
+  queries, a hash is compared with the previous one if no entry was applied in between.
+
+Commands do no extra work. The driver notifies the check of the first use after it was armed, and
+the node decides when the check runs (`manager.admin._checker`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import partial
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+
+import trio
+
+from .._errors import GroupStoppedError, explain
+from .._types import EntryId, Index
+from ..wire import SNAPSHOT_RECORD_BYTES_MAX, encode_value
+from .snapshots._restoring import Breather, run_in_thread
+
+if TYPE_CHECKING:
+    from ._driver import Driver
+
+T = TypeVar("T")
+
+
+class SizeClass(NamedTuple):
+    """States of similar size. Each class has its own queue, so small states never wait for large
+    ones.
+    """
+
+    bytes_max: float
+    samples_per_query: int
+    samples_max: int
+    """Both count between two checks."""
+
+
+SIZE_CLASSES: Final = (
+    SizeClass(16 << 10, 8, 32),
+    SizeClass(256 << 10, 1, 4),
+    SizeClass(math.inf, 0, 0),
+)
+
+_VIEW_SECONDS_MAX: Final = 0.005
+"""CPU time. If a view takes longer, no further query is sampled before the next check."""
+
+_SAMPLE_BYTES_MAX: Final = 2 << 20
+"""One check encodes at most this much for all its samples, in case the state has just grown."""
+
+_SUSPECTS_MAX: Final = 5
+"""Queries that one warning names."""
+
+_THREAD_SECONDS: Final = 0.0005
+"""Roughly what a check costs beside the encoding: a turn, a task and a thread."""
+
+_LOOP_WEIGHT: Final = 10
+"""Time that holds up commands counts this many times as much as time in a worker thread."""
+
+_View: TypeAlias = Iterable[Any] | str
+"""A view of the state, or why none could be taken."""
+
+_Position: TypeAlias = tuple[Index, EntryId]
+"""The applied index and the newest snapshot. While both stay the same, so must the state."""
+
+
+class _Hash(NamedTuple):
+    """The result of encoding a view."""
+
+    digest: bytes | None = None
+    failure: str | None = None
+    size: int = 0
+
+
+_TOO_LARGE: Final = _Hash()
+
+
+class _Sample(NamedTuple):
+    name: str
+    position: _Position
+    before: _View
+    after: _View
+
+
+class _Queries:
+    """The queries that ran since the last check."""
+
+    def __init__(self) -> None:
+        self.counts = Counter[str]()
+        self.samples = list[_Sample]()
+        self.seconds = 0.0
+
+
+class StateCheck:
+    """What the checks have found in one replica, and what the next one has to examine."""
+
+    __slots__ = (
+        *("_baseline", "_checked", "_driver", "_names", "_on_use", "_permits", "_queries"),
+        *("_seen", "changed_by", "changed_near", "failure", "is_armed", "is_running", "size_class"),
+    )
+
+    def __init__(
+        self,
+        driver: Driver,
+        names: frozenset[str] | None,
+        on_use: Callable[[Driver], None],
+        permits: threading.Semaphore,
+    ) -> None:
+        """
+        Args:
+            names: the queries to examine. None: the state is not checked, and only uses are noted.
+            on_use: called at the first use of the state machine after `arm`.
+            permits: limits the samples that all groups of the node keep in memory.
+        """
+        self._driver, self._names, self._on_use, self._permits = driver, names, on_use, permits
+        self._queries: _Queries | None = None
+        self._baseline: tuple[_Position, _Hash] | None = None
+        self._seen = 0  # `_activity`, when armed
+        self._checked = (0, 0)  # uses and applied bytes at the last check
+        self.is_armed, self.is_running = True, False
+        self.size_class = 0
+        self.failure: str | None = None
+        """Why the state cannot be serialized."""
+        self.changed_by: str | None = None
+        """A query that changed the state. Only new code fixes that, so this is never reset."""
+        self.changed_near: str | None = None
+        """Queries that ran while the state changed without a command. Reset by `healed`."""
+
+    # --- when a check is due ----------------------------------------------------------------------
+
+    def _activity(self) -> int:
+        applier = self._driver.applier
+        return applier.uses + applier.applied_index
+
+    def arm(self) -> None:
+        """Report the next use."""
+        self.is_armed, self._seen = True, self._activity()
+        self._driver.work_at_next_entry()
+
+    def work(self) -> None:
+        """Report a use if there was one. The driver calls this while the check is armed."""
+        if self._activity() != self._seen or self._queries is not None:
+            self._report_use()
+        else:
+            self._driver.work_at_next_entry()
+
+    def _report_use(self) -> None:
+        self.is_armed = False
+        self._on_use(self._driver)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a command or one of the queries has run since the last check."""
+        applier, (uses, applied_bytes) = self._driver.applier, self._checked
+        # A snapshot that was restored applies no bytes, and may have removed the failure.
+        has_changed = applier.applied_bytes != applied_bytes or self.failure is not None
+        return self._names is not None and (
+            self._queries is not None or (applier.uses != uses and has_changed)
+        )
+
+    def healed(self) -> None:
+        """Note that the replica has taken over the state of the majority."""
+        self._baseline = self.changed_near = None
+
+    def close(self) -> None:
+        self._release(self._take_queries())
+
+    # --- where commands are applied ---------------------------------------------------------------
+
+    def query(self, query: Any) -> Any:
+        """Run a query in place of `StateMachine.query`, and sample it if it is its turn."""
+        machine = self._driver.machine
+        name = query[0] if type(query) is list and query else None
+        if type(name) is not str or self._names is None or name not in self._names:
+            return machine.query(query)
+        queries = self._queries
+        if queries is None:
+            queries = self._queries = _Queries()
+            # In a worker thread, the turn that follows the query reports the use.
+            if self.is_armed and not machine.blocking:
+                self._report_use()
+        queries.counts[name] += 1
+        limits = SIZE_CLASSES[self.size_class]
+        if (
+            queries.counts[name] > limits.samples_per_query
+            or len(queries.samples) >= limits.samples_max
+            or queries.seconds > _VIEW_SECONDS_MAX
+            or self.changed_by is not None
+            or not self._permits.acquire(blocking=False)
+        ):
+            return machine.query(query)
+        before = self._take_view(queries)
+        try:
+            return machine.query(query)
+        finally:
+            sample = _Sample(name, self._position(), before, self._take_view(queries))
+            queries.samples.append(sample)
+
+    def _position(self) -> _Position:
+        return self._driver.applier.applied_index, self._driver.core.snapshot
+
+    def _take_view(self, queries: _Queries) -> _View:
+        began = time.thread_time()
+        try:
+            return self._driver.machine.snapshot()
+        except (KeyboardInterrupt, trio.Cancelled):
+            raise  # meant for the whole program
+        except BaseException as error:  # noqa: BLE001  # users' code: the error is the finding
+            return explain(error)
+        finally:
+            queries.seconds += time.thread_time() - began
+
+    def _take_queries(self) -> _Queries:
+        queries, self._queries = self._queries, None
+        return queries or _Queries()
+
+    def _release(self, queries: _Queries) -> None:
+        for _ in queries.samples:
+            self._permits.release()
+        queries.samples = []
+
+    def _begin(self) -> tuple[_Position, _View, _Queries]:
+        applier, queries = self._driver.applier, self._take_queries()
+        self._checked = applier.uses, applier.applied_bytes
+        return self._position(), self._take_view(queries), queries
+
+    # --- the check --------------------------------------------------------------------------------
+
+    async def run(self) -> float:
+        """Check the state as it is now. Return the cost, in seconds of CPU time.
+
+        If the state has outgrown its size class, it moves to the next one and stays due.
+        """
+        encoder, queries = _Encoder(self._driver._host.apply_threads.patience), _Queries()
+        try:
+            position, view, queries = await self._between_commands(self._begin)
+            (found,) = await encoder.hash([view], SIZE_CLASSES[self.size_class].bytes_max)
+            if found == _TOO_LARGE:
+                self.size_class, self._checked = self.size_class + 1, (-1, -1)
+            else:
+                self._note_result(found, position[0])
+            views = [view for each in queries.samples for view in (each.before, each.after)]
+            hashes = await encoder.hash(views, _SAMPLE_BYTES_MAX) if views else []
+            changed_by, changed_near = self._compare(queries, hashes, position, found)
+            if (changed_by or changed_near) and await self._is_repeatable(encoder, queries):
+                self.changed_by = self.changed_by or changed_by
+                self.changed_near = self.changed_near or changed_near
+        except (GroupStoppedError, RuntimeError, MemoryError):
+            pass  # the group has stopped, or no thread could be started: the next use tries again
+        finally:
+            self._release(queries)
+        return encoder.seconds + _LOOP_WEIGHT * queries.seconds
+
+    async def _between_commands(self, look: Callable[[], T]) -> T:
+        applier = self._driver.applier
+        request = applier.request_view(lambda _index: None, look)
+        try:
+            result: T = (await request.waiter.wait())[1]
+        finally:
+            applier.forget_view(request)
+        return result
+
+    def _note_result(self, found: _Hash, index: Index) -> None:
+        if found.failure is not None:
+            self.failure = f"the state at index {index} cannot be serialized: {found.failure}"
+            return
+        self.failure = None
+        self.size_class = sum(found.size > limits.bytes_max for limits in SIZE_CLASSES)
+        self._driver.taker.retry()
+
+    def _compare(
+        self, queries: _Queries, hashes: list[_Hash], position: _Position, found: _Hash
+    ) -> tuple[str | None, str | None]:
+        """Return the values that `changed_by` and `changed_near` should get."""
+        changed_by, has_changed = None, False
+
+        def follow(position: _Position, before: _Hash, after: _Hash) -> None:
+            nonlocal has_changed
+            if self._baseline is not None and self._baseline[0] == position:
+                has_changed |= _differ(self._baseline[1], before)
+            self._baseline = position, after
+
+        for sample, before, after in zip(queries.samples, hashes[::2], hashes[1::2], strict=True):
+            if changed_by is None and _differ(before, after):
+                changed_by = self._name(sample.name)
+            follow(sample.position, before, after)
+        follow(position, found, found)
+        suspects = " or ".join(map(self._name, sorted(queries.counts)[:_SUSPECTS_MAX]))
+        return changed_by, suspects if has_changed and suspects else None
+
+    def _name(self, query: str) -> str:
+        return self._driver.machine._trioraft_code("query", [query, {}])
+
+    async def _is_repeatable(self, encoder: _Encoder, queries: _Queries) -> bool:
+        """Whether two views of one state are equal. A custom `save` may add a time, for example."""
+        views = await self._between_commands(lambda: [self._take_view(queries) for _ in range(2)])
+        return not _differ(*await encoder.hash(views, math.inf))
+
+
+def _differ(one: _Hash, other: _Hash) -> bool:
+    return _TOO_LARGE not in (one, other) and one.digest != other.digest
+
+
+class _Encoder:
+    """Encodes and hashes views in a worker thread, and adds up the CPU time of that."""
+
+    def __init__(self, patience: float) -> None:
+        self._patience, self._is_stopped = patience, False
+        self.seconds = _THREAD_SECONDS
+
+    async def hash(self, views: list[_View], bytes_max: float) -> list[_Hash]:
+        """Hash the views in order, up to `bytes_max` for all of them together, and close them."""
+        return await run_in_thread(
+            partial(self._hash_all, views, bytes_max), patience=self._patience, stop=self._stop
+        )
+
+    def _stop(self) -> None:
+        self._is_stopped = True
+
+    def _hash_all(self, views: list[_View], bytes_max: float) -> list[_Hash]:
+        began, breather, hashes = time.thread_time(), Breather(), list[_Hash]()
+        for view in views:
+            try:
+                found = self._hash(view, bytes_max, breather)
+            except BaseException as error:  # noqa: BLE001, ASYNC103  # users' code, in a thread
+                found = _Hash(failure=explain(error))
+            with contextlib.suppress(Exception):  # a string has no `close`; users' code may raise
+                view.close()  # type: ignore[union-attr]  # as above
+            bytes_max = -1 if found == _TOO_LARGE else bytes_max - found.size
+            hashes.append(found)
+        self.seconds += time.thread_time() - began
+        return hashes
+
+    def _hash(self, view: _View, bytes_max: float, breather: Breather) -> _Hash:
+        if isinstance(view, str):
+            return _Hash(failure=view)
+        if bytes_max < 0:
+            return _TOO_LARGE
+        digest, size = blake2b(digest_size=16), 0
+        for record in view:
+            data = encode_value(record)
+            if len(data) > SNAPSHOT_RECORD_BYTES_MAX:
+                text = f"a record has {len(data)} bytes, and the limit is"
+                return _Hash(failure=f"{text} {SNAPSHOT_RECORD_BYTES_MAX}")
+            size += len(data)
+            if size > bytes_max or self._is_stopped:
+                return _TOO_LARGE
+            digest.update(data)
+            breather.breathe()
+        return _Hash(digest.digest(), size=size)

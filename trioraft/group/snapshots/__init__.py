@@ -1,0 +1,1 @@
+"""Taking, sending, receiving and restoring the snapshots of one group."""

@@ -1,0 +1,78 @@
+"""Collects the outgoing messages of all groups into one batch per peer."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import (
+    Sequence,
+)
+from typing import Final, TypeAlias, cast
+
+from .._types import GroupKey, NodeId
+from ..core import (
+    DELIVERY,
+    Delivery,
+    Message,
+)
+from ..observe import Counters
+from ..transport import MultiplexedTransport
+from ..wire import (
+    Envelope,
+)
+from ._peers import Peers, PulseMessage
+
+LANES: Final = 2
+
+_Lane: TypeAlias = defaultdict[NodeId, list[Envelope]]
+
+_new: Final = tuple.__new__
+"""Makes a named tuple in half the time that its class takes."""
+
+
+class Dispatcher:
+    """Sends the core's messages of all groups. Implements the `Rounds` of the engine.
+
+    In a round, hundreds of groups may each say one thing to the same peer. These messages are
+    collected, and handed to the transport with one call for each lane and peer.
+
+    - The messages of a lane to a peer keep their order. Forwards, comparisons and the answers to
+      snapshots do not pass here, and may overtake them.
+    - Nothing waits beyond the end of the round, which is one synchronous stretch. So the round
+      bounds what is collected, and the transport's limits apply at its end.
+    - Outside of a round, messages are handed over at once.
+    """
+
+    def __init__(self, transport: MultiplexedTransport, peers: Peers, counters: Counters) -> None:
+        self._transport, self._peers, self._counters = transport, peers, counters
+        self._appends: _Lane = defaultdict(list)
+        self._votes: _Lane = defaultdict(list)
+        lanes = {Delivery.APPEND: self._appends, Delivery.VOTE: self._votes}
+        self._lanes = {kind: lanes.get(delivery) for kind, delivery in DELIVERY.items()}
+        self._is_in_round = False
+
+    def send(self, key: GroupKey, messages: Sequence[Message]) -> None:
+        """See `Host.send`."""
+        self._counters.messages_out += len(messages)
+        for message in messages:
+            lane = self._lanes[type(message)]
+            if lane is None:
+                self._peers.put(key, cast(PulseMessage, message))
+            else:
+                lane[message.target.node_id].append(_new(Envelope, (key, message)))
+        if not self._is_in_round:
+            self._hand_over()
+
+    def begin_round(self) -> None:
+        self._is_in_round = True
+        self._transport.begin_round()
+
+    def end_round(self, *, at_once: bool) -> None:
+        self._is_in_round = False
+        self._hand_over()
+        self._transport.end_round(at_once=at_once)
+
+    def _hand_over(self) -> None:
+        while self._appends:
+            self._transport.send_append_entries(*self._appends.popitem())
+        while self._votes:
+            self._transport.send_vote(*self._votes.popitem())

@@ -1,0 +1,373 @@
+"""Routes incoming messages to their groups."""
+
+from __future__ import annotations
+
+from collections.abc import (
+    Callable,
+    Sequence,
+)
+from contextlib import AbstractContextManager, nullcontext
+from time import perf_counter
+from typing import Final
+
+import trio
+
+from .._errors import (
+    GroupNotFoundError,
+    WireError,
+)
+from .._types import GroupKey, Millis, NodeId
+from ..core import (
+    DELIVERY,
+    Unreachable,
+)
+from ..group import Engine, RaftGroup
+from ..observe import PeerRefused, ReplicaMismatch
+from ..replicated import Replicated, newest_version
+from ..transport import Identity, MultiplexedTransport
+from ..wire import (
+    ClassVersion,
+    Comparison,
+    Envelope,
+    Forward,
+    ForwardReply,
+    GroupMessage,
+    NodeAddress,
+    Pulse,
+    PulseLine,
+    RequestKind,
+    SnapshotAnswer,
+    SnapshotReply,
+    TraceParent,
+    decode_piece,
+)
+from ._address_book import AddressBook, KnownStores
+from ._clock import NodeClock
+from ._config import Given
+from ._dispatcher import LANES
+from ._forwards import Forwards, RemoteToken, SeenRequests, unknown_reply
+from ._hosting import Hosting, WakingLines
+from ._peers import Peers, line_as_message
+from ._snapshot_traffic import NodeSnapshotTraffic
+from ._versions import CodeVersions
+
+REFUSALS: Final = frozenset(
+    {
+        "wrong-cluster",
+        "wrong-node",
+        "wrong-store",
+        "unknown-node",
+        "old-incarnation",
+        "version",
+        "bad-certificate",
+        "wrong-certificate",
+        "refused-certificate",
+        "no-certificate",
+        "no-tls",
+        "plain-text",
+        "wrong-user",
+    }
+)
+"""Ends of a connection that do not pass by themselves."""
+
+
+def reaches(transport: MultiplexedTransport, peer: NodeId) -> bool:
+    """Whether the lane for entries, forwards and answers is open, even if it is full."""
+    if transport.has_room(peer):
+        return True
+    statistics = transport.statistics().peers.get(peer)
+    return statistics is not None and statistics.connected_lanes >= LANES
+
+
+class Router:
+    """The node's `Receiver`: everything that the transport receives comes in here."""
+
+    def __init__(
+        self,
+        given: Given,
+        *,
+        hosting: Hosting,
+        peers: Peers,
+        forwards: Forwards,
+        stores: KnownStores,
+        book: AddressBook,
+        clock: NodeClock,
+        engine: Engine,
+        snapshot_traffic: NodeSnapshotTraffic,
+        versions: CodeVersions,
+        ring: Callable[[], None],
+    ) -> None:
+        """
+        Args:
+            ring: arranges that `waking.wake_some` is called soon.
+        """
+        self._node_id: Final = given.node_id
+        self._groups, self._opened, self._find = hosting.running, hosting.opened, hosting.find
+        self._has_group_with, self._key_of = hosting.has_group_with, hosting.key_of
+        self.waking: Final = WakingLines(self._put_line, ring)
+        self._peers, self._forwards, self._stores, self._book = peers, forwards, stores, book
+        self._transport = given.transport
+        self._announcer, self._counters = given.announcer, given.announcer.counters
+        self._now, self._engine = clock.now, engine
+        self._snapshot_traffic, self._versions = snapshot_traffic, versions
+        self._seen: dict[NodeId, SeenRequests] = {}
+        self._tracing = given.tracing
+        self._parents: dict[NodeId, TraceParent] = {}  # of the next request of each peer
+
+    # --- who is there -----------------------------------------------------------------------------
+
+    def check_peer(self, peer: Identity) -> str | None:
+        reason = self._reason_against(peer)
+        if reason is not None:
+            self._announcer.announce(PeerRefused(peer.node_id, reason))
+        else:
+            self._peers.introduced(peer.node_id, peer.settings)
+            self._versions.introduced(peer.node_id, peer.incarnation)
+        return reason
+
+    def _reason_against(self, peer: Identity) -> str | None:
+        # A member of a group that was led elsewhere may not be known yet, and a forgotten node may
+        # come back. Both say where they are once they are let in.
+        if (
+            peer.node_id not in self._peers
+            and not self._peers.is_watched(peer.node_id)
+            and not self._book.has_forgotten(peer.node_id)
+        ):
+            return (
+                f"unknown-node: node {peer.node_id} is in no address book here: name it in"
+                " `addresses`, or call set_address"
+            )
+        # NB: an empty disk counts its starts from 1 again, so this comes first.
+        if (reason := self._stores.check(peer.node_id, peer.store_id)) is not None:
+            return reason
+        newest = self._peers.newest_incarnation(peer.node_id)
+        if peer.incarnation < newest:
+            return (
+                f"old-incarnation: start {peer.incarnation} of node {peer.node_id} speaks, but a"
+                " newer start has been heard"
+            )
+        return None
+
+    def connected(self, peer: NodeId) -> None:
+        self._transport.retry_now(peer)
+        self._book.greet(peer)
+        self._versions.greet(peer)
+        for group_id in self._peers.watchers(peer):
+            group = self._groups.get(group_id)
+            if group is not None:
+                group.connected()
+
+    def is_needed(self, peer: NodeId) -> bool:
+        return self._peers.is_watched(peer) or self._has_group_with(peer)
+
+    def unreachable(self, peer: NodeId) -> None:
+        # NB: a node that has just started loses messages to the lane that is not open yet. That
+        # does not concern requests, which have the other lane.
+        if not self._transport.has_room(peer):
+            self._forwards.lost(peer)
+        for group_id in self._peers.watchers(peer):
+            group = self._groups.get(group_id)
+            if group is not None:
+                group.inbox.put_peer(Unreachable(peer))
+
+    async def forget_store(self, node_id: NodeId) -> None:
+        """See `MultiRaftManager.forget_store`, which has checked that the store may be
+        forgotten.
+        """
+        await self._stores.forget(node_id)
+        self._seen.pop(node_id, None)
+        self._forwards.lost(node_id)
+        if node_id not in self._peers:
+            return  # the node itself was forgotten
+        self._peers.forget(node_id, self._now())
+        # The peer introduces itself anew on new connections. Its own connections to this node end
+        # when another store opens one.
+        self._transport.remove_peer(node_id)
+        self._transport.set_address(node_id, *self._book[node_id])
+
+    # --- what they say ----------------------------------------------------------------------------
+
+    def messages(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
+        if peer not in self._stores.known:
+            self._hear_addresses(peer, envelopes)
+            return
+        with self._engine as (now, end):
+            self._route(peer, envelopes, now, end)
+
+    def _route(self, peer: NodeId, envelopes: Sequence[Envelope], now: Millis, end: float) -> None:
+        counters = self._counters
+        counters.messages_in += len(envelopes)
+        for envelope in envelopes:
+            key, message = envelope.group, envelope.message  # NB: to unpack it takes longer
+            # NB: nearly all messages are of the core, and one look-up tells them from the others.
+            if type(message) not in DELIVERY:
+                self._take(peer, key, message)
+                continue
+            group = self._groups.get(key.group_id)
+            if group is None or group.key != key:
+                group = self._find(key)
+            if group is None:
+                self._miss(peer, key)
+            elif not (
+                (perf_counter() < end and group.driver.take_at_once(message, now))  # type: ignore[arg-type]  # it is of the core
+                or group.inbox.put_message(message)  # type: ignore[arg-type]  # as above
+            ):
+                counters.messages_no_room += 1
+
+    def _take(self, peer: NodeId, key: GroupKey, message: GroupMessage) -> None:
+        """Take a message that is not of the core."""
+        if isinstance(message, ForwardReply):
+            self._forwards.answer(peer, message)
+        elif isinstance(message, NodeAddress):
+            self._book.hear(peer, message)
+        elif isinstance(message, ClassVersion):
+            self._versions.hear(peer, message)
+        elif isinstance(message, Forward):
+            self._hand_over(peer, key, self._find(key), message)
+        elif isinstance(message, TraceParent):
+            if self._tracing is not None:
+                self._parents[peer] = message
+        elif (group := self._find(key)) is None:
+            self._miss(peer, key)
+        elif isinstance(message, SnapshotReply):
+            group.snapshot_replied(message)
+        elif isinstance(message, Comparison):
+            group.compared(message)
+
+    def _miss(self, peer: NodeId, key: GroupKey) -> None:
+        """Count a message for a group that is not here. If one side has the group from before it
+        was begun anew, say so: neither takes anything from the other.
+        """
+        self._counters.messages_unknown_group += 1
+        own = self._key_of(key.group_id)
+        if own is None or own == key or not max(own, key).is_drawn:
+            return
+        old, new = (peer, self._node_id) if key < own else (self._node_id, peer)
+        text = (
+            f"node {old} has this group from before it was begun anew, and node {new} from after"
+            f" that: stop node {old}, and have it join with a new directory (`trioraft recover"
+            " --new-node`). Keep the old one"
+        )
+        self._announcer.announce_rarely(ReplicaMismatch(key.group_id, peer, text))
+
+    def _hear_addresses(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
+        """Take only addresses and class versions from a peer whose store is not known yet. Neither
+        depends on what the peer has on its disk, and both are sent at the first meeting.
+        """
+        for _, message in envelopes:
+            if isinstance(message, NodeAddress):
+                self._book.hear(peer, message)
+            elif isinstance(message, ClassVersion):
+                self._versions.hear(peer, message)
+
+    def pulse(self, peer: NodeId, pulse: Pulse) -> None:
+        if peer not in self._stores.known:
+            return
+        with self._engine as (now, end):
+            for line in self._peers.receive(peer, pulse, now):
+                group_id = line.group.group_id
+                if group_id in self._groups and group_id not in self.waking:
+                    self._put_line(peer, line, now if perf_counter() < end else None)
+                else:
+                    self.waking.put(peer, line)
+
+    def _put_line(self, peer: NodeId, line: PulseLine, now: Millis | None = None) -> None:
+        """Give a line to its group.
+
+        Args:
+            now: the group may take the line at once. None: it has to wait for its turn.
+        """
+        group = self._find(line.group)
+        if group is None:
+            self._miss(peer, line.group)
+            self._peers.answer_unknown(peer, line)
+        else:
+            group.put_line(line_as_message(line, peer, self._node_id), now)
+
+    async def snapshot(self, peer: NodeId, data: bytes) -> None:
+        try:
+            piece = decode_piece(data, peer, self._node_id)
+        except WireError:
+            self._counters.messages_not_understood += 1
+            return
+        await trio.lowlevel.checkpoint()
+        if peer not in self._stores.known:
+            return
+        group = self._find(piece.group)
+        if group is not None:
+            self._snapshot_traffic.note_piece(piece, peer, is_sent=False)
+            await group.receive_snapshot(piece)
+            return
+        self._counters.messages_unknown_group += 1
+        # Without an answer the peer would offer the snapshot again and again, and take a place
+        # among the streams each time.
+        text = f"node {self._node_id} does not run {piece.group}"
+        reply = SnapshotReply(
+            piece.target, piece.source, piece.at, piece.sha256, SnapshotAnswer.REFUSED, 0, text
+        )
+        self._transport.send_vote(peer, (Envelope(piece.group, reply),))
+
+    def _hand_over(
+        self, peer: NodeId, key: GroupKey, group: RaftGroup | None, request: Forward
+    ) -> None:
+        """Give a request that a peer passed on to the group. The first copy of a request is always
+        answered, with an error if need be; later copies are counted and dropped.
+        """
+        seen = self._seen.get(peer)
+        if seen is None or seen.incarnation < request.incarnation:
+            seen = self._seen[peer] = SeenRequests(request.incarnation)
+        if seen.incarnation != request.incarnation or not seen.is_news(request.number):
+            self._counters.messages_duplicate += 1
+            return
+
+        def reply(answer: ForwardReply) -> None:
+            # NB: once the peer's store is forgotten, another store may speak for that node. Its
+            # processes and requests are numbered from 1 again, so an old answer would be taken for
+            # a new one.
+            if self._seen.get(peer) is not seen:
+                return
+            self._counters.messages_out += 1
+            if len(answer.body) > self._transport.payload_bytes_max:
+                answer = unknown_reply(answer, "no frame could hold the answer")
+            # NB: a peer that has just started may ask before this node has opened both lanes to it.
+            send = (
+                self._transport.send_append_entries
+                if reaches(self._transport, peer)
+                else self._transport.send_vote
+            )
+            send(peer, (Envelope(key, answer),))
+
+        stopped = self._opened.get(key.group_id) if group is None else None
+        if stopped is not None and stopped.key == key and stopped.failure is not None:
+            RemoteToken(request, reply, ()).fail(stopped.driver.stopped_error())
+        elif group is None:
+            RemoteToken(request, reply, ()).fail(
+                GroupNotFoundError(f"node {self._node_id} runs no {key}")
+            )
+        elif request.kind is RequestKind.CODE_VERSION:
+            kind = type(group.machine)
+            version = newest_version(kind) if issubclass(kind, Replicated) else None
+            RemoteToken(request, reply, ()).succeed(version)
+        else:
+            token = RemoteToken(
+                request, reply, group.machine.declared_errors, trio.current_time(), self._announcer
+            )
+            if (
+                request.kind is RequestKind.QUERY
+                and group.machine.blocking
+                and not self._forwards.serve_query(peer, request, token)
+            ):
+                return
+            with self._continued(peer, request):
+                group.hand_over(request.kind, request.payload, token, forwarded=True)
+
+    def _continued(self, peer: NodeId, request: Forward) -> AbstractContextManager[None]:
+        """Let the span of a request be the present one, if the peer has sent it before."""
+        parent = self._parents.pop(peer, None) if self._parents else None
+        if (
+            self._tracing is None
+            or parent is None
+            or (parent.incarnation, parent.number) != (request.incarnation, request.number)
+        ):
+            return nullcontext()
+        return self._tracing.continued(parent.span)

@@ -1,0 +1,1 @@
+"""Status reports, health checks, backups and the service for clients."""

@@ -1,0 +1,177 @@
+"""Decides when the groups of a node are checked for warnings, and pays for it from one budget.
+
+A group notifies the checker once when its state machine is used. About a second later the checker
+looks for warnings (`find_warnings`), queues the check of the state (`StateCheck`), and asks to be
+notified again. So a busy group costs one notification a second, and an idle one nothing.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Mapping
+from itertools import islice
+from typing import Final
+
+import trio
+
+from ..._machine import StateMachine
+from ..._types import GroupId
+from ...group import SIZE_CLASSES, Driver, Host, RaftGroup, StateCheck, defines, find_warnings
+from ...observe import Event, Instrument, ReplicaHealed
+from ...replicated import Query, Replicated
+
+INTERVAL: Final = 1.0
+"""Seconds from the use of a group to its check, if the budget allows."""
+
+_LOOKS_MAX: Final = 1000
+"""Groups whose warnings are looked at in one interval."""
+
+_SAMPLES_MAX: Final = 512
+"""Sampled queries that wait for their check, in all groups together."""
+
+_SHARE: Final = 200
+"""The checks of one size class take one part in this many of the node's time."""
+_BURST_SECONDS: Final = 0.25
+"""CPU time that a size class may spend without a pause, after a quiet period."""
+
+_HANGING_SECONDS: Final = (2.0, 5.0, 600.0)
+"""By size class: after this time, the next check begins beside one that has not ended."""
+
+
+class _Queue:
+    """The groups of one size class that wait for a check."""
+
+    def __init__(self) -> None:
+        self._waiting = OrderedDict[Driver, None]()
+        self._has_work = trio.Event()
+        self._takes_newest = False
+        self._paid_at = 0.0
+
+    def put(self, driver: Driver) -> None:
+        self._waiting[driver] = None
+        self._has_work.set()
+
+    def charge(self, seconds: float) -> None:
+        self._paid_at = max(self._paid_at, trio.current_time()) + _SHARE * seconds
+
+    async def get(self) -> Driver:
+        """Wait until a group waits and the budget allows its check."""
+        while not self._waiting:
+            self._has_work = trio.Event()
+            await self._has_work.wait()
+        await trio.sleep_until(self._paid_at - _SHARE * _BURST_SECONDS)
+        # Taking from both ends starves no group, and a group in use need not wait for the
+        # thousands that have just replayed their logs.
+        self._takes_newest = not self._takes_newest
+        return self._waiting.popitem(last=self._takes_newest)[0]
+
+
+class StateChecker(Instrument):
+    """Runs the background checks of all groups of a node."""
+
+    def __init__(self, running: Mapping[GroupId, RaftGroup], host: Host) -> None:
+        self._running, self._host = running, host
+        self._used: dict[Driver, None] = {}
+        self._has_uses = trio.Event()
+        self._queues = [_Queue() for _ in SIZE_CLASSES]
+        self._permits = threading.Semaphore(_SAMPLES_MAX)
+        self._names: dict[type[Replicated], frozenset[str]] = {}
+        self._on_use = self._note_use  # one bound method for all groups
+        host.announcer.add(self)
+
+    def attach(self, driver: Driver) -> None:
+        """Check a group from now on, if its state machine can have warnings."""
+        machine, names = driver.machine, None
+        if not isinstance(machine, Replicated):
+            if not _has_warnings(type(machine)):
+                return
+        elif not defines(machine, "store_state"):  # such a state is serialized already
+            names = self._queries_of(type(machine))
+        driver.state_check = StateCheck(driver, names, self._on_use, self._permits)
+        if names:
+            driver.applier.run_query = driver.state_check.query
+
+    def _queries_of(self, kind: type[Replicated]) -> frozenset[str]:
+        """Return the queries of a class, without those of the built-in objects."""
+        if kind not in self._names:
+            self._names[kind] = frozenset(
+                name
+                for name, method in kind._trioraft_methods.items()
+                if isinstance(method, Query)
+                and not str(method.body.function.__module__).startswith("trioraft.")
+            )
+        return self._names[kind]
+
+    def on_event(self, event: Event) -> None:
+        if isinstance(event, ReplicaHealed):
+            group = self._running.get(event.group_id)
+            if group is not None and group.driver.state_check is not None:
+                group.driver.state_check.healed()
+
+    def _note_use(self, driver: Driver) -> None:
+        self._used[driver] = None
+        self._has_uses.set()
+
+    def look(self) -> None:
+        """Look for warnings in the groups that were used, and queue the checks of their states."""
+        for driver in list(islice(self._used, _LOOKS_MAX)):
+            del self._used[driver]
+            if (check := driver.state_check) is None or driver.leadership.has_stopped:
+                continue
+            check.arm()
+            if check.is_due and not check.is_running:
+                self._queues[check.size_class].put(driver)
+            self._look_for_warnings(driver)
+
+    def _look_for_warnings(self, driver: Driver) -> None:
+        try:
+            if any(find_warnings(driver)):
+                self._host.doubt(driver.key.group_id)
+        except Exception as error:  # noqa: BLE001  # a broken observer must not stop the node
+            self._host.announcer.log_failure("warnings", "a look for warnings failed", error)
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async with trio.open_nursery() as nursery:
+            for queue, patience in zip(self._queues, _HANGING_SECONDS, strict=True):
+                nursery.start_soon(self._serve, queue, patience)
+            while True:
+                if not self._used:
+                    self._has_uses = trio.Event()
+                    await self._has_uses.wait()
+                await trio.sleep(INTERVAL)
+                self.look()
+
+    async def _serve(self, queue: _Queue, patience: float) -> None:
+        while True:
+            driver = await queue.get()
+            check = driver.state_check
+            if check is None or check.is_running or driver.leadership.has_stopped:
+                continue
+            check.is_running, done = True, trio.Event()
+            # As a task of the group, the check ends before the group has stopped.
+            driver.start_soon(self._check, driver, check, done)
+            with trio.move_on_after(patience):
+                await done.wait()
+
+    async def _check(self, driver: Driver, check: StateCheck, done: trio.Event) -> None:
+        size_class = check.size_class
+        try:
+            seconds = await check.run()
+        finally:
+            check.is_running = False
+            done.set()
+        self._queues[check.size_class].charge(seconds)
+        self._look_for_warnings(driver)
+        if check.is_due and check.size_class > size_class:
+            self._queues[check.size_class].put(driver)
+        elif check.is_due:
+            self._note_use(driver)
+
+
+def _has_warnings(kind: type[StateMachine]) -> bool:
+    return (
+        kind._trioraft_usage is not StateMachine._trioraft_usage
+        or kind._trioraft_warnings is not StateMachine._trioraft_warnings
+    )

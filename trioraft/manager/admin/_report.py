@@ -1,0 +1,469 @@
+"""What a node reports of itself and its groups: plain values, for JSON.
+
+`node_report` is the document of ``/status`` and of ``trioraft status``. It begins with words: what
+is wrong, the worst first, each with the next step. The numbers follow. `group_rows` lists groups,
+and `group_report` describes one. `why_not_live` and `why_not_ready` answer health checks.
+
+Fields may be added. `REPORT_VERSION` changes when others do. `docs/operating.md` has them all.
+
+A report looks at no group that is well, except for those that are listed (`_monitor`). Times are in
+seconds, sizes in bytes. What is endless or not known is null.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import attrs
+import trio
+
+from ..._errors import GroupNotFoundError, explain, name_nodes
+from ..._types import GroupId, NodeId
+from ...group import RaftGroup, Trouble
+from ...replicated import Replicated
+from .._peers import PeerStatus
+from ._memory import find_shortage
+from ._monitor import Chronicle
+
+if TYPE_CHECKING:
+    from .._manager import MultiRaftManager
+
+REPORT_VERSION: Final = 1
+
+ROWS_MAX: Final = 100
+"""The longest list of groups in one answer: making it holds up the event loop."""
+
+Report: TypeAlias = dict[str, Any]
+
+_SHOWN: Final = 20
+"""So many troubled groups are in the report of a node."""
+
+_PASSING: Final = 3.0
+"""Seconds for which groups without an answer are a warning, and no failure yet."""
+
+
+def node_report(manager: MultiRaftManager) -> Report:
+    """Describe a node: is all well, what is wrong, and how it does."""
+    lookout, hosting, storage = manager.admin._monitor, manager._hosting, manager._storage
+    hosting.checker.look()
+    lookout.watch()
+    peers = manager._peers.status(manager._clock.now())
+    problems = list(_problems(manager, peers))
+    kinds = Counter(found.trouble.value for found in lookout.troubled.values())
+    identity, age = manager.identity, storage.sync_age()
+    return {
+        "version": REPORT_VERSION,
+        "time": time.time(),
+        "node": {
+            "id": identity.node_id,
+            "cluster": identity.cluster_id,
+            "store": identity.store_id,
+            "incarnation": identity.incarnation,
+            "listens_at": list(manager.bound_addresses),
+        },
+        "is_well": not problems,
+        "headline": problems[0] if problems else _say_all_is_well(manager, peers),
+        "problems": problems,
+        "nodes": _nodes(manager, peers),
+        "groups": {
+            "open": len(hosting.opened),
+            "led_here": lookout.leading[identity.node_id],
+            "without_leader": len(hosting.running) - lookout.leading.total(),
+            "troubled": dict(sorted(kinds.items())),
+        },
+        "troubled": group_rows(manager, troubled=True, count=_SHOWN),
+        "disk": {
+            "state": _disk_state(manager),
+            "write_waits": _finite(age),
+            "syncs": storage.sync_count,
+            "sync_method": storage.sync_method,
+            "log_memory": manager._node.log_memory,
+        },
+        "latency": {
+            "samples": len(lookout.stages),
+            **{name: attrs.asdict(stage) for name, stage in lookout.stages.summary().items()},
+        },
+        "snapshots": [
+            {
+                "group": move.group_id,
+                "node": move.peer,
+                "is_sent": move.is_sent,
+                "done": move.done,
+                "size": move.size,
+            }
+            for move in manager._node.snapshot_traffic.moves()
+        ],
+        "counters": attrs.asdict(manager.counters),
+        "last_event": lookout.chronicle.last,
+    }
+
+
+def group_rows(
+    manager: MultiRaftManager, *, troubled: bool = False, after: GroupId = -1, count: int = ROWS_MAX
+) -> list[Report]:
+    """List groups of this node in the order of their ids.
+
+    Args:
+        troubled: only those that are in trouble, as of some seconds ago (`ANSWER_AGE_MAX`).
+        after: only groups with a higher id: the last one of the page before.
+    """
+    known, recovered = manager.admin._monitor.troubled, manager._storage.recovered
+    following = sorted(
+        group_id for group_id in (known if troubled else recovered) if group_id > after
+    )
+    # NB: looking up what was recovered costs more than an id. So only those that are shown are.
+    found = (each for each in following if troubled or recovered[each].tombstone is None)
+    return [_row(manager, group_id) for group_id in islice(found, count)]
+
+
+def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
+    """Describe the replica that this node has of a group.
+
+    Raises:
+        GroupNotFoundError: it has none.
+    """
+    found = manager._storage.recovered.get(group_id)
+    if found is None or found.tombstone is not None:
+        raise GroupNotFoundError(f"group {group_id} is not on node {manager.node_id}")
+    row, group = _row(manager, group_id), manager._hosting.opened.get(group_id)
+    if group is None:
+        return row
+    status, peers = group.status(), manager._peers.status(manager._clock.now())
+    versions = manager._node.versions.announced(group)
+    return row | {
+        "incarnation": status.incarnation,
+        "feature_level": status.feature_level,
+        "version_in_use": group.machine.version_in_use
+        if isinstance(group.machine, Replicated)
+        else None,
+        "configuration": status.configuration_index,
+        "outgoing": sorted(status.outgoing),
+        "is_removed": status.is_removed,
+        "first_index": status.first_index,
+        "last_index": status.last_index,
+        "durable_index": status.persisted_index,
+        "snapshot_index": status.snapshot.index,
+        "members": [
+            {
+                "node": node_id,
+                "replica": str(replica),
+                "votes": node_id in status.voters | status.outgoing,
+                "is_live": node_id == manager.node_id or (node_id in peers and peers[node_id].live),
+                "code_version": versions.get(node_id),
+                "match_index": status.match.get(node_id),
+                "applied_index": status.applied_index
+                if node_id == manager.node_id
+                else status.applied.get(node_id),
+            }
+            for node_id, replica in sorted(status.replicas.items())
+        ],
+        "waiting": status.waiting + status.held,
+        "calls": status.calls,
+        "delay": status.delay,
+        "memory": status.memory_bytes,
+    }
+
+
+def _row(manager: MultiRaftManager, group_id: GroupId) -> Report:
+    group = manager._hosting.opened.get(group_id)
+    row: Report = {"group": group_id, "role": None, "term": None, "leader": None}
+    if (name := manager.name_of(group_id)) is not None:
+        row["name"] = name
+    if group is not None:
+        status = group.status()
+        row |= {
+            "role": status.role.value,
+            "term": status.term,
+            "leader": status.leader,
+            "voters": sorted(status.voters),
+            "learners": sorted(status.learners),
+            "commit_index": status.commit_index,
+            "applied_index": status.applied_index,
+            "warnings": list(status.warnings),
+        }
+    row["trouble"] = _trouble(manager, group_id, group)
+    return row
+
+
+def _trouble(
+    manager: MultiRaftManager, group_id: GroupId, group: RaftGroup | None
+) -> Report | None:
+    if group is not None:
+        trouble = group.find_trouble()
+        text = None if trouble is None else group.describe_trouble(trouble)
+    else:
+        failure = manager._hosting.failure_of(group_id)
+        trouble = None if failure is None else Trouble.STOPPED
+        text = None if failure is None else f"the group cannot be opened: {explain(failure)}"
+    if trouble is None:
+        return None
+    known = manager.admin._monitor.troubled.get(group_id)
+    return {
+        "kind": trouble.value,
+        "text": text,
+        "answers": trouble.is_bearable,
+        "since": None if known is None else round(trio.current_time() - known.since, 1),
+    }
+
+
+def chronicle_of(manager: MultiRaftManager) -> Chronicle:
+    """Return the latest events of a node."""
+    return manager.admin._monitor.chronicle
+
+
+def why_not_live(manager: MultiRaftManager) -> str | None:
+    """Say why nothing but a new start of the process can help this node; None: it goes on."""
+    return "the log has failed" if _disk_state(manager) == "failed" else None
+
+
+def why_not_ready(manager: MultiRaftManager) -> str | None:
+    """Say why requests should go to other nodes for now; None: this node takes part."""
+    if manager._hosting.is_stopping:
+        return "the node is stopping"
+    if (disk := _disk_state(manager)) != "works":
+        return f"the disk: {disk}"
+    if _is_cut_off(manager, manager._peers.status(manager._clock.now())):
+        return "no other node is heard"
+    return manager._hosting.startup.why_not_ready()
+
+
+def _is_cut_off(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> bool:
+    """Whether this node hears none of its peers, and has groups that need them."""
+    return not any(peer.live for peer in peers.values()) and any(
+        map(manager._hosting.has_group_with, peers)
+    )
+
+
+# --- words ----------------------------------------------------------------------------------------
+
+
+def _sentence(text: str) -> str:
+    """Return the text of an error as a sentence of its own."""
+    return text[:1].upper() + text[1:] + ("" if text.endswith((".", "?")) else ".")
+
+
+def _problem(kind: str, title: str, text: str, *, is_failure: bool = False) -> Report:
+    return {
+        "kind": kind,
+        "severity": "failure" if is_failure else "warning",
+        "title": title,
+        "text": _sentence(text),
+    }
+
+
+def _say_all_is_well(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> Report:
+    groups, nodes = len(manager._hosting.running), len(peers) + 1
+    text = (
+        f"{_count(groups, 'group')} {'answers' if groups == 1 else 'answer'}, and"
+        f" {_count(nodes, 'node')} {'is' if nodes == 1 else 'are'} up"
+    )
+    return {"title": "All is well", "text": _sentence(text)}
+
+
+def _problems(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> Iterator[Report]:
+    """Say what is wrong, the worst first."""
+    me, disk = manager.node_id, _disk_state(manager)
+    if disk != "works":
+        yield _problem(f"disk-{disk}", *_describe_disk(me, disk), is_failure=True)
+    is_alone = len(peers) > 1 and _is_cut_off(manager, peers)
+    if is_alone:
+        title = f"Node {me} hears no other node"
+        text = (
+            "look at its network, or start the others. If their disks are lost for good,"
+            " docs/recovery.md has the way back"
+        )
+        yield _problem("alone", title, text, is_failure=True)
+    yield from _group_problems(manager, "groups-stuck")
+    if stopped := manager._hosting.startup.stopped:
+        text = (
+            f"group {min(stopped)} failed to open or to replay its log after the start, so"
+            " /health/ready fails: if this node runs a new release, roll it back. To continue"
+            " without the group, run `trioraft mark-ready`"
+        )
+        yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
+    for node_id, peer in sorted(peers.items()):
+        if not peer.live and not is_alone:
+            yield _problem("node", *_describe_silence(manager, node_id, peer))
+    yield from _group_problems(manager, "groups-impaired")
+    yield from _node_warnings(manager)
+    for kind in _WARNING_KINDS.values():
+        yield from _group_problems(manager, kind)
+
+
+def _node_warnings(manager: MultiRaftManager) -> Iterator[Report]:
+    """Yield the warnings that concern the node as a whole."""
+    if (shortage := find_shortage()) is not None:
+        yield _problem("memory", f"Node {manager.node_id} is running out of memory", shortage)
+    for difference in manager._peers.differences():
+        yield _problem("settings", "Nodes have different settings", str(difference))
+    yield from _software_differences(manager)
+
+
+_WARNING_KINDS: Final = {
+    Trouble.STATE: "state",
+    Trouble.QUOTA: "quota",
+    Trouble.WARNING: "group-warning",
+}
+"""The kind of problem under which the groups with each warning are summed up."""
+
+_GROUP_TITLES: Final = {
+    "groups-stuck": ("cannot answer", "cannot answer"),
+    "groups-impaired": ("answers, but not all is well there", "answer, but not all is well there"),
+    "state": ("has a problem with its state", "have a problem with their state"),
+    "quota": ("is running out of quota", "are running out of quota"),
+    "group-warning": ("needs attention", "need attention"),
+}
+"""The end of each kind's title, for one group and for several."""
+
+
+def _kind_of(trouble: Trouble) -> str:
+    return _WARNING_KINDS.get(trouble, "groups-impaired" if trouble.is_bearable else "groups-stuck")
+
+
+def _group_problems(manager: MultiRaftManager, kind: str) -> Iterator[Report]:
+    """Sum up the groups with one kind of problem. The one that has had it for longest says why."""
+    troubles = [trouble for trouble in Trouble if _kind_of(trouble) == kind]
+    found = {
+        group_id: found.since
+        for group_id, found in manager.admin._monitor.troubled.items()
+        if found.trouble in troubles
+    }
+    # Some may be well by now, which the next look at them will notice.
+    for group_id in heapq.nsmallest(
+        _SHOWN, found, key=lambda group_id: (found[group_id], group_id)
+    ):
+        trouble = _trouble(manager, group_id, manager._hosting.opened.get(group_id))
+        if trouble is not None and Trouble(trouble["kind"]) in troubles:
+            break
+    else:
+        return
+    count, text = len(found), trouble["text"]
+    who = f"Group {group_id}" if count == 1 else _count(count, "group")
+    if count > 1:
+        text = f"group {group_id}: {text}"
+    # An ordinary change of leaders is over before that.
+    is_failure = not trouble["answers"] and trio.current_time() - found[group_id] >= _PASSING
+    yield _problem(kind, f"{who} {_GROUP_TITLES[kind][count > 1]}", text, is_failure=is_failure)
+
+
+def _describe_silence(
+    manager: MultiRaftManager, node_id: NodeId, peer: PeerStatus
+) -> tuple[str, str]:
+    patience = manager._node.timing.election_timeout / 1000
+    if peer.silence < patience / 2:  # its pulses come, and it is not live all the same
+        if math.isinf(peer.sync_age):
+            return _describe_disk(node_id, "failed")
+        if peer.sync_age >= patience:
+            return _describe_disk(node_id, "slow")
+        title = f"Node {node_id} does not hear this node"
+        return title, "its own messages arrive here: look at the network between the two"
+    title = f"Node {node_id} is silent"
+    if not manager._hosting.has_group_with(node_id):
+        text = "no group of this node needs it. If it is gone for good: trioraft forget-node"
+        return title, f"{text} {node_id}"
+    if (refusal := manager._node.why_refused([node_id])) is not None:
+        return title, refusal
+    if math.isinf(peer.silence):
+        heard = "it was not heard since this node started"
+    else:
+        heard = f"it was last heard {peer.silence:.0f} s ago"
+    return title, f"{heard}: start it, or look at the network"
+
+
+def _disk_state(manager: MultiRaftManager) -> str:
+    """Return ``works``, ``full``, ``slow`` or ``failed``."""
+    age = manager._storage.sync_age()
+    if math.isinf(age):
+        return "failed"
+    if manager._storage.is_full:
+        return "full"
+    return "slow" if age * 1000 >= manager._node.timing.election_timeout else "works"
+
+
+def _describe_disk(node_id: NodeId, state: str) -> tuple[str, str]:
+    return {
+        "failed": (
+            f"The log of node {node_id} has failed",
+            "its groups have stopped: look at the disk, and start the node again",
+        ),
+        "full": (
+            f"The disk of node {node_id} is full",
+            "free some space: the node takes no part until then, and nothing is lost",
+        ),
+        "slow": (
+            f"The disk of node {node_id} does not finish a write",
+            "look at the disk: other nodes lead until it works again",
+        ),
+    }[state]
+
+
+# --- parts of the report --------------------------------------------------------------------------
+
+
+def _nodes(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> list[Report]:
+    leading, addresses = manager.admin._monitor.leading, manager.addresses
+    own = {"is_live": _disk_state(manager) != "failed", "silence": 0.0, "round_trip": 0.0}
+    rows: dict[NodeId, Report] = {manager.node_id: own}
+    for node_id, peer in peers.items():
+        rows[node_id] = {
+            "is_live": peer.live,
+            "silence": _finite(peer.silence),
+            "round_trip": peer.round_trip_ms / 1000 if peer.live else None,
+        }
+    return [
+        {
+            "node": node_id,
+            "is_this": node_id == manager.node_id,
+            **row,
+            "leads": leading[node_id],
+            "behind": manager.admin._monitor.behind.get(node_id, 0),
+            "address": addresses.get(node_id),
+            **_software(manager, node_id),
+        }
+        for node_id, row in sorted(rows.items())
+    ]
+
+
+def _software(manager: MultiRaftManager, node_id: NodeId) -> Report:
+    """Return the versions that a node announced last. Those that are unknown are None."""
+    settings = manager._peers.settings_of(node_id)
+    classes = manager._node.versions.of_node(node_id)
+    return {
+        "feature_level": settings and settings.feature_level,
+        "python": settings and _dotted(settings.python),
+        "sqlite": settings and _dotted(settings.sqlite),
+        "code": {name: classes[name] for name in sorted(classes)},
+    }
+
+
+def _dotted(version: int) -> str | None:
+    parts = version // 1_000_000, version // 1_000 % 1_000, version % 1_000
+    return ".".join(map(str, parts)) if version else None
+
+
+def _software_differences(manager: MultiRaftManager) -> Iterator[Report]:
+    """Warn of interpreters and SQLite libraries that may apply one command in different ways."""
+    rows = {each: _software(manager, each) for each in (manager.node_id, *manager._peers)}
+    for key, name in (("sqlite", "SQLite"), ("python", "Python")):
+        nodes = defaultdict[str, list[NodeId]](list)
+        for node_id, row in sorted(rows.items()):
+            if row[key] is not None:
+                nodes[row[key]].append(node_id)
+        if len(nodes) > 1:
+            found = "; ".join(f"{version} on {name_nodes(ids)}" for version, ids in nodes.items())
+            text = f"{found}. Replicas may compute different results: use one version on all nodes"
+            yield _problem(f"{key}-versions", f"Nodes have different versions of {name}", text)
+
+
+def _finite(seconds: float) -> float | None:
+    return None if math.isinf(seconds) else round(seconds, 3)
+
+
+def _count(number: int, what: str) -> str:
+    return f"{number:,} {what}" + ("" if number == 1 else "s")

@@ -1,0 +1,481 @@
+"""What programs that are no nodes may ask of this node, and who may ask for what.
+
+`METHODS` is the table of all methods, each with the right that it needs. To add one, write a
+function and its row. A method gets the manager and the arguments of the caller, which are plain
+values and not checked yet. What it returns must be a plain value, too. Its errors go to the caller.
+
+A caller's certificate names the caller, and `open_manager` may give that name other rights than to
+read. Where there are no certificates, each caller who can reach the port has all rights.
+
+The parts, in this order: the methods and their table, and `NodeService`, which applies it.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+import trio
+
+from ..._errors import (
+    BusyError,
+    ConfigError,
+    EntryTooLargeError,
+    GroupNotFoundError,
+    NotAllowedError,
+    OutcomeUnknownError,
+    RaftError,
+    check_flag,
+    repr_of,
+)
+from ..._types import GroupId, GroupKey, Index, NodeId
+from ...group import AppliedEntry, RaftGroup, ReadLevel
+from ...replicated import Replicated, calls_of, check_call, library_method
+from ...sessions import OWNERS_LEVEL, check_entry, command_of, encode_open, is_opening, with_owner
+from ...transport import Caller, Reply, SendPiece
+from ...wire import Ask, RequestKind
+from .._config import Right, Rights
+from ..placement._directory import DIRECTORY, PlacedGroup
+from ._backup import send_backup
+from ._report import ROWS_MAX, group_report, group_rows, node_report
+
+if TYPE_CHECKING:
+    from .._manager import MultiRaftManager
+
+
+NAMES_MAX: Final = 1000
+"""The longest list of names in one answer."""
+
+_QUOTA_SECONDS: Final = 600.0
+"""How long a call about a quota may take. The first one measures the whole state."""
+
+_BEHIND_MAX: Final = 0.25
+"""Seconds for which a read waits for a replica that is behind. It may be cut off for long, and
+another one may be further.
+"""
+
+
+def _groups(
+    manager: MultiRaftManager, troubled: bool = False, after: GroupId = -1, count: int = ROWS_MAX
+) -> list[dict[str, Any]]:
+    if type(after) is not int or type(count) is not int or not 1 <= count <= ROWS_MAX:
+        raise ConfigError(f"a list of groups has 1 to {ROWS_MAX} rows, and begins after a group id")
+    check_flag("troubled", troubled)
+    return group_rows(manager, troubled=bool(troubled), after=after, count=count)
+
+
+async def _transfer(
+    manager: MultiRaftManager, group_id: GroupId, target: NodeId | None = None
+) -> NodeId:
+    return await manager.get_group(group_id).transfer_leadership(target)
+
+
+async def _change_members(
+    manager: MultiRaftManager,
+    group_id: GroupId,
+    voters: list[NodeId] | None,
+    learners: list[NodeId] | None,
+    addresses: dict[NodeId, str] | None = None,
+) -> dict[str, Any]:
+    """Return the members that the group has then, and the index of that configuration.
+
+    Args:
+        voters: None: those that there are.
+        learners: None: those that there are, except for new voters.
+    """
+    for value, kind in ((voters, list), (learners, list), (addresses, dict)):
+        if not isinstance(value, kind | None):
+            raise ConfigError("members are lists of node ids, and addresses a map from such ids")
+    group = manager.get_group(group_id)
+    status, expect = group.status(), None
+    if voters is None or learners is None:
+        expect = status.configuration_index  # what stays must still be there
+        voters = sorted(status.voters) if voters is None else voters
+        learners = sorted(status.learners - {*voters}) if learners is None else learners
+    index = await group.change_membership(
+        voters=voters, learners=learners, expect=expect, addresses=addresses
+    )
+    return {"voters": voters, "learners": learners, "configuration": index}
+
+
+async def _snapshot(manager: MultiRaftManager, group_id: GroupId) -> list[int]:
+    """Return the last entry in the snapshot: its index and term."""
+    at = await manager.get_group(group_id).snapshot()
+    return [at.index, at.term]
+
+
+async def _forget_node(manager: MultiRaftManager, node_id: NodeId) -> None:
+    _check_node_id(node_id)
+    await manager.forget_node(node_id)
+
+
+async def _forget_store(manager: MultiRaftManager, node_id: NodeId) -> None:
+    _check_node_id(node_id)
+    await manager.forget_store(node_id)
+
+
+async def _create_group(
+    manager: MultiRaftManager, name: str, class_name: str, replicas: int = 3
+) -> dict[str, Any]:
+    return _describe(await manager.create_group(name, class_name, replicas=replicas))
+
+
+async def _find_group(manager: MultiRaftManager, name: str) -> dict[str, Any]:
+    return _describe(await manager.find_group(name))
+
+
+async def _list_groups(
+    manager: MultiRaftManager, after: str = "", count: int = NAMES_MAX
+) -> list[dict[str, Any]]:
+    """Return placed groups in the order of their names: those behind the name `after`."""
+    if type(after) is not str or type(count) is not int or not 1 <= count <= NAMES_MAX:
+        raise ConfigError(f"a list of names has 1 to {NAMES_MAX} rows, and begins after a name")
+    groups = (group for group in await manager.list_groups() if group.name > after)
+    return [_describe(group) for group in islice(groups, count)]
+
+
+def _describe(group: PlacedGroup) -> dict[str, Any]:
+    """Return what clients see of a placed group: ``id``, ``name``, ``class_name``, ``replicas`` and
+    ``nodes``.
+    """
+    return attrs.asdict(group) | {"nodes": list(group.nodes)}
+
+
+async def _resize_group(manager: MultiRaftManager, name: str, replicas: int) -> None:
+    await manager.resize_group(name, replicas=replicas)
+
+
+async def _delete_group(manager: MultiRaftManager, name: str) -> None:
+    await manager.delete_group(name)
+
+
+async def _plan(manager: MultiRaftManager, without: list[NodeId]) -> list[dict[str, Any]]:
+    return [attrs.asdict(move) for move in await manager.plan(without=_nodes(without))]
+
+
+async def _rebalance(manager: MultiRaftManager, without: list[NodeId]) -> list[dict[str, Any]]:
+    return [attrs.asdict(move) for move in await manager.rebalance(without=_nodes(without))]
+
+
+def _nodes(nodes: Any) -> list[NodeId]:
+    if not isinstance(nodes, list):
+        raise ConfigError(f"nodes are a list of node ids, not {repr_of(nodes)}")
+    for node_id in nodes:
+        _check_node_id(node_id)
+    return nodes
+
+
+def _check_node_id(node_id: Any) -> None:
+    if type(node_id) is not int:
+        raise ConfigError(f"a node id is a number, not {repr_of(node_id)}")
+
+
+# --- replicated objects ---------------------------------------------------------------------------
+
+
+def _object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
+    """Return what a client needs to know before it can call the object of a group."""
+    group = manager.get_group(group_id)
+    machine = _replicated(group)
+    addresses = manager.addresses
+    return {
+        "incarnation": group.key.incarnation,
+        "class": type(machine).__name__,
+        "version": machine.version_in_use,
+        "feature_level": calls_of(machine).level,
+        "leader": group.leader,
+        "trouble": None if group.leader is not None else group.explain(),
+        "members": {node_id: addresses.get(node_id, "") for node_id in group.members()},
+        "entry_bytes_max": group.config.entry_bytes_max,
+    }
+
+
+def _replicated(group: RaftGroup) -> Replicated:
+    if not isinstance(group.machine, Replicated):
+        raise ConfigError(
+            f"group {group.id} has a {type(group.machine).__name__}, which is no replicated object:"
+            " only members of the group can use it"
+        )
+    return group.machine
+
+
+async def _code_versions(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any] | None:
+    """Return the version in use, and the newest one in the code of each member. None: the group is
+    not a replicated object.
+    """
+    group = manager.get_group(group_id)
+    if not isinstance(group.machine, Replicated):
+        return None
+    members = await group.code_versions()
+    return {"in_use": group.machine.version_in_use, "members": members}
+
+
+async def _upgrade(manager: MultiRaftManager, group_id: GroupId, force: bool = False) -> int:
+    """Upgrade a group to the newest version in this node's code, and return the version in use."""
+    group = manager.get_group(group_id)
+    await group.read_barrier()  # fails in time if there is no leader, which the call would wait for
+    return await _replicated(group).upgrade(force=force)
+
+
+async def _call_quota(name: str, manager: MultiRaftManager, group_id: GroupId, *limit: Any) -> Any:
+    """Call ``quota`` or ``set_quota`` of a group's object."""
+    group = manager.get_group(group_id)
+    method = library_method(_replicated(group), name)
+    if method is None:
+        raise ConfigError(
+            f"group {group_id} is a {type(group.machine).__name__}: only Map, Set, Queue and"
+            " databases have quotas"
+        )
+    await group.read_barrier()  # as in `_upgrade`
+    with trio.move_on_after(_QUOTA_SECONDS):
+        return await method(*limit)
+    raise OutcomeUnknownError(
+        f"group {group_id} has not answered in {_QUOTA_SECONDS:g} s", advice="run this again"
+    )
+
+
+async def _quota(manager: MultiRaftManager, group_id: GroupId) -> Any:
+    return await _call_quota("quota", manager, group_id)
+
+
+async def _set_quota(manager: MultiRaftManager, group_id: GroupId, limit: int | None) -> None:
+    await _call_quota("set_quota", manager, group_id, limit)
+
+
+async def _read(
+    manager: MultiRaftManager, group_id: GroupId, question: Any, level: ReadLevel, after: Index = 0
+) -> list[Any]:
+    """Have this node's replica answer, or at least carry the question on. Return the answer, and
+    the index that it shows if the level is ``stale``.
+
+    Args:
+        after: the caller has seen the state at this index. An answer never shows an older one.
+    """
+    group = manager.get_group(group_id)
+    _replicated(group)
+    if level != "stale":
+        return [await group.read(question, level=level), 0]
+    if after:
+        with trio.move_on_after(_BEHIND_MAX) as waiting:
+            await _wait_applied(manager, group_id, after)
+        if waiting.cancelled_caught:
+            text = f"node {manager.node_id} has not applied entry {after} of group {group_id} yet"
+            raise BusyError(f"{text}: ask another member")
+    found = await group.read(question, level="stale")
+    return [found.value, found.applied_index]
+
+
+async def _wait_applied(
+    manager: MultiRaftManager, group_id: GroupId, index: Index, incarnation: int | None = None
+) -> Index:
+    """Wait for an entry. Return the last one that this node has applied.
+
+    Args:
+        incarnation: of the group whose index this is. None: of the one that is here.
+    """
+    _check_index(index)
+    return await _group_of(manager, group_id, incarnation).wait_applied(index)
+
+
+async def _tail(
+    manager: MultiRaftManager, group_id: GroupId, after: Index, incarnation: int | None = None
+) -> list[list[Any]]:
+    """Wait until there are entries behind `after`, and return some: index, term and command, which
+    is None if the entry has none. Two numbers are a `Reset`.
+
+    Args:
+        incarnation: as for `_wait_applied`.
+    """
+    _check_index(after)
+    group = _group_of(manager, group_id, incarnation)
+    codec = _replicated(group).codec
+    tail = group.tail(after + 1)
+    rows: list[list[Any]] = []
+    for entry in [await anext(tail), *tail.take_ready()]:
+        if not isinstance(entry, AppliedEntry):
+            rows.append([entry.snapshot.index, entry.snapshot.term])
+        elif entry.has_command and codec is not None:
+            rows.append([entry.index, entry.term, codec.encode(entry.command)])
+        else:
+            rows.append([entry.index, entry.term, None])
+    return rows
+
+
+def _group_of(manager: MultiRaftManager, group_id: GroupId, incarnation: int | None) -> RaftGroup:
+    group = manager.get_group(group_id)
+    if incarnation not in {None, group.key.incarnation}:
+        raise _begun_anew(manager, group, GroupKey(group_id, incarnation or 0))
+    return group
+
+
+def _begun_anew(manager: MultiRaftManager, group: RaftGroup, wanted: GroupKey) -> RaftError:
+    return GroupNotFoundError(
+        f"group {group.id} was begun anew: node {manager.node_id} has {group.key}, and not {wanted}"
+    )
+
+
+def _check_index(index: Any) -> None:
+    if type(index) is not int or index < 0:
+        raise ConfigError(f"the index of an entry is a whole number, not {repr_of(index)}")
+
+
+@attrs.frozen
+class Method:
+    """A row of `METHODS`."""
+
+    run: Callable[..., Any]
+    """Called with the manager, the function that sends a part if this is a stream, and the
+    arguments. May be a coroutine function.
+    """
+    right: Right | None
+    """None: any right will do."""
+    of_group: bool = False
+    """The first argument is a group id. A client that is limited to groups can call no other
+    method.
+    """
+    is_stream: bool = False
+
+
+METHODS: Final[dict[str, Method]] = {
+    "status": Method(node_report, "read"),
+    "groups": Method(_groups, "read"),
+    "group": Method(group_report, "read", of_group=True),
+    "transfer": Method(_transfer, "operate", of_group=True),
+    "change-members": Method(_change_members, "operate", of_group=True),
+    "snapshot": Method(_snapshot, "operate", of_group=True),
+    "mark-ready": Method(lambda manager: manager.mark_ready(), "operate"),
+    "forget-node": Method(_forget_node, "operate"),
+    "forget-store": Method(_forget_store, "operate"),
+    "create-group": Method(_create_group, "operate"),
+    "find-group": Method(_find_group, "read"),
+    "list-groups": Method(_list_groups, "read"),
+    "resize-group": Method(_resize_group, "operate"),
+    "delete-group": Method(_delete_group, "operate"),
+    "plan": Method(_plan, "read"),
+    "rebalance": Method(_rebalance, "operate"),
+    "backup": Method(send_backup, "operate", of_group=True, is_stream=True),
+    "nodes": Method(lambda manager: dict(manager.addresses), None),
+    "object": Method(_object, None, of_group=True),
+    "code-versions": Method(_code_versions, None, of_group=True),
+    "upgrade": Method(_upgrade, "operate", of_group=True),
+    "quota": Method(_quota, "read", of_group=True),
+    "set-quota": Method(_set_quota, "operate", of_group=True),
+    "read": Method(_read, "query", of_group=True),
+    "wait-applied": Method(_wait_applied, "query", of_group=True),
+    "tail": Method(_tail, "query", of_group=True),
+}
+
+_ASKED: Final[dict[RequestKind, Right]] = {
+    RequestKind.SESSION: "command",
+    RequestKind.QUERY: "query",
+}
+"""What clients may ask a group, and the right that it needs."""
+
+
+_READER: Final = Rights()
+
+
+class NodeService:
+    """Implements `Service`: carries out the methods, each for callers who have the right."""
+
+    def __init__(self, manager: MultiRaftManager, clients: Mapping[str, Rights]) -> None:
+        self._manager, self._clients = manager, clients
+
+    async def call(
+        self, caller: Caller, method: str, arguments: Sequence[Any], send: SendPiece | None
+    ) -> Any:
+        """See `Service.call`."""
+        found = METHODS.get(method)
+        if found is None:
+            raise ConfigError(
+                f"node {self._manager.node_id} knows no method {method!r}: is its version older"
+                " than that of the caller?"
+            )
+        if caller.name is not None:
+            group_id = arguments[0] if found.of_group and arguments else None
+            self._check_rights(caller.name, repr(method), found.right, group_id)
+        if found.is_stream is (send is None):
+            right = "Connection.stream" if found.is_stream else "Connection.call"
+            raise ConfigError(f"{method!r} is to be called by {right}")
+        given = [self._manager, *((send,) if send else ()), *arguments]
+        try:
+            inspect.signature(found.run).bind(*given)
+        except TypeError as error:
+            raise ConfigError(f"{method!r} does not take these arguments: {error}") from None
+        await trio.lowlevel.checkpoint()
+        if found.of_group:
+            self._check_group(arguments[0])
+        result = found.run(*given)
+        return await result if inspect.isawaitable(result) else result
+
+    def ask(self, caller: Caller, request: Ask, reply: Reply) -> None:
+        """See `Service.ask`."""
+        try:
+            group, payload = self._find(caller, request)
+        except Exception as error:  # noqa: BLE001  # a `machine_factory` is code of users
+            reply.fail(error)
+        else:
+            group.hand_over(request.kind, payload, reply)
+
+    def _find(self, caller: Caller, request: Ask) -> tuple[RaftGroup, bytes]:
+        """Return the group that a request may go to, and what it gets."""
+        key, kind, payload = request.group, request.kind, request.payload
+        right = _ASKED.get(kind)
+        if right is None:
+            raise ConfigError(f"a client cannot ask a group for {kind.name}")
+        if caller.name is not None:
+            # NB: a command of the directory may delete any group.
+            needed: Right = "operate" if key.group_id == DIRECTORY else right
+            self._check_rights(caller.name, f"this {right}", needed, key.group_id)
+        group = self._manager.get_group(key.group_id)
+        machine = _replicated(group)
+        if group.key != key:
+            raise _begun_anew(self._manager, group, key)
+        if kind is not RequestKind.SESSION:
+            return group, payload
+        check_entry(payload)  # a client must not name an owner itself
+        if is_opening(payload):
+            # NB: by another number, the group would forget the sessions of others, or none ever.
+            payload = encode_open(group.config.sessions_max)
+        elif (command := command_of(payload)) is not None:
+            if len(command) > group.config.entry_bytes_max:
+                raise EntryTooLargeError(
+                    f"the command has {len(command)} bytes; entry_bytes_max of group {group.id} is"
+                    f" {group.config.entry_bytes_max}"
+                )
+            # NB: a replica stops at a command that it does not know, and so would all others.
+            announced = partial(self._manager._node.versions.announced, group)
+            if (name := check_call(machine, command, announced)) and caller.name is not None:
+                self._check_rights(caller.name, f"{name}()", "operate", key.group_id)
+        if caller.name is not None and group.leader_supports(OWNERS_LEVEL):
+            payload = with_owner(caller.name, payload)
+        return group, payload
+
+    def _check_rights(self, name: str, what: str, right: Right | None, group_id: Any) -> None:
+        rights, node = self._clients.get(name, _READER), self._manager.node_id
+        if right not in rights.may and (right is not None or not rights.may):
+            raise NotAllowedError(
+                f"client {name!r} has no right to {right or 'do anything'} on node {node}, which"
+                f" {what} needs: give it that right by `clients` of open_manager"
+            )
+        if rights.groups is None or (right is None and group_id is None):
+            return
+        if type(group_id) is not int or group_id not in rights.groups:
+            allowed = ", ".join(map(str, sorted(rights.groups))) or "none"
+            raise NotAllowedError(
+                f"client {name!r} may only ask about these groups on node {node}: {allowed}"
+            )
+
+    def _check_group(self, group_id: Any) -> None:
+        if type(group_id) is not int:
+            raise ConfigError(f"a group id is a number, not {repr_of(group_id)}")
+        found = self._manager._storage.recovered.get(group_id)
+        if found is None or found.tombstone is not None:
+            raise GroupNotFoundError(
+                f"group {group_id} is not on node {self._manager.node_id}: `trioraft groups` lists"
+                " those that are"
+            )

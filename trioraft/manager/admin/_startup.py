@@ -1,0 +1,245 @@
+"""Keeps a node unready after its start until its groups have replayed their committed logs, so that
+a rolling upgrade to a bad release halts at the first node.
+
+A restarted replica does not know its commit index. So each one gets a *replay target* once it has a
+leader: a follower asks the leader for a read index, and a leader takes its own last index. The
+replica has replayed its log when it has applied that index.
+
+- The startup ends with the first health check that passes. Groups that open later do not count, or
+  one bad group could take all nodes out of service.
+- A group that stops before it reaches its target, or cannot be opened, keeps the node unready until
+  an operator overrides that. Disk faults do not: they say nothing about the code.
+- Groups that get no target, because they have no quorum or the program does not open them, are
+  waited for only for a limited time. Otherwise they would block the release that repairs them.
+- A new replica has no log of its own and sends no request. It only applies what it first hears to
+  be committed.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+import trio
+
+from ..._errors import StorageError
+from ..._types import NEVER, GroupId, Index
+from ...core import Role, age_of
+from ...group import Host, RaftGroup
+from ...observe import Event, GroupFailed, Instrument, PeerLiveness, RoleChanged
+from ...wire import RequestKind
+
+if TYPE_CHECKING:
+    from .._hosting import Hosting
+
+# In election timeouts without progress.
+PATIENCE: Final = 10
+"""For groups without a leader, and for groups on the disk that wait for `add_group`."""
+_WAKING_MAX: Final = 60
+"""For groups on the disk that a peer would open, counted from the first contact with a peer.
+Ordinary requests keep opening groups.
+"""
+
+_WAKING_HEARTBEATS: Final = 5
+"""A live peer names the groups that it leads in its next node heartbeats, which opens them. So no
+more are expected after so many intervals without a new peer or a newly opened group.
+"""
+
+_REQUESTS_AT_ONCE: Final = 1024
+
+_DISK_FAULTS: Final = frozenset({"corrupt", "full", "hung", "io", "missing"})
+"""Kinds of `StorageError`."""
+
+_UNKNOWN: Final = NEVER
+_NEW: Final = NEVER + 1
+"""In place of a target: it is not known yet, for a replica with a log and for one without."""
+
+
+class Startup(Instrument):
+    """Tracks which groups have replayed their logs since the node started."""
+
+    def __init__(self, hosting: Hosting, host: Host, *, is_awaited: bool) -> None:
+        """
+        Args:
+            is_awaited: False: readiness does not depend on the replay.
+        """
+        self._hosting, self._host = hosting, host
+        self._is_over = not is_awaited
+        self._targets: dict[GroupId, Index] = {}
+        self.stopped: Final[set[GroupId]] = set()
+        """The groups that keep the node unready, because they failed to open or to replay."""
+        self._to_ask: dict[GroupId, None] = {}
+        self._has_requests = trio.Event()
+        self._moved_at = host.now()
+        self._met_at = self._woken_at = NEVER
+        host.announcer.add(self)
+
+    def override(self) -> None:
+        """End the startup, no matter how far the groups are."""
+        self._is_over = True
+        self._targets, self._to_ask = {}, {}
+        self.stopped.clear()
+
+    # --- what happens -----------------------------------------------------------------------------
+
+    def opened(self, group: RaftGroup) -> None:
+        self.stopped.discard(group.id)
+        if not self._is_over:
+            self._targets[group.id] = _UNKNOWN if group.driver.core.log.last_index else _NEW
+            self._moved_at = self._woken_at = self._host.now()
+
+    def not_opened(self, group_id: GroupId, error: BaseException) -> None:
+        """Note that a group on the disk could not be opened."""
+        if not self._is_over and not _is_disk_fault(error):
+            self.stopped.add(group_id)
+
+    def removed(self, group_id: GroupId) -> None:
+        self._targets.pop(group_id, None)
+        self.stopped.discard(group_id)
+
+    def on_event(self, event: Event) -> None:
+        if isinstance(event, PeerLiveness) and event.live:
+            self._moved_at = self._woken_at = self._host.now()
+            self._met_at = min(self._met_at, self._moved_at)
+        if not isinstance(event, RoleChanged | GroupFailed) or event.group_id not in self._targets:
+            return
+        group = self._hosting.opened[event.group_id]
+        if isinstance(event, GroupFailed):
+            if self._was_replaying(group) and not _is_disk_fault(event.error):
+                self.stopped.add(group.id)
+            del self._targets[group.id]
+        elif group.driver.applier.applied_index >= self._targets[group.id]:
+            del self._targets[group.id]
+        elif event.leader is not None:
+            self._moved_at = self._host.now()
+            last_index = group.driver.core.log.last_index
+            if self._targets[group.id] == _NEW:
+                if event.role is Role.LEADER and last_index <= 1:  # the group has just begun
+                    del self._targets[group.id]
+            elif event.role is Role.LEADER:
+                self._targets[group.id] = last_index
+            else:
+                self._targets[group.id] = _UNKNOWN  # a former target may have been truncated
+                self._ask_soon(group.id)
+
+    def _was_replaying(self, group: RaftGroup) -> bool:
+        """Whether a replica that has just failed had not reached its target."""
+        core, applied = group.driver.core, group.driver.applier.applied_index
+        if self._targets[group.id] != _NEW:
+            return applied < self._targets[group.id]
+        if applied == core.log.last_index:
+            return False
+        now = self._host.now()  # counts from the start of the node
+        return age_of(core, applied + 1, now) > now
+
+    # --- the targets of followers -----------------------------------------------------------------
+
+    def _ask_soon(self, group_id: GroupId) -> None:
+        self._to_ask[group_id] = None
+        self._has_requests.set()
+
+    async def run(self) -> None:
+        """Ask the leaders for the targets, until cancelled."""
+        while True:
+            await self._has_requests.wait()
+            self._has_requests = trio.Event()
+            while self._to_ask:
+                for group_id in list(islice(self._to_ask, _REQUESTS_AT_ONCE)):
+                    del self._to_ask[group_id]
+                    group = self._hosting.running.get(group_id)
+                    if group is not None and self._lacks_target(group):
+                        token = _Request(self, group, trio.current_time())
+                        group.hand_over(RequestKind.READ_INDEX, b"", token)
+                await trio.sleep(self._host.timing.heartbeat_interval / 1000)
+
+    def _lacks_target(self, group: RaftGroup) -> bool:
+        return self._targets.get(group.id) == _UNKNOWN and group.driver.core.leader is not None
+
+    def answered(self, group: RaftGroup, index: Any) -> None:
+        """Take the leader's response; anything but an index means that the request failed."""
+        if self._hosting.running.get(group.id) is not group or not self._lacks_target(group):
+            return
+        if type(index) is int:
+            self._targets[group.id], self._moved_at = index, self._host.now()
+        else:
+            self._ask_soon(group.id)
+
+    # --- the health check -------------------------------------------------------------------------
+
+    def why_not_ready(self) -> str | None:
+        """Return what the node still waits for. If that is nothing, the startup ends.
+
+        The text is served without authentication, so it contains no error text.
+        """
+        if self.stopped:
+            return f"group {min(self.stopped)} failed to open or to replay its log: see the status"
+        if self._is_over:
+            return None
+        reason = self._why_not_replayed() or self._why_not_opened()
+        self._is_over = reason is None
+        return reason
+
+    def _why_not_replayed(self) -> str | None:
+        replayed = list[GroupId]()
+        try:
+            for group_id, target in self._targets.items():
+                group = self._hosting.running.get(group_id)
+                if group is None or group.driver.core.is_out:
+                    continue
+                core, applier = group.driver.core, group.driver.applier
+                if target == _NEW and core.commit_index:
+                    self._targets[group_id] = core.commit_index
+                if applier.applied_index >= self._targets[group_id]:
+                    replayed.append(group_id)
+                elif applier.applied_index < core.commit_index or (
+                    target < _UNKNOWN and group.leader is not None
+                ):
+                    return f"group {group_id} is replaying its log"
+                elif self._is_within(PATIENCE, self._moved_at):
+                    return f"group {group_id} is waiting for a leader to confirm its log"
+        finally:
+            for group_id in replayed:
+                del self._targets[group_id]
+        return None
+
+    def _why_not_opened(self) -> str | None:
+        if not self._is_within(PATIENCE, self._moved_at):
+            return None
+        interval = self._host.timing.heartbeat_interval
+        may_wake = (
+            self._met_at != NEVER
+            and self._host.now() < self._woken_at + _WAKING_HEARTBEATS * interval
+            and self._is_within(_WAKING_MAX, self._met_at)
+        )
+        hosting = self._hosting
+        for group_id in hosting.on_disk():
+            if (
+                group_id not in hosting.opened
+                and (may_wake or not hosting.can_open(group_id))
+                and hosting.failure_of(group_id) is None
+            ):
+                return f"group {group_id} is not open yet"
+        return None
+
+    def _is_within(self, timeouts: int, since: int) -> bool:
+        return self._host.now() < since + timeouts * self._host.election_timeout_max
+
+
+@attrs.define(eq=False)
+class _Request:
+    """The `Token` of a request for a read index."""
+
+    startup: Startup
+    group: RaftGroup
+    begun: float
+
+    def succeed(self, result: Any) -> None:
+        self.startup.answered(self.group, result)
+
+    def fail(self, error: Exception) -> None:
+        self.startup.answered(self.group, error)
+
+
+def _is_disk_fault(error: BaseException) -> bool:
+    return isinstance(error, StorageError) and error.kind in _DISK_FAULTS

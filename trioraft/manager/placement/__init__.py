@@ -1,0 +1,1 @@
+"""Placement of named groups on nodes."""

@@ -1,0 +1,638 @@
+"""Placement: the nodes bring the groups to where the directory wants them.
+
+Each node that takes part runs one task. It follows the node's own replica of the
+directory, so it sleeps until something changes. It has three duties:
+
+- **Each node** looks at the groups on its list (`Directory.todo`). It opens a replica that it
+  should have, and removes one that it should not have.
+- **The node that leads a group** changes the members of that group (`Directory.changing`). The
+  group itself sees to it that a new member has caught up before it votes.
+- **The node that leads the directory** decides on moves (`_plan`), and who votes in the directory.
+
+A step says what should be, and not what to do, so it can be repeated. If a node is killed, it goes
+on after its start. If a leader is killed, the next one goes on.
+
+**Rules**
+
+1. A replica is removed only after the group has said that it is no member, or if the group was
+   deleted. What the directory says is not enough.
+2. Nothing moves while a majority of the nodes is silent.
+3. A node takes part in one move at a time, unless it is silent.
+4. A silent node is replaced after `replace_after` seconds in which one leader of the directory has
+   not heard it. The leader of the group takes that back if it hears the node.
+
+The parts, in this order: what the methods of the manager call; the task; the duties of each node,
+of a leader, and of the directory's leader.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Collection, Iterable
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import trio
+
+from ..._errors import (
+    ChangeRefusedError,
+    CommandFailedError,
+    ConfigError,
+    GroupNotFoundError,
+    GroupStoppedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    PlacementError,
+    RaftError,
+    explain,
+    repr_of,
+)
+from ..._machine import StateMachine
+from ..._types import GroupId, GroupKey, NodeId
+from ...core import Campaign
+from ...group import RaftGroup
+from ...observe import Repeats
+from ...replicated import Call, Replicated, upgrade_to
+from ...sessions import Waiter
+from ...wire import RequestKind
+from .._config import PlacementConfig
+from ._directory import (
+    DIRECTORY,
+    DIRECTORY_CLASS,
+    PLACED_IDS,
+    Change,
+    Directory,
+    GroupRow,
+    Mark,
+    PlacedGroup,
+)
+from ._plan import PlannedMove, Planner
+
+if TYPE_CHECKING:
+    from .._manager import MultiRaftManager
+
+_log = logging.getLogger("trioraft.node")
+
+MOVES_MAX: Final = 1000
+"""How many moves are planned at once."""
+
+_AT_ONCE: Final = 256
+"""Groups of which a node opens or removes its replicas at once."""
+
+_PAUSE_MIN: Final = 0.02
+_PAUSE_MAX: Final = 1.0
+"""Seconds until the next look while something is left to do. They double while nothing changes."""
+
+_VOTERS_MIN: Final = 3
+"""So many nodes vote in the directory once there are as many. A cluster may begin with one node,
+and must not lose the directory with that node.
+"""
+
+_GAP_MAX: Final = 10.0
+"""A leader of the directory that has not looked for so many seconds does not know for how long
+nodes have been silent.
+"""
+
+
+_PASSING: Final = {"change_pending", "joint_in_progress", "learner_behind", "term_not_begun"}
+"""Kinds of refusals that are over soon."""
+
+
+class Placement:
+    """The part that a node takes in placement."""
+
+    def __init__(self, manager: MultiRaftManager, config: PlacementConfig) -> None:
+        self._manager, self._config = manager, config
+        self._me: Final = manager.node_id
+        self._hosting, self._peers = manager._hosting, manager._peers
+        self._election_timeout = manager._node.timing.election_timeout / 1000
+        self._repeats = Repeats(trio.lowlevel.current_clock().current_time)
+        self._group: RaftGroup | None = None
+        self._nursery: trio.Nursery | None = None
+        self._under_way = set[GroupId]()
+        """Groups whose members this node is changing."""
+        # What follows is only of use while this node leads the directory.
+        self._silent_since = dict[NodeId, float]()
+        self._returned = dict[NodeId, int]()
+        self._looked_at = -math.inf
+        self._moves = list[PlannedMove]()
+        self._purpose: object = None
+        """What the moves are for: if that changes, there is another plan."""
+        self._planned = -1, -math.inf
+        """The applied index of the directory at the last plan, and when that was."""
+
+    # --- what users call --------------------------------------------------------------------------
+
+    async def create(self, name: str, kind: type[StateMachine] | str, replicas: int) -> PlacedGroup:
+        """See `MultiRaftManager.create_group`."""
+        class_name = kind if isinstance(kind, str) else self._class_name(kind)
+        _check_wish(name, class_name, replicas)
+        directory, group = await self._wait_directory()
+        deadline = trio.current_time() + self._manager._node.forward_timeout
+        group_id = None
+        while group_id is None:
+            try:
+                group_id = await directory.create(name, class_name, replicas, sorted(self._live()))
+            except PlacementError:
+                # Nodes that start together register one after the other.
+                if trio.current_time() >= deadline:
+                    raise
+                await trio.sleep(self._election_timeout / 2)
+        await group.insist(group.read_barrier)
+        while group_id in directory.groups and not directory.groups[group_id]["has_begun"]:
+            await group.wait_applied(_applied(group) + 1)
+        if group_id not in directory.groups:
+            raise GroupNotFoundError(f"group {name!r} was deleted while it was created")
+        return directory.describe(group_id)
+
+    async def resize(self, name: str, replicas: int) -> None:
+        """See `MultiRaftManager.resize_group`."""
+        _check_wish(name, "", replicas)
+        directory, _ = await self._wait_directory()
+        await directory.upgrade()
+        await directory.resize(name, replicas)
+
+    async def delete(self, name: str) -> None:
+        """See `MultiRaftManager.delete_group`."""
+        directory, _ = await self._wait_directory()
+        await directory.delete(name)
+
+    async def find(self, name: str) -> PlacedGroup:
+        """See `MultiRaftManager.find_group`."""
+        return (await self._caught_up()).find(name)
+
+    async def list_groups(self) -> list[PlacedGroup]:
+        """See `MultiRaftManager.list_groups`."""
+        directory = await self._caught_up()
+        return [directory.describe(group_id) for _, group_id in sorted(directory.names.items())]
+
+    async def plan(self, without: Iterable[NodeId]) -> list[PlannedMove]:
+        """See `MultiRaftManager.plan`."""
+        directory, leaving = await self._caught_up(), {*without}
+        if strangers := sorted(leaving - directory.nodes.keys(), key=repr_of):
+            known = ", ".join(map(str, sorted(directory.nodes)))
+            raise ConfigError(f"nodes {strangers} take no part in placement: these do: {known}")
+        planner = Planner(directory, self._live(), leaving=leaving)
+        return list(islice(planner.moves(is_balancing=True), MOVES_MAX))
+
+    async def rebalance(self, without: Iterable[NodeId]) -> list[PlannedMove]:
+        """See `MultiRaftManager.rebalance`."""
+        leaving = {*without}
+        plan = await self.plan(leaving)
+        directory, _ = await self._wait_directory()
+        await directory.balance(sorted(leaving))
+        return plan
+
+    def name_of(self, group_id: GroupId) -> str | None:
+        """Return the name of a placed group, as far as this node knows."""
+        if self._group is None or group_id not in PLACED_IDS:
+            return None
+        row = self._directory.groups.get(group_id)
+        return "directory" if group_id == DIRECTORY else None if row is None else row["name"]
+
+    def _class_name(self, kind: type[StateMachine]) -> str:
+        if kind not in self._config.objects:
+            raise ConfigError(
+                f"{repr_of(kind)} is not in `objects` of PlacementConfig on node {self._me}: name"
+                " it there, on each node that shall run such groups"
+            )
+        return kind.__name__
+
+    async def _wait_directory(self) -> tuple[Directory, RaftGroup]:
+        """Return the replica of this node.
+
+        Raises:
+            GroupStoppedError: it does not run.
+        """
+        await trio.lowlevel.checkpoint()
+        if self._group is None or self._group.failure is not None:
+            reason = None if self._group is None else self._group.failure
+            raise GroupStoppedError(DIRECTORY, reason)
+        return self._directory, self._group
+
+    async def _caught_up(self) -> Directory:
+        """Return the replica of this node, with everything that was acknowledged before the call,
+        on any node.
+        """
+        directory, group = await self._wait_directory()
+        await group.insist(group.read_barrier)
+        return directory
+
+    @property
+    def _directory(self) -> Directory:
+        return cast(Directory, cast(RaftGroup, self._group).machine)
+
+    def _live(self) -> frozenset[NodeId]:
+        """Return the nodes that take part and that this node hears."""
+        return frozenset(filter(self._peers.is_live, self._directory.nodes))
+
+    # --- the task ---------------------------------------------------------------------------------
+
+    async def start(self, nursery: trio.Nursery) -> None:
+        """Open this node's replica of the directory, and do the duties of this node in `nursery`.
+        At the first start of the node, make the replica.
+
+        Raises:
+            ConfigError: a node that begins the directory has no address.
+            StorageError: the replica could not be made.
+        """
+        storage = self._manager._storage
+        if DIRECTORY in self._hosting.on_disk():
+            try:
+                self._group = self._manager.get_group(DIRECTORY)
+            except RaftError as error:  # the groups that are here go on without it
+                _log.error("node %d takes no part in placement: %s", self._me, explain(error))
+            else:
+                nursery.start_soon(self._run, self._group)
+            return
+        # A node with a tombstone of the directory has had a replica before.
+        begins = self._me in self._config.directory and DIRECTORY not in storage.recovered
+        founders = self._config.directory if begins else None
+        key = GroupKey(DIRECTORY)
+        self._group = await self._manager.open_placed(key, DIRECTORY_CLASS, founders)
+        nursery.start_soon(self._run, self._group)
+
+    async def _run(self, group: RaftGroup) -> None:
+        async with trio.open_nursery() as self._nursery:
+            while group.failure is None and not self._hosting.is_stopping:
+                try:
+                    await self._register(group)
+                    await self._compare()
+                    await self._work(group)
+                except NotLeaderError:
+                    pass  # it was removed from the directory: register again
+                except RaftError as error:
+                    self._complain("directory", error)
+                except Exception:  # noqa: BLE001  # a mistake here must not end the groups
+                    _log.exception("placement on node %d has failed, and begins again", self._me)
+                await trio.sleep(self._election_timeout)
+        if group.failure is not None:
+            reason = explain(group.failure)
+            _log.error("node %d takes no part in placement: %s", self._me, reason)
+
+    async def _work(self, group: RaftGroup) -> None:
+        pause = _PAUSE_MIN
+        while True:
+            applied = _applied(group)
+            is_busy = await self._look()
+            if group.is_leader:
+                is_busy |= await self._lead(group)
+            with trio.move_on_after(pause if is_busy else math.inf) as waiting:
+                await group.wait_applied(applied + 1)
+            pause = min(2 * pause, _PAUSE_MAX) if waiting.cancelled_caught else _PAUSE_MIN
+
+    def _complain(self, subject: object, error: Exception) -> None:
+        """Log why a step could not be made. It is made again, and most reasons pass."""
+        if isinstance(error, NotLeaderError | OutcomeUnknownError) or (
+            isinstance(error, ChangeRefusedError) and error.kind in _PASSING
+        ):
+            return
+        text = "placement: %s: %s"
+        self._repeats.log(_log, logging.WARNING, subject, text, subject, explain(error))
+
+    # --- each node --------------------------------------------------------------------------------
+
+    async def _register(self, group: RaftGroup) -> None:
+        """Tell the directory of this process, and wait until this node follows the directory."""
+        known = self._manager._storage.recovered
+        facts: dict[str, Any] = {
+            "node_id": self._me,
+            "classes": sorted(each.__name__ for each in self._config.objects),
+            "groups_max": self._config.groups_max,
+            "newest_id": max((each for each in known if each in PLACED_IDS), default=0),
+        }
+        while True:
+            status = group.status()
+            if self._me in status.voters | status.learners and not status.is_removed:
+                await self._directory.register(**facts, joins=False)
+                break
+            if await self._introduce(group, facts | {"joins": True}):
+                break
+            await trio.sleep(self._election_timeout / 2)
+        await group.insist(group.read_barrier)
+
+    async def _introduce(self, group: RaftGroup, facts: dict[str, Any]) -> bool:
+        """Register as a node that is no member of the directory yet, and so knows no leader: ask
+        each node that is heard. Return whether one has taken it.
+        """
+        packed = Directory.register.body.pack((), facts)
+        command = Directory.codec.encode(Call("register", 1, packed))  # type: ignore[union-attr]  # it has one
+        for peer in list(self._peers):
+            if not self._peers.is_live(peer):
+                continue
+            waiter = Waiter()
+            self._manager._node.forward(peer, group.key, RequestKind.COMMAND, command, waiter)
+            with trio.move_on_after(self._election_timeout):
+                try:
+                    await waiter.wait()
+                except RaftError:
+                    continue  # it does not lead, or takes no part
+                return True
+        return False
+
+    async def _compare(self) -> None:
+        """Compare what is on the disk with the directory, once for each process. The disk may have
+        been replaced, or the node may have been away for long.
+        """
+        directory, hosting, me = self._directory, self._hosting, self._me
+        found, differing, strays = dict[GroupId, int](), list[GroupId](), list[GroupId]()
+        here = set[GroupId]()
+        for number, group_id in enumerate(list(self._manager._storage.recovered), 1):
+            if number % _AT_ONCE == 0:  # a node may have very many groups
+                await trio.lowlevel.checkpoint()
+            on_disk = self._manager._storage.recovered[group_id]
+            record = on_disk.record
+            if on_disk.tombstone is None:
+                here.add(group_id)
+            if group_id == DIRECTORY or record is None or not record.class_name:
+                continue
+            row = directory.groups.get(group_id)
+            if row is None:
+                if group_id not in directory.todo.get(me, {}):
+                    strays.append(group_id)
+            elif me not in row["nodes"] or record.key.incarnation > row["incarnation"]:
+                found[group_id] = record.key.incarnation
+            elif {*hosting.members_of(group_id)} != {*row["nodes"]}:
+                differing.append(group_id)
+        todo = directory.todo.get(me, {})
+        for group_id, row in directory.groups.items():
+            if me in row["nodes"] and group_id not in here and group_id not in todo:
+                found[group_id] = 0
+        if strays:
+            _log.warning(
+                "placement: %d groups are on node %d, and the directory does not know them, such as"
+                " group %d: they were deleted while the node was away for long, or the directory"
+                " was begun anew. This node keeps them: docs/troubleshooting.md says what to do",
+                *(len(strays), me, strays[0]),
+            )
+        if found or differing:
+            await directory.compare(me, found, differing)
+
+    async def _look(self) -> bool:
+        """Do what this node and the groups that it leads have to do. Return whether something is
+        left.
+        """
+        directory = self._directory
+        done = dict[GroupId, Mark]()
+        items = list(directory.todo.get(self._me, {}).items())
+        for start in range(0, len(items), _AT_ONCE):
+            async with trio.open_nursery() as nursery:
+                for group_id, mark in items[start : start + _AT_ONCE]:
+                    nursery.start_soon(self._attend, group_id, mark, done)
+        is_busy = len(done) < len(items)
+        for group_id, change in list(directory.changing.items()):
+            if group_id not in self._hosting.opened and self._hosting.key_of(group_id) is None:
+                continue
+            is_busy = True
+            row = directory.groups[group_id]
+            if not row["has_begun"]:
+                self._campaign(group_id, row)
+            if group_id not in self._under_way and self._leads(group_id):
+                self._under_way.add(group_id)
+                cast(trio.Nursery, self._nursery).start_soon(self._settle, group_id, row, change)
+        if done:
+            await directory.report(self._me, done, {})
+        return is_busy
+
+    async def _attend(self, group_id: GroupId, mark: Mark, done: dict[GroupId, Mark]) -> None:
+        try:
+            if await self._open_or_remove(group_id, self._directory.groups.get(group_id)):
+                done[group_id] = mark
+        except Exception as error:  # noqa: BLE001  # the class of the group may raise anything: the others go on
+            self._complain(f"group {group_id}", error)
+
+    async def _open_or_remove(self, group_id: GroupId, row: GroupRow | None) -> bool:
+        """Have a replica of a group if there should be one here, and none if there should be none.
+        Return whether it is so.
+        """
+        manager, found = self._manager, self._manager._storage.recovered.get(group_id)
+        is_here = found is not None and found.tombstone is None
+        if row is None:
+            if is_here:
+                await manager.remove_group(group_id, force=True)
+            return True
+        if self._me not in row["nodes"]:
+            if is_here and not await self._is_left_out(group_id):
+                return False
+            if is_here:
+                await manager.remove_group(group_id, force=True)
+            return True
+        if found is not None and found.record is not None:
+            record = found.record
+            if record.key.incarnation >= row["incarnation"] or not record.awaits_number:
+                return True
+            await manager.remove_group(group_id, force=True)  # it never had anything
+        elif is_here:
+            return True  # it is damaged, which the node reports
+        key = GroupKey(group_id, row["incarnation"])
+        # A node with a tombstone of the group has had a replica before.
+        begins = self._me in row["unbegun"] and found is None
+        founders = row["founders"] if begins else None
+        await manager.open_placed(key, row["class_name"], founders)
+        return True
+
+    async def _is_left_out(self, group_id: GroupId) -> bool:
+        """Whether a replica knows that it is no member of its group."""
+        group = self._manager.get_group(group_id)
+        status = group.status()
+        if status.is_removed or not status.voters:
+            return True
+        if group.leader is None:
+            # A replica asks whether there is a leader when a caller wants to know. If it was
+            # removed, it is told so.
+            with trio.move_on_after(self._election_timeout):
+                await group.wait_leader()
+        return group.status().is_removed
+
+    # --- the leader of a group --------------------------------------------------------------------
+
+    def _leads(self, group_id: GroupId) -> bool:
+        """Whether this node leads a group. A group that waits to be needed is opened: it may have
+        no leader anywhere.
+        """
+        group = self._hosting.opened.get(group_id)
+        if group is None and self._hosting.key_of(group_id) is not None:
+            try:
+                group = self._manager.get_group(group_id)
+            except Exception as error:  # noqa: BLE001  # the class of the group may raise anything: the others go on
+                self._complain(f"group {group_id}", error)
+        return group is not None and group.is_leader
+
+    def _campaign(self, group_id: GroupId, row: GroupRow) -> None:
+        """Let one node campaign as soon as most members have begun a group: a new group need not
+        wait for an election timeout. If that fails, it elects its leader like any other.
+        """
+        group, nodes = self._hosting.running.get(group_id), row["nodes"]
+        first = group_id % len(nodes)
+        begun = [each for each in nodes[first:] + nodes[:first] if each not in row["unbegun"]]
+        if (
+            group is not None
+            and group.leader is None
+            and 2 * len(begun) > len(nodes)
+            and begun[0] == self._me
+            and group.status().term == 0
+        ):
+            group.inbox.put_completion(Campaign())
+
+    async def _settle(self, group_id: GroupId, row: GroupRow, change: Change) -> None:
+        """Give a group that this node leads the members that it should have."""
+        directory, mark, out = self._directory, change["mark"], change["out"]
+        try:
+            if change["is_silent"] and out is not None and self._peers.is_live(out):
+                await directory.take_back(group_id, mark)
+                return
+            group = self._manager.get_group(group_id)
+            await group.read_barrier()  # it answers
+            if not row["has_begun"]:
+                await self._choose_version(group, row["class_name"])
+            if former := {*change["anew"]} - {self._me}:
+                await group.change_membership(voters={*row["nodes"]} - former)
+            await group.change_membership(voters=row["nodes"])
+            await directory.report(self._me, {}, {group_id: mark})
+        except RaftError as error:
+            if group_id in directory.groups:
+                self._complain(f"group {group_id}", error)
+        finally:
+            self._under_way.discard(group_id)
+
+    async def _choose_version(self, group: RaftGroup, class_name: str) -> None:
+        """Bring a new group to the newest version that every node with its class has, because the
+        group may move to any of them. A node whose version is unknown counts as version 1.
+        """
+        versions = self._manager._node.versions
+        version = min(
+            (
+                versions.of_node(node_id).get(class_name, 1)
+                for node_id, row in self._directory.nodes.items()
+                if class_name in row["classes"]
+            ),
+            default=1,
+        )
+        machine = group.machine
+        if isinstance(machine, Replicated):
+            failures: tuple[type[Exception], ...] = (CommandFailedError, *machine.declared_errors)
+            try:
+                await upgrade_to(machine, version, force=False)
+            except failures as error:
+                # A migration that fails would fail at each retry, and the group would never begin.
+                self._complain(f"group {group.id} stays at version 1", error)
+
+    # --- the leader of the directory --------------------------------------------------------------
+
+    async def _lead(self, group: RaftGroup) -> bool:
+        """Decide on moves. Return whether to look again soon."""
+        directory, live = self._directory, self._live()
+        gone = self._find_gone(live)
+        unfit = gone | {*directory.leaving}
+        is_in_order = self._choose_members(group, live, unfit)
+        if 2 * len(live) > len(directory.nodes):
+            await self._move(group, live, gone)
+            status = group.status()
+            for node_id in unfit - live - status.voters - status.learners:
+                if directory.is_free(node_id):
+                    await directory.forget(node_id)
+        return (
+            not is_in_order
+            or self._config.replace_after is not None
+            or directory.is_balancing
+            or bool(directory.leaving)
+        )
+
+    def _find_gone(self, live: Collection[NodeId]) -> frozenset[NodeId]:
+        """Return the nodes that have been silent for so long that they are replaced."""
+        if self._config.replace_after is None:
+            return frozenset()
+        now, nodes = trio.current_time(), self._directory.nodes
+        if now - self._looked_at > _GAP_MAX:
+            self._silent_since.clear()
+        self._looked_at = now
+        for node_id, row in nodes.items():
+            if node_id in live or self._returned.get(node_id) != row["returned"]:
+                self._silent_since.pop(node_id, None)
+                self._returned[node_id] = row["returned"]
+            if node_id not in live:
+                self._silent_since.setdefault(node_id, now)
+        limit = now - self._config.replace_after
+        return frozenset(
+            node_id
+            for node_id, since in self._silent_since.items()
+            if node_id in nodes and since <= limit
+        )
+
+    def _choose_members(
+        self, group: RaftGroup, live: Collection[NodeId], unfit: Collection[NodeId]
+    ) -> bool:
+        """Have all nodes follow the directory, and some of them vote. Return whether it is so."""
+        status, nodes = group.status(), self._directory.nodes
+        former = {  # these nodes have new replicas: they are left out, and added after that
+            node_id
+            for node_id, at in status.replicas.items()
+            if node_id in nodes and at.index < nodes[node_id]["joined"]
+        } - {self._me}
+        voters = status.voters.difference(unfit, former) or status.voters
+        fit = sorted({*live}.difference(unfit, former, voters))
+        wanted = len(self._config.directory)
+        if wanted < _VOTERS_MIN <= len(voters) + len(fit):
+            wanted = _VOTERS_MIN
+        voters |= {*fit[: max(0, wanted - len(voters))]}
+        learners = {each for each in nodes if each in live or each not in unfit} - voters - former
+        is_so = voters == status.voters and learners == status.learners
+        if is_so and not status.outgoing:
+            return True
+        if DIRECTORY not in self._under_way:
+            self._under_way.add(DIRECTORY)
+            cast(trio.Nursery, self._nursery).start_soon(
+                self._change_directory, group, voters, learners
+            )
+        return False
+
+    async def _change_directory(
+        self, group: RaftGroup, voters: Collection[NodeId], learners: Collection[NodeId]
+    ) -> None:
+        try:
+            await group.change_membership(voters=voters, learners=learners)
+        except RaftError as error:
+            self._complain("directory", error)
+        finally:
+            self._under_way.discard(DIRECTORY)
+
+    async def _move(
+        self, group: RaftGroup, live: frozenset[NodeId], gone: frozenset[NodeId]
+    ) -> None:
+        """Begin the moves that can be made now."""
+        directory = self._directory
+        purpose = live, gone, directory.leaving, directory.is_balancing
+        if purpose != self._purpose:
+            self._purpose, self._moves, self._planned = purpose, [], (-1, -math.inf)
+        applied, now, (planned, planned_at) = _applied(group), trio.current_time(), self._planned
+        if not self._moves and applied != planned and now >= planned_at + _PAUSE_MAX:
+            self._planned = applied, now
+            planner = Planner(directory, live, leaving=directory.leaving, gone=gone)
+            moves = planner.moves(is_balancing=directory.is_balancing)
+            self._moves = list(islice(moves, MOVES_MAX))
+            if directory.is_balancing and not self._moves and not directory.changing:
+                await directory.balanced()
+        waiting = list[PlannedMove]()
+        for move in self._moves:
+            is_silent = move.out is not None and move.out not in live
+            if directory.must_wait(move.group, move.out, move.into, is_silent=is_silent):
+                waiting.append(move)
+            elif directory.makes_sense(move.group, move.out, move.into):
+                await directory.move(move.group, move.out, move.into, is_silent)
+        self._moves = waiting
+
+
+def _applied(group: RaftGroup) -> int:
+    return group.progress()[2]
+
+
+def _check_wish(name: object, class_name: object, replicas: object) -> None:
+    if type(name) is not str or not name.isprintable() or not 1 <= len(name) <= 200:
+        raise ConfigError(
+            f"the name of a group is a text of 1 to 200 characters, not {repr_of(name)}"
+        )
+    if type(class_name) is not str:
+        raise ConfigError(f"the class of a group is a class or its name, not {repr_of(class_name)}")
+    if type(replicas) is not int or not 1 <= replicas <= 99:
+        raise ConfigError(f"replicas must be a whole number from 1 to 99, not {repr_of(replicas)}")

@@ -1,0 +1,64 @@
+"""The caller's side of an upgrade: check the code of all members, then propose the new version."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from .._errors import VersionError, name_nodes
+from .._types import NodeId
+from ._methods import TRIAL, UPGRADE, Call
+from ._results import open_answer
+
+if TYPE_CHECKING:
+    from ._replicated import Replicated
+
+FORCE: Final = "force"
+"""The argument by which a client's upgrade entry tells the node not to check it. Replicas ignore
+it.
+"""
+
+
+def check_code_versions(name: str, version: int, members: Mapping[NodeId, int | None]) -> None:
+    """Reject an upgrade of the class `name` that would stop the replica of a member.
+
+    Raises:
+        VersionError: a member is known to run older code.
+    """
+    older = [node for node, known in members.items() if known is not None and known < version]
+    if older:
+        raise VersionError(
+            f"{name} cannot be upgraded to version {version}: the code on {name_nodes(older)} is"
+            " older, and would stop. Deploy the new code there first; force=True upgrades all the"
+            " same. Nothing is in the log"
+        )
+
+
+async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
+    """Raise the version in use to `version`; see `Replicated.upgrade`."""
+    calls, name = machine._trioraft, type(machine).__name__
+    group = calls.check("upgrade")
+    group.home.check(f"{name}.upgrade")
+    if calls.version < version:
+        # This caller may be behind the group, in the version and in who the members are.
+        await group.insist(group.read_barrier)
+    if calls.version >= version:
+        await trio.lowlevel.checkpoint()
+        return calls.version
+    if not force:
+        check_code_versions(name, version, await group.code_versions())
+        if (level := machine._trioraft_upgrade_level(version)) > calls.level:
+            await calls.require_level(group, level, f"{name}.upgrade")
+
+    async def propose(**arguments: bool) -> int:
+        answer = await calls.carry_out(group, Call(UPGRADE, version, arguments))
+        reached: int = open_answer(answer, machine.declared_errors, "upgrade", group.id)
+        return reached
+
+    arguments = {FORCE: True} if force else {}
+    # Code of level 0 would take a trial for the upgrade itself.
+    if machine._trioraft_migrates(version) and await calls.wait_level(group, 1):
+        await propose(**arguments, **{TRIAL: True})
+    return await propose(**arguments)

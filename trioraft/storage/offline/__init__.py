@@ -1,0 +1,1 @@
+"""Inspection and rebuilding of node directories, for the command line."""
