@@ -16,7 +16,7 @@ from tests.group.snapshots.taking_kit import Recorder
 from trioraft import GroupStoppedError, NotLeaderError, OutcomeUnknownError, ProposalDroppedError
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import Raft
-from trioraft.group._leadership import Fates
+from trioraft.group._leadership import OutcomeResolver
 from trioraft.sessions._waiter import Proposals, Waiter
 
 from ..manager.cluster import Cluster, eventually, running_cluster
@@ -101,7 +101,7 @@ class Replica:
     async def fate(self, at: EntryId) -> str:
         with trio.fail_after(5):
             return (
-                await Fates(cast(Raft, self), self.applier)
+                await OutcomeResolver(cast(Raft, self), self.applier)
                 .unknown("lost", at.index, at.term)
                 .fate()
             )

@@ -39,7 +39,7 @@ from trioraft.core import (
 )
 from trioraft.core._messages import outline_of
 from trioraft.group._inbox import Inbox
-from trioraft.group._scheduler import FEW, ROUND_SECONDS, Engine, Turn, WriteGate
+from trioraft.group._scheduler import FEW, ROUND_SECONDS, GroupScheduler, Turn, WriteGate
 from trioraft.sessions._waiter import Proposals, Waiter
 
 HEARTBEAT = Heartbeat(Member(1), Member(2), 1, 0)
@@ -88,7 +88,7 @@ class Hearing:
 class TestEngine:
     async def test_a_round_takes_all_that_wait_with_one_reading_of_the_clock(self) -> None:
         clock, rounds, times = iter(range(1, 9)), Rounds(), list[int]()
-        engine = Engine(lambda: next(clock), Hearing())
+        engine = GroupScheduler(lambda: next(clock), Hearing())
 
         def turn(number: int, now: int) -> None:
             rounds.turns[-1].append(number)
@@ -104,7 +104,7 @@ class TestEngine:
 
     async def test_a_long_round_ends_and_who_waits_goes_on_in_the_next_one(self) -> None:
         rounds = Rounds()
-        engine = Engine(lambda: 0, Hearing())
+        engine = GroupScheduler(lambda: 0, Hearing())
         rest = [30, *[0] * 9]
 
         def turn(number: int, now: int) -> None:
@@ -124,7 +124,7 @@ class TestEngine:
 
     async def test_what_wakes_while_no_engine_runs_is_not_lost(self) -> None:
         rounds, turned = Rounds(), list[int]()
-        engine = Engine(lambda: 7, Hearing())
+        engine = GroupScheduler(lambda: 7, Hearing())
         async with running(engine, rounds):
             await trio.testing.wait_all_tasks_blocked()
         engine.wake(turned.append)
@@ -134,7 +134,7 @@ class TestEngine:
 
     async def test_a_few_turns_are_given_at_once_and_many_by_the_task(self) -> None:
         rounds, turned, sending = Rounds(), list[int](), Hearing()
-        engine = Engine(lambda: 7, sending)
+        engine = GroupScheduler(lambda: 7, sending)
         async with running(engine, rounds):
             await trio.testing.wait_all_tasks_blocked()
             for count, here in ((FEW, FEW), (FEW + 1, 0)):
@@ -150,7 +150,7 @@ class TestEngine:
 
     def test_news_that_comes_outside_of_a_stretch_waits_for_a_turn(self) -> None:
         """It may come shortly after one, and the clock has gone on since."""
-        engine = Engine(lambda: 7, Hearing())
+        engine = GroupScheduler(lambda: 7, Hearing())
         with engine as (now, end):
             assert (engine.now, engine.end) == (now, end)
             assert end > time.perf_counter()
@@ -158,7 +158,7 @@ class TestEngine:
 
     async def test_what_has_piled_up_is_taken_in_one_turn(self) -> None:
         rounds, turned = Rounds(), list[int]()
-        engine = Engine(lambda: 7, Hearing())
+        engine = GroupScheduler(lambda: 7, Hearing())
         async with running(engine, rounds):
             await trio.testing.wait_all_tasks_blocked()
             for _ in range(3):  # frames
@@ -170,7 +170,7 @@ class TestEngine:
 
 
 @asynccontextmanager
-async def running(engine: Engine, rounds: Rounds) -> AsyncIterator[None]:
+async def running(engine: GroupScheduler, rounds: Rounds) -> AsyncIterator[None]:
     trio.lowlevel.add_instrument(rounds)
     try:
         with trio.fail_after(10):

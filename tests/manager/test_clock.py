@@ -12,7 +12,7 @@ import trio
 import trio.testing
 
 from trioraft._types import NEVER
-from trioraft.group import Engine
+from trioraft.group import GroupScheduler
 from trioraft.manager._clock import NodeClock
 from trioraft.manager._ticker import TURNS_WAITING_MAX, DeadlineQueue, Elections
 from trioraft.transport import MemoryNetwork, MemoryTransport
@@ -95,7 +95,7 @@ class LeaderlessGroup:
     """Has a turn follow when it is to look at the clock."""
 
     id: int
-    engine: Engine
+    engine: GroupScheduler
     begun: list[int]
 
     @property
@@ -108,7 +108,7 @@ class LeaderlessGroup:
 
 
 def test_elections_begin_only_while_few_turns_wait() -> None:
-    engine, begun = Engine(lambda: 0, MemoryTransport(MemoryNetwork())), list[int]()
+    engine, begun = GroupScheduler(lambda: 0, MemoryTransport(MemoryNetwork())), list[int]()
     elections = Elections(engine)
     groups = [LeaderlessGroup(id, engine, begun) for id in range(TURNS_WAITING_MAX + 50)]
     for group in [*groups, *groups]:

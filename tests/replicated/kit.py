@@ -10,7 +10,7 @@ from typing import Any
 import trio
 
 from trioraft import ApplyContext, CommandFailedError, Replicated, StaleRead
-from trioraft.group import Home
+from trioraft.group import LoopGuard
 from trioraft.objects import check_replicated, join_group
 from trioraft.wire import decode_value, encode_value
 
@@ -21,7 +21,7 @@ class OneLog:
     """
 
     id = 7
-    home = Home()
+    home = LoopGuard()
 
     def __init__(self, *machines: Replicated) -> None:
         self.machines = machines

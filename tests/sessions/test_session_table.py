@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from trioraft import ResultError, SessionExpiredError, SnapshotError, WireError
-from trioraft.group.snapshots._restoring import LedView
+from trioraft.group.snapshots._restoring import PrefixedView
 from trioraft.sessions import _session_table
 from trioraft.sessions._session_table import (
     ANSWERS_MAX,
@@ -199,7 +199,7 @@ def test_a_table_survives_a_snapshot_in_its_order() -> None:
     first, second = log.open(2), log.open(2)
     log.result = "one", None
     log.apply(encode_call(first, 1, 0, b"a"))
-    records = iter(LedView(log.table.records(), ["state"]))
+    records = iter(PrefixedView(log.table.records(), ["state"]))
     restored = Log(log.table.restored(records))
     assert list(records) == ["state"], "the machine's records follow"
     restored.index = log.index
@@ -253,6 +253,6 @@ def test_a_view_ends_what_the_machine_has_open() -> None:
 
     view = state()
     next(view)
-    LedView([0], view).close()
+    PrefixedView([0], view).close()
     assert ended == [True]
-    LedView([0], [1]).close()
+    PrefixedView([0], [1]).close()

@@ -28,7 +28,7 @@ from .._errors import (
 from .._tasks import beside
 from .._types import GroupId, Index
 from ..replicated import Replicated, calls_of, join_group, make_stub
-from ..sessions import Home
+from ..sessions import LoopGuard
 from ..transport import MemoryNetwork, TcpTransportConfig, TlsConfig, parse_address
 from ._connection import Connection, connect_node
 from ._group import RemoteGroup, RemoteTail
@@ -82,7 +82,7 @@ async def connect(
 
     An exception of the block is raised as it is. *Cancellation:* as if the connections had broken.
     """
-    Home().check("trioraft.connect")
+    LoopGuard().check("trioraft.connect")
     addresses = [addresses] if isinstance(addresses, str) else list(addresses)
     if not addresses:
         raise ConfigError("`addresses` names no node: give at least one, such as 127.0.0.1:5001")

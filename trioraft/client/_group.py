@@ -42,7 +42,7 @@ from .._errors import (
 from .._types import EntryId, GroupId, GroupKey, Index, NodeId
 from ..group import AppliedEntry, ReadLevel, Reset, StaleRead
 from ..replicated import Call, CallCodec, Replicated, calls_of
-from ..sessions import Home, Session, Waiter, encode_open
+from ..sessions import LoopGuard, Session, Waiter, encode_open
 from ..wire import RequestKind, encode_value
 from ._connection import Connection
 
@@ -96,7 +96,7 @@ class RemoteGroup:
 
     def __init__(self, cluster: Cluster, group_id: GroupId, stub: Replicated | None) -> None:
         self.id: Final = group_id
-        self.home: Final = Home()
+        self.home: Final = LoopGuard()
         self._cluster, self._stub = cluster, stub
         self._way: Way | None = None
         self._members: dict[NodeId, str] = {}

@@ -56,7 +56,7 @@ from typing import TYPE_CHECKING
 
 from ..sessions import (
     OWNERS_LEVEL as OWNERS_LEVEL,
-    Home as Home,
+    LoopGuard as LoopGuard,
     Session as Session,
     Token as Token,
     Waiter as Waiter,
@@ -77,12 +77,12 @@ from ._group import RaftGroup as RaftGroup
 from ._leadership import LeaderChange as LeaderChange
 from ._problems import Trouble as Trouble, find_warnings as find_warnings
 from ._requests import ReadLevel as ReadLevel, StaleRead as StaleRead
-from ._scheduler import Engine as Engine
+from ._scheduler import GroupScheduler as GroupScheduler
 from ._state_check import SIZE_CLASSES as SIZE_CLASSES, StateCheck as StateCheck
 from ._status import AppliedEntry as AppliedEntry, GroupStatus as GroupStatus, Reset as Reset
 from .snapshots._restoring import (
-    Breather as Breather,
-    LedView as LedView,
+    GilYielder as GilYielder,
+    PrefixedView as PrefixedView,
     defines as defines,
     refuse_generator as refuse_generator,
 )
@@ -101,3 +101,10 @@ def make_tracing(tracer: Tracer, node_id: NodeId) -> Tracing:
     from ._tracing import Tracing
 
     return Tracing(tracer, node_id)
+
+
+# Released names of classes that have been renamed.
+Breather = GilYielder
+Engine = GroupScheduler
+Home = LoopGuard
+LedView = PrefixedView

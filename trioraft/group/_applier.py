@@ -60,7 +60,7 @@ from ..storage import LogStorage
 from ..wire import decode_value, encode_value
 from ._context import Host
 from ._inbox import Inbox
-from .snapshots._restoring import LedView, as_exception, defines, digest_with, restore_machine
+from .snapshots._restoring import PrefixedView, as_exception, defines, digest_with, restore_machine
 
 T = TypeVar("T")
 
@@ -839,9 +839,9 @@ class Applier:
             request.waiter.succeed((description, view))
         self.forget_view(request)
 
-    def _view(self) -> LedView:
+    def _view(self) -> PrefixedView:
         view = self._machine.snapshot()
-        return LedView(self._sessions.records(), view, digest_with(self._machine, view))
+        return PrefixedView(self._sessions.records(), view, digest_with(self._machine, view))
 
     async def _show_in_thread(self, request: ViewRequest, description: Any) -> None:
         if self._is_closed():

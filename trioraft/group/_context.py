@@ -22,7 +22,7 @@ from ..observe import Announcer, Counters
 from ..sessions import Token
 from ..storage import LogStorage
 from ..wire import Comparison, RequestKind, SnapshotPiece, SnapshotReply
-from ._scheduler import Engine
+from ._scheduler import GroupScheduler
 
 if TYPE_CHECKING:
     from ._applier import Applier, ApplyThreads, Nursery
@@ -113,7 +113,7 @@ class Host(Protocol):
         """Seconds within which requests are answered."""
 
     @property
-    def engine(self) -> Engine:
+    def engine(self) -> GroupScheduler:
         """What gives the groups their turns."""
 
     def has_room(self) -> bool:

@@ -10,7 +10,8 @@ itself, and for another node if all of these hold:
 - there is a connection to it;
 - it has not said that it leads no longer.
 
-The parts stand in this order: `Changes`, the stream of changes for users; `Leadership`; `Fates`,
+The parts stand in this order: `Changes`, the stream of changes for users; `Leadership`;
+`OutcomeResolver`,
 which finds out what became of an entry whose answer was lost; and `Patience`, which ends waits that
 have taken too long and says why.
 """
@@ -35,7 +36,7 @@ from ..core import (
     why_not_committed,
 )
 from ..observe import Observable
-from ..sessions import Home, Proposals
+from ..sessions import LoopGuard, Proposals
 from ._applier import Applier
 from ._context import Shared
 
@@ -70,7 +71,7 @@ class Changes:
         self._kept: deque[LeaderChange] = deque([present], maxlen=KEPT_MAX)
         self._has_news = trio.Event()
         self._has_stopped = has_stopped
-        self._home = Home()
+        self._home = LoopGuard()
 
     def put(self, change: LeaderChange) -> None:
         self._kept.append(change)
@@ -217,7 +218,7 @@ class Leadership:
             reader.stop()
 
 
-class Fates:
+class OutcomeResolver:
     """Finds out what became of entries whose answers were lost, as far as this replica's own log
     can tell.
     """
@@ -238,7 +239,7 @@ class Fates:
         """
         if index is None or term is None:
             return OutcomeUnknownError(reason, index, term, request_id=request_id)
-        home = Home()
+        home = LoopGuard()
 
         async def fate() -> Fate:
             home.check("OutcomeUnknownError.fate")
@@ -336,7 +337,7 @@ class Patience:
 
     def _give_up(self, now: float) -> None:
         limit, reasons = now - self._seconds, dict[str, str]()
-        fates = Fates(self._core, self._applier)
+        fates = OutcomeResolver(self._core, self._applier)
         for at, token in self._proposals.take_overdue(limit, now):
             token.fail(fates.unknown(self._reason(at.index, reasons), at.index, at.term))
         for index, question in self._applier.take_overdue(limit):

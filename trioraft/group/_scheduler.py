@@ -16,7 +16,8 @@ A `Ready` is carried out in one order, which is the order of the methods of `Por
 6. Observers hear of a machine that hangs, of replicas that cannot belong together, and last of a
    new role, term or leader.
 
-`Engine` is one task for all replicas of a node. It works in *rounds*. In a round, replicas that
+`GroupScheduler` is one task for all replicas of a node. It works in *rounds*. In a round, replicas
+that
 have something to do take their turns, one after the other, with one reading of the clock. Then the
 other tasks run: so what the replicas of a round say to a peer leaves in one frame, and what they
 write is one batch.
@@ -97,7 +98,7 @@ class Rounds(Protocol):
         """Send what waits. `at_once`: the messages are few, and should leave at once."""
 
 
-class Engine:
+class GroupScheduler:
     """Gives the replicas of a node their turns, in the order in which they woke."""
 
     def __init__(self, now: Callable[[], Millis], rounds: Rounds) -> None:

@@ -27,7 +27,7 @@ import trio
 from .._errors import GroupStoppedError, explain
 from .._types import EntryId, Index
 from ..wire import SNAPSHOT_RECORD_BYTES_MAX, encode_value
-from .snapshots._restoring import Breather, run_in_thread
+from .snapshots._restoring import GilYielder, run_in_thread
 
 if TYPE_CHECKING:
     from ._driver import Driver
@@ -328,7 +328,7 @@ class _Encoder:
         self._is_stopped = True
 
     def _hash_all(self, views: list[_View], bytes_max: float) -> list[_Hash]:
-        began, breather, hashes = time.thread_time(), Breather(), list[_Hash]()
+        began, breather, hashes = time.thread_time(), GilYielder(), list[_Hash]()
         for view in views:
             try:
                 found = self._hash(view, bytes_max, breather)
@@ -341,7 +341,7 @@ class _Encoder:
         self.seconds += time.thread_time() - began
         return hashes
 
-    def _hash(self, view: _View, bytes_max: float, breather: Breather) -> _Hash:
+    def _hash(self, view: _View, bytes_max: float, breather: GilYielder) -> _Hash:
         if isinstance(view, str):
             return _Hash(failure=view)
         if bytes_max < 0:

@@ -27,7 +27,7 @@ from .._machine import Codec
 from .._types import EntryId, GroupId, Index, NodeId, Term
 from ..core import Entry, EntryKind, LoadEntries, Raft, Role
 from ..observe import ReplicaDiffers, ReplicasDisagree
-from ..sessions import Home, command_of
+from ..sessions import LoopGuard, command_of
 from ..storage import LogStorage
 from ._applier import Applier
 from ._problems import find_warnings
@@ -240,7 +240,7 @@ class Tail:
         self._next = first
         self._core, self._log, self._codec, self._applier = core, log, codec, applier
         self._piece: deque[Tailed] = deque()
-        self._home = Home()
+        self._home = LoopGuard()
 
     def __aiter__(self) -> Self:
         return self

@@ -12,7 +12,7 @@ tasks that serve all groups. The inner one has the groups, and ends first::
                  RpcServer.serve       reads from the peers
                  AddressBook.tell      tells the peers where nodes are
                  run_ticker            deadlines of groups, pulses, liveness, timeouts of requests
-                 Lookout.run           looks at groups that may be in trouble, for reports
+                 HealthMonitor.run           looks at groups that may be in trouble, for reports
       groups     RaftGroup             a task only while the group has work that takes time
 
 **The way of a message.** A connection of the listener reads a frame and calls `Router.messages`.

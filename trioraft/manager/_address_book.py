@@ -46,7 +46,7 @@ from ..observe import Announcer
 from ..storage import MultiRaftStorage, PeerRecord
 from ..transport import MultiplexedTransport, check_distinct, parse_address
 from ..wire import ADDRESS_BYTES_MAX, NO_GROUP, Envelope, NodeAddress
-from ._config import Given
+from ._config import NodeContext
 from ._peers import Peers
 
 
@@ -161,7 +161,7 @@ class AddressBook:
     """The addresses of all known nodes, this one included."""
 
     def __init__(
-        self, given: Given, records: PeerRecords, *, peers: Peers, nursery: trio.Nursery
+        self, given: NodeContext, records: PeerRecords, *, peers: Peers, nursery: trio.Nursery
     ) -> None:
         self._node_id, self._transport = given.node_id, given.transport
         self._counters, self._warn = given.announcer.counters, given.announcer.warn

@@ -1,4 +1,4 @@
-"""Settings of one node, the rights of its clients, and all that it is made of (`Given`)."""
+"""Settings of one node, the rights of its clients, and all that it is made of (`NodeContext`)."""
 
 from __future__ import annotations
 
@@ -236,7 +236,7 @@ def check_clients(clients: Mapping[str, Rights]) -> Mapping[str, Rights]:
 
 
 @attrs.frozen(kw_only=True)
-class Given:
+class NodeContext:
     """What a node is made of: its user's choices, and its identity as its disk has it."""
 
     record: NodeRecord

@@ -36,11 +36,11 @@ from ..group import Driver, Host, RaftGroup, Trouble, check_limit, defines
 from ..objects import ReplicatedDatabase, place_database
 from ..observe import GroupFailed
 from ..replicated import check_replicated, join_group
-from ..sessions import Home, Waiter
+from ..sessions import LoopGuard, Waiter
 from ..storage import RecoveredGroup
 from ..wire import RECORD_HEADER_SIZE, PulseLine, RequestKind, encode_value
 from ._address_book import PeerRecords
-from ._config import Given, PlacementConfig
+from ._config import NodeContext, PlacementConfig
 from ._versions import CodeVersions
 from .admin._checker import StateChecker
 from .admin._inquiry import Inquiries
@@ -54,7 +54,11 @@ class Hosting:
     """The groups of a node."""
 
     def __init__(
-        self, given: Given, records: PeerRecords, versions: CodeVersions, ring: Callable[[], None]
+        self,
+        given: NodeContext,
+        records: PeerRecords,
+        versions: CodeVersions,
+        ring: Callable[[], None],
     ) -> None:
         """
         Args:
@@ -79,7 +83,7 @@ class Hosting:
         self._awaits_replay = given.config.ready_after_replay
         self.startup: Startup  # since `begin`, like the next one
         self.checker: StateChecker
-        self._home = Home()
+        self._home = LoopGuard()
         self._host: Host | None = None
         self._nursery: trio.Nursery | None = None
 
@@ -533,7 +537,7 @@ class LeasePromise:
     The largest command that the groups have allowed is written along with it.
     """
 
-    def __init__(self, given: Given, records: PeerRecords) -> None:
+    def __init__(self, given: NodeContext, records: PeerRecords) -> None:
         self._records, self._node_id = records, given.node_id
         self._election_timeout = given.config.timing().election_timeout
         before = records.find(given.node_id)

@@ -30,7 +30,7 @@ from .._types import EntryId, GroupId, GroupKey, Member, NodeId
 from ..core import Configuration, GroupConfig
 from ..group import RaftGroup, defines
 from ..observe import Counters, SettingDiffers
-from ..sessions import Home
+from ..sessions import LoopGuard
 from ..storage import GroupRecord, RecoveredGroup
 from ..transport import Identity, Receiver, Service
 from ._address_book import AddressBook
@@ -43,12 +43,12 @@ from ._admission import (
 )
 from ._certificates import Certificates
 from ._clock import NodeClock
-from ._config import Given
+from ._config import NodeContext
 from ._hosting import Hosting, LeasePromise, check_machine, hand_over, plan_balance
 from ._node import Node
 from ._peers import Peers, PeerStatus
 from ._router import Router
-from .admin._monitor import Lookout
+from .admin._monitor import HealthMonitor
 from .admin._service import NodeService
 from .placement._directory import PLACED_IDS, PlacedGroup
 from .placement._placement import Placement
@@ -99,7 +99,7 @@ class MultiRaftManager:
 
     def __init__(
         self,
-        given: Given,
+        given: NodeContext,
         *,
         node: Node,
         router: Router,
@@ -108,7 +108,7 @@ class MultiRaftManager:
         clock: NodeClock,
         hosting: Hosting,
         promise: LeasePromise,
-        lookout: Lookout,
+        lookout: HealthMonitor,
         certificates: Certificates | None,
     ) -> None:
         record = given.record
@@ -127,7 +127,7 @@ class MultiRaftManager:
         self._book, self._forget_store = book, router.forget_store
         self._hosting, self._promise, self._lookout = hosting, promise, lookout
         self._certificates = certificates
-        self._home = Home()
+        self._home = LoopGuard()
         self._placement = None if given.placement is None else Placement(self, given.placement)
         self.bound_addresses: tuple[str, ...] = ()
         """Where the node listens, with the ports that were bound."""

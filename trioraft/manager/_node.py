@@ -9,7 +9,7 @@ node:
 
 - All messages of a frame are routed in one synchronous stretch. Busy groups take theirs without a
   turn (`Driver.take_at_once`), for as long as a round of turns may last. What the others get waits
-  for their turns. If these are few, they follow at once, too (`Engine`).
+  for their turns. If these are few, they follow at once, too (`GroupScheduler`).
 - A message never creates a group. If the group, or that incarnation of it, is not on this node's
   disk, the message is counted and dropped.
 - A message for a group that is on the disk and does not run yet starts that group.
@@ -39,7 +39,7 @@ from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import (
     TrimMemory,
 )
-from ..group import ApplyThreads, ComparisonPace, Engine, RaftGroup
+from ..group import ApplyThreads, ComparisonPace, GroupScheduler, RaftGroup
 from ..sessions import Token
 from ..wire import (
     Comparison,
@@ -50,7 +50,7 @@ from ..wire import (
 )
 from ._address_book import AddressBook
 from ._clock import NodeClock
-from ._config import Given
+from ._config import NodeContext
 from ._dispatcher import Dispatcher
 from ._forwards import Forwards
 from ._hosting import LeasePromise
@@ -59,7 +59,7 @@ from ._router import REFUSALS, reaches
 from ._snapshot_traffic import NodeSnapshotTraffic
 from ._ticker import DeadlineQueue, LoopWatch
 from ._versions import CodeVersions
-from .admin._monitor import Lookout
+from .admin._monitor import HealthMonitor
 
 
 class Node:
@@ -67,7 +67,7 @@ class Node:
 
     def __init__(
         self,
-        given: Given,
+        given: NodeContext,
         groups: dict[GroupId, RaftGroup],
         *,
         clock: NodeClock,
@@ -77,7 +77,7 @@ class Node:
         forwards: Forwards,
         book: AddressBook,
         promise: LeasePromise,
-        lookout: Lookout,
+        lookout: HealthMonitor,
         due_at_pulse: set[GroupId],
         versions: CodeVersions,
     ) -> None:
@@ -97,7 +97,7 @@ class Node:
         self.forward_timeout: Final = config.forward_timeout
         self.tracing: Final = given.tracing
         dispatcher = Dispatcher(transport, peers, announcer.counters)
-        self.engine: Final = Engine(clock.now, dispatcher)
+        self.engine: Final = GroupScheduler(clock.now, dispatcher)
         self.send = dispatcher.send
         self._log_memory = LogMemory(config.log_memory_bytes_max, self._trim)
         self.set_log_memory = self._log_memory.set

@@ -24,7 +24,7 @@ from .._types import GroupId, NodeId
 from ..core import GroupConfig, PeerDown, PeerUp
 from ..group import make_tracing
 from ..observe import Announcer, Counters, Instrument
-from ..sessions import Home
+from ..sessions import LoopGuard
 from ..storage import MultiRaftStorage
 from ..transport import (
     MultiplexedTransport,
@@ -39,9 +39,9 @@ from ._address_book import AddressBook, KnownStores, PeerRecords, check_addresse
 from ._certificates import Certificates, read_certificates
 from ._clock import NodeClock
 from ._config import (
-    Given,
     MachineFactory,
     MultiRaftConfig,
+    NodeContext,
     PlacementConfig,
     Rights,
     check_clients,
@@ -54,7 +54,7 @@ from ._peers import Peers
 from ._router import Router
 from ._ticker import Alarm, DeadlineQueue, DiskWatch, Elections, LoopWatch, run_ticker
 from ._versions import CodeVersions
-from .admin._monitor import Lookout
+from .admin._monitor import HealthMonitor
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
@@ -63,7 +63,7 @@ if TYPE_CHECKING:
 class Parts:
     """The parts of one node. Each is made here and given the others that it needs."""
 
-    def __init__(self, given: Given, providers: trio.Nursery) -> None:
+    def __init__(self, given: NodeContext, providers: trio.Nursery) -> None:
         self._given, self._providers = given, providers
         config = self._config = given.config
         self._timing = config.timing()
@@ -93,7 +93,7 @@ class Parts:
             self._certificates = Certificates(given.credentials, given.announcer)
         self._book = AddressBook(given, peer_records, peers=self._peers, nursery=providers)
         due_at_pulse = set[GroupId]()
-        self._lookout = Lookout(self._hosting, due_at_pulse, given.announcer)
+        self._lookout = HealthMonitor(self._hosting, due_at_pulse, given.announcer)
         self._node = Node(
             given,
             self._running,
@@ -268,7 +268,7 @@ async def open_manager(
     *Cancellation:* everything is stopped. Writes in flight are waited for, within the limits of the
     storage's configuration.
     """
-    Home().check()
+    LoopGuard().check()
     _check_part("storage", storage, "open", "WalStorage()")
     _check_part("transport", transport, "use_tls", "TcpTransport()")
     for name, value, kind in (
@@ -297,7 +297,7 @@ async def open_manager(
     record = await storage.open(node_id, cluster_id)
     try:
         async with trio.open_nursery() as providers:
-            given = Given(
+            given = NodeContext(
                 record=record,
                 storage=storage,
                 transport=transport,

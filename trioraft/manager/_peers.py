@@ -42,7 +42,7 @@ from .._types import NEVER, GroupId, GroupKey, Member, Millis, NodeId
 from ..core import Attach, AttachRefused, Committed, Detach, PeerDown, PeerUp, Timing
 from ..observe import PeerLiveness, SettingDiffers, SlowRoundTrip
 from ..wire import PULSE_LINES_MAX, Pulse, PulseKind, PulseLine, Settings
-from ._config import Given
+from ._config import NodeContext
 
 REFUSALS_MAX = 1 << 16
 """While this many lines wait, no answers to unknown groups are added. A peer may name any number of
@@ -345,7 +345,7 @@ class Peers:
 
     def __init__(
         self,
-        given: Given,
+        given: NodeContext,
         *,
         loop_stall: Callable[[Millis], Millis],
         wake: Callable[[GroupId, PeerUp | PeerDown], None],

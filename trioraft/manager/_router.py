@@ -21,7 +21,7 @@ from ..core import (
     DELIVERY,
     Unreachable,
 )
-from ..group import Engine, RaftGroup
+from ..group import GroupScheduler, RaftGroup
 from ..observe import PeerRefused, ReplicaMismatch
 from ..replicated import Replicated, newest_version
 from ..transport import Identity, MultiplexedTransport
@@ -43,7 +43,7 @@ from ..wire import (
 )
 from ._address_book import AddressBook, KnownStores
 from ._clock import NodeClock
-from ._config import Given
+from ._config import NodeContext
 from ._dispatcher import LANES
 from ._forwards import Forwards, RemoteToken, SeenRequests, unknown_reply
 from ._hosting import Hosting, WakingLines
@@ -84,7 +84,7 @@ class Router:
 
     def __init__(
         self,
-        given: Given,
+        given: NodeContext,
         *,
         hosting: Hosting,
         peers: Peers,
@@ -92,7 +92,7 @@ class Router:
         stores: KnownStores,
         book: AddressBook,
         clock: NodeClock,
-        engine: Engine,
+        engine: GroupScheduler,
         snapshot_traffic: NodeSnapshotTraffic,
         versions: CodeVersions,
         ring: Callable[[], None],

@@ -25,7 +25,7 @@ from ..group import RaftGroup
 from ..replicated import Replicated, newest_version
 from ..sessions import Token, Waiter
 from ..wire import CLASS_BYTES_MAX, NO_GROUP, ClassVersion, Envelope
-from ._config import Given
+from ._config import NodeContext
 from ._peers import Peers
 from .placement._directory import DIRECTORY_CLASS, Directory
 
@@ -38,7 +38,7 @@ CLASSES_MAX: Final = 256
 class CodeVersions:
     """The code versions of this node, and what it knows of its peers' versions."""
 
-    def __init__(self, given: Given, peers: Peers) -> None:
+    def __init__(self, given: NodeContext, peers: Peers) -> None:
         self._node_id, self._incarnation = given.node_id, given.record.incarnation
         self._peers, self._transport = peers, given.transport
         self._timeout = given.config.election_timeout

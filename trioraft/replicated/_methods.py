@@ -45,7 +45,7 @@ from .._errors import (
 from .._machine import ApplyContext
 from .._types import GroupId, Index, NodeId
 from ..group import ReadLevel
-from ..sessions import Home, Session
+from ..sessions import LoopGuard, Session
 from ..wire import decode_value, encode_value
 from ._limits import limits_at
 from ._results import (
@@ -430,7 +430,7 @@ class ObjectGroup(Protocol):
     def id(self) -> GroupId: ...
 
     @property
-    def home(self) -> Home: ...
+    def home(self) -> LoopGuard: ...
 
     def begin_session(self) -> Session: ...
 

@@ -31,7 +31,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 from .._errors import BusyError, ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, tells_of_the_process
 from .._types import GroupId, Index, NodeId
-from ..group import LedView, refuse_generator
+from ..group import PrefixedView, refuse_generator
 from ._limits import limits_at
 from ._methods import (
     LIBRARY_PREFIX,
@@ -420,10 +420,10 @@ class Replicated(StateMachine):
         if self._trioraft.quota is not None:
             mark = [_SNAPSHOT_MARK, _QUOTA_FORMAT, self._trioraft.version, self._trioraft.quota]
         if (type(self).save, type(self).digest) != (Replicated.save, Replicated.digest):
-            return LedView([mark], self.save())
+            return PrefixedView([mark], self.save())
         # Copied once, for the records and the digests, because the event loop waits for the copy.
         frozen, name = _freeze(self), type(self).__name__
-        return LedView(
+        return PrefixedView(
             [mark], _to_records(self, frozen), functools.partial(digest_attributes, frozen, name)
         )
 

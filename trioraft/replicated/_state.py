@@ -43,7 +43,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from .._errors import WireError, full_name
 from .._machine import StateMachine
-from ..group import Breather
+from ..group import GilYielder
 from ..wire import SNAPSHOT_RECORD_BYTES_MAX, decode_value, encode_value
 from ._limits import DEPTH_MAX, STORED_DEPTH_MAX
 
@@ -515,14 +515,14 @@ def digest_attributes(frozen: dict[str, Any], owner: str) -> dict[str, bytes]:
     Raises:
         WireError: an attribute is no plain value; the text names it.
     """
-    breather = Breather()
+    breather = GilYielder()
     return {
         name: _digest(value, f"attribute {name!r} of {owner}", breather)
         for name, value in frozen.items()
     }
 
 
-def _digest(value: Any, where: str, breather: Breather) -> bytes:
+def _digest(value: Any, where: str, breather: GilYielder) -> bytes:
     if value is GONE:
         return b"gone"
     kind = type(value)

@@ -20,8 +20,8 @@ from ._session_table import (
 )
 from ._waiter import (
     Answer as Answer,
-    Home as Home,
     IndexWaiters as IndexWaiters,
+    LoopGuard as LoopGuard,
     Proposals as Proposals,
     QueryWaiter as QueryWaiter,
     Question as Question,

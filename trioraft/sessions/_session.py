@@ -44,7 +44,7 @@ from .._errors import (
     repr_of,
 )
 from ._session_table import ANSWER_BYTES_MAX, ANSWERS_MAX, encode_call, encode_close
-from ._waiter import Home, IndexWaiters, Waiter
+from ._waiter import IndexWaiters, LoopGuard, Waiter
 
 T = TypeVar("T")
 
@@ -128,7 +128,7 @@ class Session:
         self._under_way: set[int] = set()
         self._asked_anew: set[int] = set()
         self._given_up: set[int] = set()
-        self._home = Home()
+        self._home = LoopGuard()
         self._maybe_logged: set[int] = set()
         self._answer_bytes = ANSWER_BYTES_MAX
         self._window = _ROOM // ANSWER_BYTES_MAX

@@ -10,7 +10,7 @@ The collections of tokens, by what they wait for:
 - `IndexWaiters`: for everything up to an index to be applied.
 - `Questions`: for the machine to answer a query.
 
-`Home` refuses callers from outside the Trio program of the node.
+`LoopGuard` refuses callers from outside the Trio program of the node.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Token(Protocol):
     def fail(self, error: Exception) -> None: ...
 
 
-class Home:
+class LoopGuard:
     """The Trio program that an object belongs to. Only tasks of that program can wait for the
     object's answers.
 

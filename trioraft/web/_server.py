@@ -31,7 +31,7 @@ import trio
 from .._errors import ConfigError, TransportError, check_flag
 from .._types import NodeId
 from ..manager import MultiRaftManager
-from ..sessions import Home
+from ..sessions import LoopGuard
 from ..transport import Address, close_in_children
 from ._site import Request, Response, Site
 
@@ -343,7 +343,7 @@ def http_app(
     Raises:
         ConfigError: the token is too short, or an address is no URL.
     """
-    site, home = Site(manager, token=token, pages=pages), Home()
+    site, home = Site(manager, token=token, pages=pages), LoopGuard()
 
     async def app(scope: _Message, receive: _Receive, send: _Send) -> None:
         home.check("http_app")

@@ -27,7 +27,7 @@ from trioraft.group import Trouble, Waiter
 from trioraft.manager import group_report, group_rows, node_report
 from trioraft.manager._hosting import Hosting
 from trioraft.manager.admin._inquiry import Inquiries
-from trioraft.manager.admin._monitor import ANSWER_AGE_MAX, Chronicle, Lookout
+from trioraft.manager.admin._monitor import ANSWER_AGE_MAX, Chronicle, HealthMonitor
 from trioraft.observe import Announcer, Counters, PeerLiveness, RoleChanged
 from trioraft.storage import DiskCall
 from trioraft.wire import RequestKind, encode_value
@@ -288,7 +288,7 @@ async def test_thousands_of_groups_in_doubt_have_their_turn_in_time(
     hosting = SimpleNamespace(
         damaged=list, find_trouble=troubles.get, inquiries=Inquiries({}, cast(Any, None))
     )
-    lookout = Lookout(cast(Hosting, hosting), (), Announcer(Counters()))
+    lookout = HealthMonitor(cast(Hosting, hosting), (), Announcer(Counters()))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lookout.run)
         for group_id in troubles:

@@ -18,7 +18,7 @@ from tests.manager.cluster import Cluster, SimNode, eventually, running_cluster
 from trioraft.group import StateCheck
 from trioraft.manager import node_report
 from trioraft.manager.admin._checker import StateChecker
-from trioraft.manager.admin._monitor import Lookout
+from trioraft.manager.admin._monitor import HealthMonitor
 from trioraft.objects import Map
 
 SECONDS = 3
@@ -230,7 +230,7 @@ async def test_idle_groups_are_not_checked_even_with_a_warning(
             for owner, name in (
                 (StateChecker, "look"),
                 (StateCheck, "run"),
-                (Lookout, "_look_at_some"),
+                (HealthMonitor, "_look_at_some"),
             ):
                 patch.setattr(owner, name, lambda _, name=name: calls.append(name))
             await trio.sleep(30)

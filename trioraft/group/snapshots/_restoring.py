@@ -11,7 +11,7 @@ The restore decides by itself whether it succeeded, and does not depend on what 
 - if it is cancelled at any point.
 
 The file has three parts: helpers for the methods that users write for snapshots (`run_in_thread`,
-`LedView`, `Breather`), which taking a snapshot uses as well; the manifest at the end of a
+`PrefixedView`, `GilYielder`), which taking a snapshot uses as well; the manifest at the end of a
 snapshot's file (`read_manifest_of`); the restore (`restore_machine`).
 """
 
@@ -89,14 +89,14 @@ def digest_with(machine: StateMachine, view: Iterable[Any]) -> MadeDigest:
     """The digest of the state that a view shows, taken together with the view. An error that the
     digest raises is suppressed here: it is announced when replicas are compared.
     """
-    if isinstance(view, LedView) and view.digest is not None:
+    if isinstance(view, PrefixedView) and view.digest is not None:
         return view.digest  # of the same copy
     with contextlib.suppress(Exception):
         return type(machine).digest(machine) if is_compared(machine) else None
     return None
 
 
-class LedView:
+class PrefixedView:
     """A user's view of a machine's state (`StateMachine.snapshot`), preceded by records of the
     library's own.
     """
@@ -130,7 +130,7 @@ def as_exception(error: BaseException) -> Exception:
     )
 
 
-class Breather:
+class GilYielder:
     """Lets the event loop run while a thread computes.
 
     By itself, such a thread gives up the interpreter's lock every 5 ms, and each wake-up of the
@@ -347,7 +347,7 @@ class _Records(Iterator[Any]):
         return next(self._records)
 
     def _read(self) -> Iterator[Any]:
-        file, decoder, breather = self._file, SnapshotDecoder(self._file.size), Breather()
+        file, decoder, breather = self._file, SnapshotDecoder(self._file.size), GilYielder()
         offset = 0
         try:
             while offset < file.size:

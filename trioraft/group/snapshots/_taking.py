@@ -51,7 +51,7 @@ from ...wire import (
     default_compression,
 )
 from .._context import Shared
-from ._restoring import Breather, defines, refuse_generator, run_in_thread
+from ._restoring import GilYielder, defines, refuse_generator, run_in_thread
 
 
 @attrs.frozen
@@ -145,7 +145,7 @@ class Pull:
 
     This runs users' code: the view is iterated and, if it is a generator, closed, in worker threads
     only. A slice takes a moment, and longer if that code takes longer. So a cancelled caller can
-    leave a slice to itself (`stop`), and the event loop can run between records (`Breather`).
+    leave a slice to itself (`stop`), and the event loop can run between records (`GilYielder`).
 
     All methods but `stop` are for worker threads. They are called one at a time, except `close`.
     """
@@ -164,7 +164,7 @@ class Pull:
             key, at, configuration, time=time, compression=default_compression()
         )
         self._count = 0
-        self._breather = Breather()
+        self._breather = GilYielder()
         self._in_use = threading.Lock()
         self._is_stopped = self._is_closed = False
         self.is_finished = False

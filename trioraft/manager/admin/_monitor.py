@@ -2,7 +2,8 @@
 
 - **Groups in trouble.** No report may look at all groups, as there may be thousands. So a group is
   looked at only while it is *in doubt*: it has just started, it has no leader, its replicas differ,
-  or its callers wait and nothing moves. Events and groups say so (`Lookout.doubt`). A group that is
+  or its callers wait and nothing moves. Events and groups say so (`HealthMonitor.doubt`). A group
+  that is
   in doubt is looked at again and again, until it is well. All of them have had their turn within
   `ANSWER_AGE_MAX`, and so much may an answer be out of date. A group that only has a warning may
   stay like that for months, so it is checked again only while reports are being made.
@@ -235,7 +236,7 @@ class Found:
     """When that was noticed, on Trio's clock."""
 
 
-class Lookout(Instrument):
+class HealthMonitor(Instrument):
     """Finds the groups of a node that are in trouble, and collects what reports need."""
 
     def __init__(self, hosting: Hosting, busy: Collection[GroupId], announcer: Announcer) -> None:

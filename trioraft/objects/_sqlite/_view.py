@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from ..._errors import StorageError
-from ...group import Breather
+from ...group import GilYielder
 from ...wire import encode_value
 from . import _codes, _files
 from ._connection import Connection, Options, connect
@@ -100,7 +100,7 @@ class View:
         virtual = [
             name for name, sql in tables.items() if (sql or "").upper().startswith("CREATE VIRTUAL")
         ]
-        breather = Breather()
+        breather = GilYielder()
         digests = {
             name: self._digest_table(name, breather)
             for name in tables
@@ -110,7 +110,7 @@ class View:
         self.close()
         return digests
 
-    def _digest_table(self, name: str, breather: Breather) -> bytes:
+    def _digest_table(self, name: str, breather: GilYielder) -> bytes:
         # In the order of the table itself, which the planner could replace by that of an index.
         source = f"FROM {quote(name)} NOT INDEXED"
         try:
