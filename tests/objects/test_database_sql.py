@@ -147,6 +147,33 @@ def test_an_error_of_the_statement_is_a_result_and_keeps_the_batch(
     assert replica.do("add", "Cy", 3) == 1
 
 
+@pytest.mark.parametrize("level", [0, 1])
+def test_ranking_a_stale_full_text_index_is_a_result(tmp_path, level):
+    replica = start(tmp_path / "a", FAULTY, level=level)
+    replica.do("run", "INSERT INTO search (rowid, body) VALUES (1, 'cat')")
+    replica.do("run", "INSERT INTO search (search, rowid, body) VALUES ('delete', 1, 'dog')")
+    for name in ("run", "each"):
+        replica.apply(Call("add", 1, {"customer": name, "amount": 2}))
+        with pytest.raises(CommandFailedError, match="malformed"):
+            replica.do(name, "SELECT rowid FROM search('cat') ORDER BY rank")
+    assert replica.rows() == [(1, "run", 2), (2, "each", 2)]
+
+
+def test_an_index_that_disagrees_with_its_table_is_never_a_result(tmp_path):
+    script = FAULTY + "CREATE INDEX i ON orders (customer)"
+    replica = start(tmp_path / "a", script)
+    replica.do("add", "Ada", 1)
+    copy = photograph(replica.directory, tmp_path / "b") / "1.db"
+    with contextlib.closing(sqlite3.connect(copy)) as db:
+        db.execute("PRAGMA journal_mode = DELETE")
+        (page,) = db.execute("SELECT rootpage FROM sqlite_master WHERE name = 'i'").fetchone()
+    data = bytearray(copy.read_bytes())
+    data[data.index(b"\x09Ada", (page - 1) * 4096)] = 8  # the entry now refers to rowid 0
+    copy.write_bytes(data)
+    with pytest.raises(StorageError, match="damaged"):
+        start(copy.parent, script).do("each", "SELECT amount FROM orders WHERE customer = 'Ada'")
+
+
 def test_a_deferred_key_may_be_violated_for_a_while(tmp_path: Path) -> None:
     replica = start(tmp_path / "a", FAULTY)
     replica.do("run", "INSERT INTO late VALUES (5)", "INSERT INTO orders (id) VALUES (5)")

@@ -146,6 +146,7 @@ class Body:
         self.db = db
         self.outcomes = list[Outcome]()
         self.cursors = list[sqlite3.Cursor]()
+        self.has_rebuilt = self.has_shadow_rowid = False
 
     def run(self, method: Method) -> list[str]:
         """Run the statements, and return their outcomes as text."""
@@ -170,7 +171,7 @@ class Body:
 
     def _execute(self, statement: Statement) -> Any:
         # These counters show how far a failed statement got, which is not specified.
-        has_counters = not any(outcome.error for outcome in self.outcomes)
+        has_counters = not (self.has_shadow_rowid or any(each.error for each in self.outcomes))
         if statement.sql == COUNTERS and not has_counters:
             return None
         match statement.how:
@@ -188,6 +189,8 @@ class Body:
                 cursor = self.db.execute(statement.sql, statement.parameters)
                 # If a DELETE makes plain FTS5 write pending changes, that leaves a shadow rowid.
                 may_flush = statement.sql.startswith("DELETE" if self.cursors else "DELETE FROM f")
+                self.has_rebuilt |= "'rebuild'" in statement.sql
+                self.has_shadow_rowid |= may_flush and self.has_rebuilt
                 has_rowid = has_counters and not may_flush
                 return cursor.fetchall(), cursor.rowcount, cursor.lastrowid if has_rowid else 0
 

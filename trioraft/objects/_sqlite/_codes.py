@@ -1,7 +1,7 @@
 """Which errors of SQLite are the result of a command, and which are local to one replica.
 
 An error is a result only if a rule here excludes local causes. docs/databases.md lists the rules by
-result code. Three codes need evidence that `Guard` collects: FULL, CORRUPT_VTAB and CORRUPT_INDEX.
+result code. FULL and the codes for corruption need evidence that `Guard` collects.
 """
 
 from __future__ import annotations
@@ -26,6 +26,11 @@ _EXCEPT: Final = frozenset({769, sqlite3.SQLITE_LOCKED_SHAREDCACHE})  # 769 is E
 
 CORRUPT_INDEX: Final = 779
 """Python has this constant only if it was built with SQLite 3.32 or later."""
+
+OF_A_STALE_INDEX: Final = frozenset({sqlite3.SQLITE_CORRUPT_VTAB, sqlite3.SQLITE_CORRUPT})
+"""What a full-text index raises if it disagrees with its external content. ``ORDER BY rank`` runs
+a nested statement, which loses the extended code.
+"""
 
 
 def code_of(error: BaseException) -> int:
@@ -73,8 +78,8 @@ def check_virtual_tables(db: Connection, schema: Schema) -> None:
             _check(found)
 
 
-def check_pages(db: Connection) -> None:
-    """Verify the structure of the file.
+def check_pages(db: Connection, *, with_indexes: bool = False) -> None:
+    """Verify the structure of the file, and optionally that indexes agree with their tables.
 
     Raises:
         sqlite3.DatabaseError: it is corrupt.
@@ -82,7 +87,9 @@ def check_pages(db: Connection) -> None:
     # A constraint that compares with the present time held when its command ran.
     db.run("PRAGMA ignore_check_constraints = ON")
     try:
-        findings = db.run("PRAGMA main.quick_check").fetchall()
+        findings = db.run(
+            f"PRAGMA main.{'integrity' if with_indexes else 'quick'}_check"
+        ).fetchall()
     finally:
         db.run("PRAGMA ignore_check_constraints = OFF")
     for (found,) in findings:

@@ -225,7 +225,7 @@ class Guard(Rules):
             return None
         if not self.db.in_transaction:
             return sqlite3.IntegrityError(ROLLED_BACK)
-        return self.find_fault()
+        return self.find_fatal() or self.find_fault()
 
     def find_fault(self) -> Exception | None:
         if self._is_dirty:
@@ -262,7 +262,7 @@ class Guard(Rules):
         code = _codes.code_of(error)
         if (
             (code == sqlite3.SQLITE_FULL and self.is_in_memory)
-            or (code == sqlite3.SQLITE_CORRUPT_VTAB and self._has_external_content())
+            or (code in _codes.OF_A_STALE_INDEX and self._has_external_content())
             or (code == _codes.CORRUPT_INDEX and self._has_moving_index())
         ):
             self._excused.append(error)
@@ -279,6 +279,13 @@ class Guard(Rules):
     def saw_full(self) -> bool:
         """Whether that error is SQLITE_FULL."""
         return self._local is not None and _codes.code_of(self._local) == sqlite3.SQLITE_FULL
+
+    def find_fatal(self) -> sqlite3.Error | None:
+        """Return the excused error after which SQLite rejects all writes until a rollback."""
+        for error in self._excused:
+            if isinstance(error, sqlite3.Error) and _codes.code_of(error) == sqlite3.SQLITE_CORRUPT:
+                return error
+        return None
 
     def _has_external_content(self) -> bool:
         return _codes.has_external_content(self.schema)
@@ -314,7 +321,9 @@ class Guard(Rules):
         if not self._excused:
             return
         codes = {*map(_codes.code_of, self._excused)}
-        if sqlite3.SQLITE_CORRUPT_VTAB in codes:
+        if sqlite3.SQLITE_CORRUPT in codes:
+            _codes.check_pages(self.db, with_indexes=True)
+        if codes & _codes.OF_A_STALE_INDEX:
             self.is_spent = True
             _codes.check_virtual_tables(self.db, Schema(self.db))
         if _codes.CORRUPT_INDEX in codes:

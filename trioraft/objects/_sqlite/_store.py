@@ -331,7 +331,7 @@ class Database:
         fault: Exception | None = None
         if not db.in_transaction:
             fault = sqlite3.IntegrityError(ROLLED_BACK)
-        else:
+        elif (fault := self.guard.find_fatal()) is None:
             try:
                 self._release(keep=keep)
             except sqlite3.Error as error:
