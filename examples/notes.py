@@ -1,4 +1,4 @@
-"""Notes that three nodes keep. ``docs/recovery.md`` loses two of them.
+"""Notes that three nodes keep. ``docs/backup.md`` loses two of them.
 
     python notes.py 1                   runs node 1 until Ctrl-C
     python notes.py 1 "buy milk"        adds a note by way of node 1, prints all notes, and ends

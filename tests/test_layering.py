@@ -21,7 +21,7 @@ BELOW_GROUPS = {"core", "wire", "observe", "storage", "transport", "sessions"}
 BELOW_NODES = BELOW_GROUPS | {"group", "replicated", "objects", "client"}
 
 # Which floors each floor may import, beside itself and the ground.
-# `docs/design.md` draws the same picture.
+# `docs/architecture.md` draws the same picture.
 FLOORS: dict[str, set[str]] = {
     "core": set(),
     "wire": {"core"},

@@ -48,14 +48,14 @@ PAGES = {path.name: path for path in (ROOT / "README.md", *sorted(DOCS.glob("*.m
 ELSEWHERE = {
     "README.md": "test_readme.py",
     "other_programs.md": "bridge/test_page.py",
-    "recovery.md": "examples/test_recovery_drill.py",
+    "backup.md": "examples/test_recovery_drill.py",
     "testing.md": "testing/test_guide.py",
     "troubleshooting.md": "manager/admin/test_troubleshooting.py",
 }
 """Pages whose programs another test runs, all of them."""
 
 NO_CODE = {"", "include", "text", "toctree", "toml"}
-CODE = {"python", "doctest", "example", "sh", "console", "sql", "yaml"}
+CODE = {"python", "pycon", "example", "sh", "console", "sql", "yaml"}
 
 BLOCK = re.compile(
     r"^(?P<indent> *)```(?:\{code-block\} )?\{?(?P<kind>[\w-]*)\}?[^\n]*\n"
@@ -175,14 +175,14 @@ async def test_why() -> None:
     assert sum(local.call(local.object.sell) for _ in range(110)) == 100
 
 
-async def test_five_minutes(tmp_path: Path) -> None:
+async def test_quickstart(tmp_path: Path) -> None:
     """Three nodes with certificates on real sockets."""
     mint, ports = Mint(tmp_path), dict(enumerate(free_ports(3), 1))
     send, receive = trio.open_memory_channel[int](3)
 
     async def start(node_id: int) -> None:
         await run(
-            "five_minutes.md",
+            "quickstart.md",
             {
                 "trio": trio,
                 "open_manager": trioraft.open_manager,
@@ -209,7 +209,7 @@ async def test_five_minutes(tmp_path: Path) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_guide(autojump_clock: trio.testing.MockClock) -> None:
+async def test_groups(autojump_clock: trio.testing.MockClock) -> None:
     async with nodes(1, 2, 3, 4, 5) as (managers, _):
         for node_id, manager in managers.items():
             if node_id in (2, 3):
@@ -218,7 +218,7 @@ async def test_guide(autojump_clock: trio.testing.MockClock) -> None:
                 await manager.add_group(7, Counter(), join=True)
         names = {"trio": trio, "manager": managers[1], "Counter": Counter}
         names = await run(
-            "guide.md",
+            "groups.md",
             names,
             ("leadership(2)", "leadership(4)"),  # node 2 may lead already
             beside=partial(trio.sleep, 3),  # the new leader needs a moment
@@ -244,7 +244,7 @@ async def test_clients(autojump_clock: trio.testing.MockClock) -> None:
             assert names["clients"]["report"] == trioraft.Rights({"query"})
 
 
-async def test_state_machine(autojump_clock: trio.testing.MockClock) -> None:
+async def test_state_machines(autojump_clock: trio.testing.MockClock) -> None:
     class Total(trioraft.StateMachine):
         total = 0
 
@@ -259,22 +259,22 @@ async def test_state_machine(autojump_clock: trio.testing.MockClock) -> None:
         names["index_somewhere"] = lambda _index, command: seen.append(command)
         for command in (3, 4):
             await group.propose(command)
-        await run("state_machine.md", names)
+        await run("state_machines.md", names)
         assert seen == [3, 4]
 
 
-async def test_databases(tmp_path: Path) -> None:
+async def test_sqlite(tmp_path: Path) -> None:
     config = trioraft.MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.1)
     options = node(1, trioraft.MemoryNetwork())
     options["storage"] = trioraft.WalStorage(trioraft.StorageConfig(base_dir=tmp_path / "node"))
     async with trioraft.open_manager(**options, config=config) as manager:
         with trio.fail_after(60):
             names = {"trioraft": trioraft, "manager": manager, "tmp_path": tmp_path / "local"}
-            names = await run("databases.md", names, ("{1, 2, 3}", "{1}"), seconds=60)
+            names = await run("sqlite.md", names, ("{1, 2, 3}", "{1}"), seconds=60)
             assert await names["orders"].total("Ada") == 5
 
 
-async def test_objects(
+async def test_builtin_types(
     autojump_clock: trio.testing.MockClock, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The programs of the page use groups 7 to 9 for several objects."""
@@ -318,7 +318,7 @@ async def test_objects(
                 await names["users"].put("admin/bob", len(done))
 
         names = await run(
-            "objects.md",
+            "builtin_types.md",
             names,
             ("{1, 2, 3}", "{1}"),
             ("group(7, lock", "group(17, lock"),
@@ -335,13 +335,13 @@ async def test_objects(
         assert await thermometer.wait_above(30) == 30.5
 
 
-async def test_commands(autojump_clock: trio.testing.MockClock) -> None:
+async def test_cli(autojump_clock: trio.testing.MockClock) -> None:
     names = {"trioraft": trioraft, "node": node(1, trioraft.MemoryNetwork())}
-    names = await run("commands.md", names, ("    ...,\n", "    **node,\n"))
+    names = await run("cli.md", names, ("    ...,\n", "    **node,\n"))
     assert isinstance(names["manager"], trioraft.MultiRaftManager)
 
 
-async def test_operating(
+async def test_monitoring(
     autojump_clock: trio.testing.MockClock, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with nodes() as (managers, network):
@@ -350,7 +350,7 @@ async def test_operating(
         names = {"trioraft": trioraft, "Starlette": Starlette, "Mount": Mount}
         names |= {"group": group, "node": node(2, network)}
         names = await run(
-            "operating.md", names, ("open_manager(...)", "open_manager(**node)"), (":8001", ":0")
+            "monitoring.md", names, ("open_manager(...)", "open_manager(**node)"), (":8001", ":0")
         )
         assert capsys.readouterr().out == "None\n"
         assert isinstance(names["app"], Starlette)
@@ -375,14 +375,14 @@ async def test_placement(autojump_clock: trio.testing.MockClock) -> None:
         assert isinstance(names["jobs"], trioraft.Replicated)
 
 
-async def test_tls() -> None:
-    names = await run("tls.md", {"trioraft": trioraft})
+async def test_deployment() -> None:
+    names = await run("deployment.md", {"trioraft": trioraft})
     assert isinstance(names["tls"], trioraft.TlsConfig)
 
 
 @pytest.mark.parametrize(
     ("page", "suite"),
-    [("storage_of_your_own.md", StorageSuite), ("transport_of_your_own.md", TransportSuite)],
+    [("custom_storage.md", StorageSuite), ("custom_transport.md", TransportSuite)],
 )
 async def test_parts_of_your_own(page: str, suite: type) -> None:
     """What the classes of these pages define is what the suites call."""
@@ -394,7 +394,7 @@ async def test_parts_of_your_own(page: str, suite: type) -> None:
 
 def test_each_page_has_a_test() -> None:
     here = {name.removeprefix("test_") + ".md" for name in globals() if name.startswith("test_")}
-    here |= {"storage_of_your_own.md", "transport_of_your_own.md"}
+    here |= {"custom_storage.md", "custom_transport.md"}
     assert set(pages_with("python")) - here - set(ELSEWHERE) == set(), "run these pages here"
     for page, test in ELSEWHERE.items():
         assert page in (ROOT / "tests" / test).read_text(), f"tests/{test} runs {page} no more"
@@ -403,13 +403,13 @@ def test_each_page_has_a_test() -> None:
 # --- everything else ------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("page", pages_with("doctest"))
+@pytest.mark.parametrize("page", pages_with("pycon"))
 def test_examples_with_prompts(page: str) -> None:
     text = "".join(
         "\n" * (block.line - before) + block.code
         for before, block in zip(
-            [0, *(block.line + block.code.count("\n") for block in blocks(page, "doctest"))],
-            blocks(page, "doctest"),
+            [0, *(block.line + block.code.count("\n") for block in blocks(page, "pycon"))],
+            blocks(page, "pycon"),
             strict=False,
         )
     )
@@ -478,7 +478,7 @@ def test_commands_can_be_given(page: str) -> None:
 
 
 def test_the_statement_that_checks_a_token() -> None:
-    [block] = blocks("objects.md", "sql")
+    [block] = blocks("builtin_types.md", "sql")
     with contextlib.closing(sqlite3.connect(":memory:")) as database:
         database.execute("CREATE TABLE report (id, text, token)")
         database.execute("INSERT INTO report VALUES (1, '', 0)")
@@ -490,8 +490,8 @@ def test_the_statement_that_checks_a_token() -> None:
 
 
 def test_alerts_use_the_metrics_of_their_page() -> None:
-    documented = set(re.findall(r"`(trioraft_\w+)", PAGES["operating.md"].read_text()))
-    [block] = blocks("operating.md", "yaml")
+    documented = set(re.findall(r"`(trioraft_\w+)", PAGES["monitoring.md"].read_text()))
+    [block] = blocks("monitoring.md", "yaml")
     for alert in yaml.safe_load(block.code):
         assert set(re.findall(r"trioraft_\w+", alert["expr"])) <= documented
 

@@ -234,7 +234,7 @@ def test_each_promise_can_be_refuted(promise: str) -> None:
 
 
 def test_the_page_on_reliability_names_tests_that_exist() -> None:
-    page = (TESTS.parent / "docs" / "reliability.md").read_text(encoding="utf-8")
+    page = (TESTS.parent / "docs" / "development.md").read_text(encoding="utf-8")
     shown = re.findall(r"`(\S+\.py)::(\S+)`", page)
     assert len(shown) > 20
     assert [each for each in shown if each[1] not in function_names().get(each[0], ())] == []

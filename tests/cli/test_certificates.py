@@ -110,7 +110,7 @@ def _check_with(python: str, tls: TlsConfig) -> None:
 
 
 def test_the_commands_of_the_manual(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    manual = Path(__file__).parents[2] / "docs" / "tls.md"
+    manual = Path(__file__).parents[2] / "docs" / "deployment.md"
     monkeypatch.chdir(tmp_path)
     commands = re.findall("^(trioraft|cat) (.+)$", manual.read_text(), re.MULTILINE)
     assert len(commands) == 10

@@ -268,7 +268,7 @@ def test_it_runs_as_a_module_and_its_output_may_be_cut_off(tmp_path: Path) -> No
 
 
 def test_the_documentation_names_every_field(tmp_path: Path) -> None:
-    text = (Path(__file__).parent.parent.parent / "docs/tools.md").read_text()
+    text = (Path(__file__).parent.parent.parent / "docs/cli.md").read_text()
     rich = make_rich_directory(tmp_path / "node")
     other = make_node(tmp_path / "other", 2, made_of((1, 3)))
     documents = [

@@ -15,7 +15,7 @@ import pytest
 from ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs" / "from_pysyncobj.md").read_text()
+PAGE = (ROOT / "docs" / "pysyncobj.md").read_text()
 NOT_FOR_USERS = {"conf", "encryptor"}
 
 

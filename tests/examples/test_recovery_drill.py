@@ -14,8 +14,8 @@ import pytest
 from ports import free_ports, is_free
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "recovery.md").read_text()
-BLOCKS = dict(re.findall(r"```\{code-block\} \w+\n:name: ([\w-]+)\n\n(.*?)```", PAGE, re.DOTALL))
+PAGE = (ROOT / "docs" / "backup.md").read_text()
+BLOCKS = dict(re.findall(r"<!-- name: ([\w-]+) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL))
 
 UNTIL_UP = "until trioraft status > /dev/null 2>&1; do sleep 0.1; done"
 """The reader of the page types more slowly than a node starts."""

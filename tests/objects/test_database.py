@@ -421,8 +421,8 @@ def test_what_a_command_sees_of_the_time(replica: Replica) -> None:
 
 
 def test_the_class_of_the_documentation(tmp_path: Path) -> None:
-    page = (Path(__file__).parents[2] / "docs" / "databases.md").read_text()
-    code = page.partition(":name: orders\n")[2].partition("```")[0]
+    page = (Path(__file__).parents[2] / "docs" / "sqlite.md").read_text()
+    code = page.partition("<!-- name: orders -->\n```python\n")[2].partition("```")[0]
     names: dict[str, Any] = {}
     exec(code, names)  # the page shows what works
     replica = Replica(tmp_path / "orders", names["Orders"])

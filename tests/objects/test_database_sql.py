@@ -280,7 +280,7 @@ def test_corruption_is_never_a_result(tmp_path: Path, level: int, name: str, par
 
 
 def test_the_documentation_has_a_rule_for_each_result_code() -> None:
-    table = (ROOT / "docs" / "databases.md").read_text().partition("| result code |")[2]
+    table = (ROOT / "docs" / "sqlite.md").read_text().partition("| result code |")[2]
     primary = [
         "ERROR",
         "INTERNAL",

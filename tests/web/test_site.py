@@ -18,7 +18,7 @@ from tests.web.kit import ask, open_node, value_of
 from trioraft.web._site import COUNTERS, STREAMS_MAX, EventStream, Request, Site
 
 TOKEN = "a token of the test"
-DOCS = Path(__file__).parents[2] / "docs" / "operating.md"
+DOCS = Path(__file__).parents[2] / "docs" / "monitoring.md"
 
 
 async def test_what_there_is(autojump_clock: trio.testing.MockClock) -> None:

@@ -19,7 +19,7 @@ and after the directories of nodes::
 
 With ``--json``, each command prints one JSON document. ``python -m trioraft`` is the same command.
 
-Three commands are for the way back (``docs/recovery.md``):
+Three commands are for the way back (``docs/backup.md``):
 
     trioraft recover DIR --as-only-voter      goes on with one node when a majority is lost
     trioraft backup ADDRESS FILE              copies groups of a running cluster
@@ -37,7 +37,7 @@ codes. `_arguments` parses what users type, `_output` has the functions with whi
 print, and `_pem` edits certificate files. Each other file is about some of the commands: `_node`
 about those that ask running nodes, `_backup` about ``backup`` and ``restore``, and `_inspect`,
 `_fsck`, `_recover` and `_certificates` about those of their names.
-``docs/commands.md``, ``docs/tools.md``, ``docs/tls.md`` and ``docs/recovery.md`` are the manuals.
+``docs/cli.md``, ``docs/cli.md``, ``docs/deployment.md`` and ``docs/backup.md`` are the manuals.
 """
 
 from ._main import main as main

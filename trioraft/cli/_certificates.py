@@ -1,5 +1,5 @@
 """``trioraft certificates``: a private authority, and the certificates that it signs for nodes and
-clients. ``docs/tls.md`` is the manual.
+clients. ``docs/deployment.md`` is the manual.
 
 - The authority is two files of a directory: ``authority.pem`` and ``authority.key``. Each node and
   each client gets a directory of its own with the three files that `TlsConfig` names.

@@ -2,7 +2,7 @@
 
 The parts, in this order:
 
-- The report as a document. ``docs/tools.md`` promises its fields; fields are only ever added.
+- The report as a document. ``docs/cli.md`` promises its fields; fields are only ever added.
 - The report as text: for the whole node, or for one group in detail. The functions make the lines
   from the top of the output to its end.
 """

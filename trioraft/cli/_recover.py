@@ -526,7 +526,7 @@ async def make_joining(report: DirectoryReport, targets: Mapping[NodeId, str]) -
     if not keys:
         raise RefusedError(
             "nothing was changed: a group that has its majority takes in a new node as it is, see"
-            " docs/recovery.md#replace-a-lost-disk. Directories are made here for groups that were"
+            " docs/backup.md#replace-a-lost-disk. Directories are made here for groups that were"
             f" begun anew, and {report.base_dir} has none. Only where a majority is lost for good,"
             " --as-only-voter begins them anew"
         )

@@ -360,7 +360,7 @@ class EventStream:
 # --- metrics --------------------------------------------------------------------------------------
 
 # The number of series depends on the number of nodes, and not on the number of groups. Names and
-# units follow the conventions of Prometheus. `docs/operating.md` says what each metric means, and
+# units follow the conventions of Prometheus. `docs/monitoring.md` says what each metric means, and
 # which alerts are worth having.
 
 COUNTERS: Final = {

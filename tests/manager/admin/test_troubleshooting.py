@@ -26,9 +26,7 @@ from trioraft.storage import SimulatedDisk
 
 PAGE = Path(__file__).parents[3] / "docs" / "troubleshooting.md"
 RECIPES = dict(
-    re.findall(
-        r"```\{code-block\} python\n:name: ([\w-]+)\n\n(.*?)```", PAGE.read_text(), re.DOTALL
-    )
+    re.findall(r"<!-- name: ([\w-]+) -->\n```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
 )
 
 

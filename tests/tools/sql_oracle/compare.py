@@ -34,7 +34,7 @@ class Difference(BaseException):
 
     @property
     def may_come_from_triggers(self) -> bool:
-        """Whether docs/databases.md lists it among the effects of the guard's triggers."""
+        """Whether docs/sqlite.md lists it among the effects of the guard's triggers."""
         if self.kind != "a result differs":
             return False
         sql, outcomes = self.where.sql, self.sides.values()

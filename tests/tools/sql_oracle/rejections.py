@@ -1,6 +1,6 @@
 """The statements that a replica may reject although plain SQLite runs them.
 
-Each entry is a rule of ``docs/databases.md``. A rejection is accepted only if its message names the
+Each entry is a rule of ``docs/sqlite.md``. A rejection is accepted only if its message names the
 rule's subject, and the oracle finds that the rule applies to this statement. So a replica that
 rejects too much fails the test, too.
 """

@@ -114,7 +114,7 @@ class Proxies:
 
     def forget(self, node: int) -> None:
         """Keep nothing of what the last process of a node got. The next process would take its
-        requests for new ones (docs/caveats.md, "A recorded forward").
+        requests for new ones (docs/guarantees.md, "A recorded forward").
         """
         self._kept[node].clear()
 

@@ -4,7 +4,7 @@
 is wrong, the worst first, each with the next step. The numbers follow. `group_rows` lists groups,
 and `group_report` describes one. `why_not_live` and `why_not_ready` answer health checks.
 
-Fields may be added. `REPORT_VERSION` changes when others do. `docs/operating.md` has them all.
+Fields may be added. `REPORT_VERSION` changes when others do. `docs/monitoring.md` has them all.
 
 A report looks at no group that is well, except for those that are listed (`_monitor`). Times are in
 seconds, sizes in bytes. What is endless or not known is null.
@@ -276,7 +276,7 @@ def _problems(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> Ite
         title = f"Node {me} hears no other node"
         text = (
             "look at its network, or start the others. If their disks are lost for good,"
-            " docs/recovery.md has the way back"
+            " docs/backup.md has the way back"
         )
         yield _problem("alone", title, text, is_failure=True)
     yield from _group_problems(manager, "groups-stuck")

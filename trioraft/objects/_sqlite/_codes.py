@@ -1,6 +1,6 @@
 """Which errors of SQLite are the result of a command, and which are local to one replica.
 
-An error is a result only if a rule here excludes local causes. docs/databases.md lists the rules by
+An error is a result only if a rule here excludes local causes. docs/sqlite.md lists the rules by
 result code. FULL and the codes for corruption need evidence that `Guard` collects.
 """
 

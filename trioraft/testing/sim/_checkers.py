@@ -470,7 +470,7 @@ class TimeNeverFalls(Checker):
 
 class ApplyOnce(Checker):
     """Within one life each committed entry is applied once, in order, without gaps, and only when
-    it is durable on this replica's disk (``docs/design.md``, "The way of a proposal").
+    it is durable on this replica's disk (``docs/architecture.md``, "The way of a proposal").
 
     A snapshot counts as all entries up to it, and never leads back.
     """

@@ -226,7 +226,7 @@ class ConfigurationsFollow(Checker):
     common.
 
     A new member has the position of the entry that added it as its replica number, so no number is
-    ever used twice (``docs/design.md``, "Who is who").
+    ever used twice (``docs/architecture.md``, "Who is who").
     """
 
     name = "configurations-follow"
