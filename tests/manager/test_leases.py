@@ -87,7 +87,7 @@ async def test_a_process_that_was_stopped_notices_before_it_answers(
             lease, rounds = group._core.lease_until, group._core.rounds
             machine.clock = autojump_clock
             assert await propose_until_done(lambda: group.read("count", level="lease")) == 1
-            assert group._context.now() > lease
+            assert group._host.now() > lease
             assert group._core.rounds > rounds or not group.is_leader, (
                 "the answer was given by a lease that was over"
             )

@@ -532,7 +532,7 @@ REPLAY = """
 import ast, sys
 from trioraft import ApplyContext
 from trioraft.objects import ReplicatedDatabase, command
-from trioraft.replicated._methods import Call
+from trioraft.objects import Call
 directory, first, second, log = ast.literal_eval(sys.stdin.read())
 class Shop(ReplicatedDatabase):
     schema = {1: first, 2: second}

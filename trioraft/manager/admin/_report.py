@@ -50,7 +50,7 @@ _PASSING: Final = 3.0
 
 def node_report(manager: MultiRaftManager) -> Report:
     """Describe a node: is all well, what is wrong, and how it does."""
-    lookout, hosting, storage = manager.admin._monitor, manager._hosting, manager._storage
+    lookout, hosting, storage = manager._lookout, manager._hosting, manager._storage
     hosting.checker.look()
     lookout.watch()
     peers = manager._peers.status(manager._clock.now())
@@ -113,7 +113,7 @@ def group_rows(
         troubled: only those that are in trouble, as of some seconds ago (`ANSWER_AGE_MAX`).
         after: only groups with a higher id: the last one of the page before.
     """
-    known, recovered = manager.admin._monitor.troubled, manager._storage.recovered
+    known, recovered = manager._lookout.troubled, manager._storage.recovered
     following = sorted(
         group_id for group_id in (known if troubled else recovered) if group_id > after
     )
@@ -203,7 +203,7 @@ def _trouble(
         text = None if failure is None else f"the group cannot be opened: {explain(failure)}"
     if trouble is None:
         return None
-    known = manager.admin._monitor.troubled.get(group_id)
+    known = manager._lookout.troubled.get(group_id)
     return {
         "kind": trouble.value,
         "text": text,
@@ -214,7 +214,7 @@ def _trouble(
 
 def chronicle_of(manager: MultiRaftManager) -> Chronicle:
     """Return the latest events of a node."""
-    return manager.admin._monitor.chronicle
+    return manager._lookout.chronicle
 
 
 def why_not_live(manager: MultiRaftManager) -> str | None:
@@ -331,7 +331,7 @@ def _group_problems(manager: MultiRaftManager, kind: str) -> Iterator[Report]:
     troubles = [trouble for trouble in Trouble if _kind_of(trouble) == kind]
     found = {
         group_id: found.since
-        for group_id, found in manager.admin._monitor.troubled.items()
+        for group_id, found in manager._lookout.troubled.items()
         if found.trouble in troubles
     }
     # Some may be well by now, which the next look at them will notice.
@@ -407,7 +407,7 @@ def _describe_disk(node_id: NodeId, state: str) -> tuple[str, str]:
 
 
 def _nodes(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> list[Report]:
-    leading, addresses = manager.admin._monitor.leading, manager.addresses
+    leading, addresses = manager._lookout.leading, manager.addresses
     own = {"is_live": _disk_state(manager) != "failed", "silence": 0.0, "round_trip": 0.0}
     rows: dict[NodeId, Report] = {manager.node_id: own}
     for node_id, peer in peers.items():
@@ -422,7 +422,7 @@ def _nodes(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> list[R
             "is_this": node_id == manager.node_id,
             **row,
             "leads": leading[node_id],
-            "behind": manager.admin._monitor.behind.get(node_id, 0),
+            "behind": manager._lookout.behind.get(node_id, 0),
             "address": addresses.get(node_id),
             **_software(manager, node_id),
         }
