@@ -27,7 +27,7 @@ import pytest
 import trio
 from hypothesis import HealthCheck, settings
 
-from tests.clocks import thread_clock as thread_clock
+from tests.clocks import thread_clock  # noqa: F401  # a fixture
 
 TIME_LIMIT = 120.0
 """Seconds of real time that a test may take, unless marked ``@pytest.mark.time_limit(seconds)``."""
