@@ -32,7 +32,7 @@ from trioraft import (
 )
 from trioraft.client import connect_node
 from trioraft.transport import Credentials, RpcServer, open_stream, parse_address
-from trioraft.transport._connection import CONTROL, introduce
+from trioraft.transport._handshake import CONTROL, introduce
 
 from .cluster import Journal
 

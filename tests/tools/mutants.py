@@ -783,7 +783,7 @@ MUTANTS: Final = (
     Mutant(
         "another-cluster-is-let-in",
         "a node of a test cluster at an old address takes part in the real one",
-        "transport/_connection.py",
+        "transport/_handshake.py",
         "    if hello.cluster_id != me.cluster_id:\n",
         "    if False:\n",
     ),
