@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import pytest
-from addresses import Address, AddressError, make_address, number_nodes, parse_address
+from kv_node.addresses import Address, AddressError, make_address, number_nodes, parse_address
 
 A, B, C = "127.0.0.1:5001", "127.0.0.1:5002", "127.0.0.1:5003"
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import attrs
 import pytest
-from audit import Findings, Held, ReplicaCopy, audit
-from ledger import Ledger, Write
+from launcher.audit import Findings, Held, ReplicaCopy, audit
+from launcher.ledger import Ledger, Write
 
 
 @attrs.define

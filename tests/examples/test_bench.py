@@ -11,28 +11,24 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-import bench
-import bench_clients
-import bench_groups
-import bench_tls
-import bench_years
 import pytest
-from bench_child import Child, NodeDirectory, killed_after
-from bench_load import SteadyLoad
-from bench_machines import RECORD_BYTES, CountingMachine, GeneratedMachine, RingMachine
-from bench_nodes import BenchNodes
-from bench_peers import Missing
-from bench_probe import Gap
-from bench_remote import put_request
-from log_limits import LogLimits
-from ports import free_ports
+from benchmarks import cli, clients, groups, tls, years
+from benchmarks.child import Child, NodeDirectory, killed_after
+from benchmarks.load import SteadyLoad
+from benchmarks.nodes import BenchNodes
+from benchmarks.peers import Missing
+from benchmarks.probe import Gap
+from benchmarks.remote_clients import put_request
+from benchmarks.state_machines import RECORD_BYTES, CountingMachine, GeneratedMachine, RingMachine
+from kv_node.log_limits import LogLimits
+from launcher.ports import free_ports
 
 from trioraft import ApplyContext, BusyError, StateMachine
 from trioraft._types import GroupKey
 from trioraft.core import Entry, EntryKind
 from trioraft.wire import decode_value, encode_value, seal
 
-BENCH = str(Path(bench.__file__).resolve())
+BENCH = str(Path(__file__).resolve().parents[2] / "examples" / "bench.py")
 
 
 def apply(machine: StateMachine, index: int, command: bytes) -> Any:
@@ -94,24 +90,24 @@ def test_a_generated_state_is_as_large_as_it_says_and_checked_when_it_comes_back
 
 
 def test_only_millions_of_proposals_run_with_the_settings_of_the_library() -> None:
-    assert bench_years.limits_for(5_000_000) == LogLimits()
-    small = bench_years.limits_for(200_000)
+    assert years.limits_for(5_000_000) == LogLimits()
+    small = years.limits_for(200_000)
     assert (small.snapshot_entries, small.log_file_size) == (20_000, 3_520_000)
 
 
 def test_a_proposal_of_the_years_takes_no_more_than_the_bound_says() -> None:
-    payload = encode_value(bytes(bench_years.COMMAND_BYTES))
+    payload = encode_value(bytes(years.COMMAND_BYTES))
     assert (
         len(seal(GroupKey(1), Entry(1 << 40, 1 << 20, EntryKind.COMMAND, payload)))
-        <= bench_years.ENTRY_BYTES_MAX
+        <= years.ENTRY_BYTES_MAX
     )
-    assert len(payload) <= bench_years.SLOT_BYTES_MAX
+    assert len(payload) <= years.SLOT_BYTES_MAX
 
 
 def test_what_happens_near_a_roll_over_is_told_apart() -> None:
     noticed = [(9.0, 0.1), (9.9, 0.2), (10.5, 0.3), (11.4, 0.5), (11.6, 0.4), (20.0, 12.0)]
-    assert bench_groups._split(noticed, [10.0]) == ([0.2, 0.3, 0.5, 12.0], [0.1, 0.4])
-    assert bench_groups._split(noticed, []) == ([], [0.1, 0.2, 0.3, 0.5, 0.4, 12.0])
+    assert groups._split(noticed, [10.0]) == ([0.2, 0.3, 0.5, 12.0], [0.1, 0.4])
+    assert groups._split(noticed, []) == ([], [0.1, 0.2, 0.3, 0.5, 0.4, 12.0])
 
 
 def test_a_gap_is_the_longest_time_without_a_count_also_while_it_lasts() -> None:
@@ -170,7 +166,7 @@ def test_the_benchmark_refuses_what_cannot_be(
     arguments: list[str], text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as caught:
-        bench.parse_arguments(arguments)
+        cli.parse_arguments(arguments)
     assert caught.value.code == 2
     assert text in capsys.readouterr().err
 
@@ -188,7 +184,7 @@ def run(*arguments: str) -> dict[str, Any]:
 
 @pytest.mark.processes
 def test_a_process_tells_what_it_has_in_memory() -> None:
-    with Child("bench_floor.py", "--file", "/dev/null") as child:
+    with Child("benchmarks.baseline", "--file", "/dev/null") as child:
         child.answer()
         child.forget_peak()
         memory = child.memory()
@@ -235,17 +231,17 @@ def test_a_tiny_run_of_years(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_a_tiny_run_of_groups(tmp_path: Path) -> None:
     result = run("--scenario", "groups", "--groups", "50", "--data-dir", str(tmp_path))
-    assert (result["roll_overs"] >= bench_groups.ROLL_OVERS, result["errors"]) == (True, 0)
+    assert (result["roll_overs"] >= groups.ROLL_OVERS, result["errors"]) == (True, 0)
     assert result["longest_proposal_ms"]["at_roll_overs"] > 0
-    assert result["log_files"] < bench_groups.ROLL_OVERS
+    assert result["log_files"] < groups.ROLL_OVERS
     assert result["restart"]["first_proposal_seconds"] > result["restart"]["serving_seconds"] > 0
 
 
 @pytest.mark.processes
 @pytest.mark.slow
 def test_a_tiny_run_of_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench_tls, "ROUNDS", 1)
-    result = bench_tls.run_tls(1, tmp_path)
+    monkeypatch.setattr(tls, "ROUNDS", 1)
+    result = tls.run_tls(1, tmp_path)
     assert result["errors"] == 0
     assert result["ratio"] == pytest.approx(
         result["tls_per_second"] / result["plain_per_second"], abs=0.01
@@ -255,9 +251,9 @@ def test_a_tiny_run_of_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.processes
 @pytest.mark.slow
 def test_a_tiny_run_of_clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench_clients, "ROUNDS", 1)
-    monkeypatch.setattr(bench_clients, "find_etcd", _find_nothing)
-    result = bench_clients.run_clients(1, tmp_path)
+    monkeypatch.setattr(clients, "ROUNDS", 1)
+    monkeypatch.setattr(clients, "find_etcd", _find_nothing)
+    result = clients.run_clients(1, tmp_path)
     inside, outside = (result["per_second"][name] for name in ("inside", "outside"))
     assert result["ratio"]["outside_to_inside"]["median"] == pytest.approx(
         outside["median"] / inside["median"], abs=0.01

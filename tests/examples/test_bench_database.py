@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import trio
-from bench_database import measure
+from benchmarks.database import measure
 
 
 async def test_each_object_answers() -> None:

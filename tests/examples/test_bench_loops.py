@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import bench_loops
 import pytest
+from benchmarks import loops
 
 
 @pytest.mark.processes
 @pytest.mark.slow
 def test_each_way_has_its_figures(capsys: pytest.CaptureFixture[str]) -> None:
-    bench_loops.main(["--rounds", "1", "--seconds", "0.01"])
+    loops.main(["--rounds", "1", "--seconds", "0.01"])
     rows = [line.split("|")[1:-1] for line in capsys.readouterr().out.splitlines() if line]
     assert [row[0].strip() for row in rows if row[1].strip()[:1].isdigit()] == [
         "",
-        *bench_loops.ECHOES,
+        *loops.ECHOES,
         "",
-        *bench_loops.CLIENTS,
+        *loops.CLIENTS,
     ]
     assert {len(row) for row in rows} == {7}

@@ -11,13 +11,10 @@ from typing import Any
 from xml.etree import ElementTree as ET
 
 import attrs
-import bench
-import bench_peers
-import bench_scale
-import bench_throughput
 import pytest
-from bench_page import PARTS, Page
-from bench_servers import Connection, EtcdConnection, NatsConnection
+from benchmarks import cli, peers, scale, throughput
+from benchmarks.page import PARTS, Page
+from benchmarks.servers import Connection, EtcdConnection, NatsConnection
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -122,7 +119,7 @@ def test_a_server_that_goes_away_is_an_error(nats: Server) -> None:
 
 def system(name: str, *, is_synced: bool) -> dict[str, Any]:
     load = {"per_second": 1234.5, "p50_ms": 1.234, "p99_ms": 123.4, "errors": 0, "client_cores": 1}
-    loads = {each.name: load for each in bench_throughput.LOADS}
+    loads = {each.name: load for each in throughput.LOADS}
     return {
         "name": name,
         "version": "1.2",
@@ -162,7 +159,7 @@ def test_a_page_without_a_place_is_refused_before_anything_is_measured(tmp_path:
     path = tmp_path / "page.md"
     path.write_text("<!-- systems -->")
     with pytest.raises(SystemExit, match="has no place for"):
-        bench_peers.run_peers(1, 10, tmp_path, path)
+        peers.run_peers(1, 10, tmp_path, path)
 
 
 def test_the_page_of_the_documentation_has_all_places() -> None:
@@ -170,10 +167,10 @@ def test_the_page_of_the_documentation_has_all_places() -> None:
 
 
 def test_the_table_says_what_must_be_known() -> None:
-    head, own, _ = bench_peers.cells(RESULT)
+    head, own, _ = peers.cells(RESULT)
     assert len(head) == len(own)
     assert own[:3] == ["trioraft\n1.2", "yes\ndefault", "1,234 *\n1.23, 123"]
-    notes = "\n".join(bench_peers.notes(RESULT))
+    notes = "\n".join(peers.notes(RESULT))
     assert "clients were the limit" in notes
     assert "Left out: third: there is no third" in notes
 
@@ -184,11 +181,11 @@ def test_the_table_says_what_must_be_known() -> None:
 def test_what_is_not_installed_is_left_out_with_a_word(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(bench_peers, "find_program", lambda name: None)
+    monkeypatch.setattr(peers, "find_program", lambda name: None)
     packages = []
-    for peer in bench_peers.PEERS:
+    for peer in peers.PEERS:
         if peer.name not in ("trioraft", "PySyncObj"):
-            with pytest.raises(bench_peers.Missing) as missing:
+            with pytest.raises(peers.Missing) as missing:
                 peer.find(tmp_path)
             packages += re.findall(r"apt-get install (\S+)", str(missing.value))
     assert packages == ["etcd-server", "golang-go", "nats-server", "nats-server"]
@@ -197,32 +194,32 @@ def test_what_is_not_installed_is_left_out_with_a_word(
 def test_targets_are_judged_for_the_systems_that_were_measured() -> None:
     def system(name: str, p50_ms: float, per_second: float) -> dict[str, Any]:
         figures = {"p50_ms": p50_ms, "per_second": per_second}
-        return {"name": name, "loads": {load.name: figures for load in bench_throughput.LOADS}}
+        return {"name": name, "loads": {load.name: figures for load in throughput.LOADS}}
 
     systems = [system("trioraft", 1, 140), system("hashicorp/raft", 1, 100), system("NATS", 0, 99)]
-    assert bench_peers.targets(systems) == {
+    assert peers.targets(systems) == {
         "1 in sequence: a single write takes no longer than with hashicorp/raft": True,
         "500 in flight: 1.5 times as many as with hashicorp/raft": False,
         "500 on 500 groups: more writes than with NATS": True,
     }
-    assert bench_peers.targets(systems[1:]) == {}
+    assert peers.targets(systems[1:]) == {}
 
 
 @pytest.mark.processes
 @pytest.mark.slow
 def test_a_short_round(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("pysyncobj")
-    peers = {peer.name: peer for peer in bench_peers.PEERS}
-    start = bench_peers._servers("no such kind")
-    broken = attrs.evolve(peers["trioraft"], name="broken", start=start)
-    chosen = (peers["trioraft"], peers["PySyncObj"], broken)
-    monkeypatch.setattr(bench_peers, "PEERS", chosen)
-    monkeypatch.setattr(bench_peers, "ROUNDS", 1)
-    monkeypatch.setattr(bench_peers, "LOADS", bench_throughput.LOADS[1:2])
-    monkeypatch.setattr(bench_throughput, "WARM_UP_SECONDS", 0.1)
-    monkeypatch.setattr(bench_scale, "ROUNDS", 1)
-    monkeypatch.setattr(bench_scale, "SETTLE_SECONDS", 0)
-    assert bench.main(["--peers", "--seconds", "1", "--groups", "10"]) == 0
+    by_name = {peer.name: peer for peer in peers.PEERS}
+    start = peers._servers("no such kind")
+    broken = attrs.evolve(by_name["trioraft"], name="broken", start=start)
+    chosen = (by_name["trioraft"], by_name["PySyncObj"], broken)
+    monkeypatch.setattr(peers, "PEERS", chosen)
+    monkeypatch.setattr(peers, "ROUNDS", 1)
+    monkeypatch.setattr(peers, "LOADS", throughput.LOADS[1:2])
+    monkeypatch.setattr(throughput, "WARM_UP_SECONDS", 0.1)
+    monkeypatch.setattr(scale, "ROUNDS", 1)
+    monkeypatch.setattr(scale, "SETTLE_SECONDS", 0)
+    assert cli.main(["--peers", "--seconds", "1", "--groups", "10"]) == 0
     output = capsys.readouterr()
     assert re.search(r"trioraft .* yes ", output.out)
     assert "PySyncObj" in output.out  # left out with a word if its leader falls on a busy machine

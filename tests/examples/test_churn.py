@@ -10,19 +10,17 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-import churn
-import churn_acts
 import pytest
-import scratch_groups
 import trio
-from churn import DOCUMENTED_KINDS, Churn
-from churn_acts import VOTERS_MIN, ChurnActs
-from cluster_nodes import ClusterNodes
-from http_client import Answer
-from log_limits import LogLimits
-from node_process import NodeProcess, NodeState
-from operator_client import GroupLook, NoOutcomeError, OperatorClient, RefusedError
-from scratch_groups import ScratchGroups, StuckError
+from kv_node.log_limits import LogLimits
+from launcher import churn, churn_actions, scratch_groups
+from launcher.churn import DOCUMENTED_KINDS, Churn
+from launcher.churn_actions import VOTERS_MIN, ChurnActs
+from launcher.http_client import Answer
+from launcher.node_process import NodeProcess, NodeState
+from launcher.nodes import ClusterNodes
+from launcher.operator_client import GroupLook, NoOutcomeError, OperatorClient, RefusedError
+from launcher.scratch_groups import ScratchGroups, StuckError
 from trio.testing import MockClock
 
 import trioraft
@@ -186,9 +184,9 @@ async def test_who_is_never_told_is_removed_all_the_same(autojump_clock: MockClo
     assert client.asked[-1][2] == "/groups/1?force=1"
     assert "nobody had told" in text
     assert (
-        churn_acts.TOLD_SECONDS
+        churn_actions.TOLD_SECONDS
         < trio.current_time()
-        < churn_acts.TOLD_SECONDS + 1 + autojump_clock.current_time()
+        < churn_actions.TOLD_SECONDS + 1 + autojump_clock.current_time()
     )
 
 
@@ -338,7 +336,7 @@ async def test_answers_are_told_apart(tmp_path: Path, monkeypatch: pytest.Monkey
         await trio.lowlevel.checkpoint()
         return answers.pop()
 
-    monkeypatch.setattr("http_client.HttpConnection.request", request)
+    monkeypatch.setattr("launcher.http_client.HttpConnection.request", request)
     client = OperatorClient(nodes)
     answers.append(
         Answer(409, {}, b'{"error": "change-refused", "kind": "learner_behind", "text": "wait"}')

@@ -7,14 +7,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from cluster_nodes import ClusterNodes
-from directory import measure_directory
-from directory_watch import DirectoryWatch
-from kv import KeyValueStore
-from ledger import ENTRY_BYTES_MAX, ROW_BYTES_MAX, Ledger
-from log_limits import DirectorySize, LogLimits
-from node_process import NodeProcess
-from observer import Observer
+from kv_node.log_limits import DirectorySize, LogLimits
+from kv_node.store import KeyValueStore
+from launcher.disk_monitor import DirectoryWatch
+from launcher.disk_usage import measure_directory
+from launcher.ledger import ENTRY_BYTES_MAX, ROW_BYTES_MAX, Ledger
+from launcher.node_process import NodeProcess
+from launcher.nodes import ClusterNodes
+from launcher.observer import Observer
 
 from trioraft import ApplyContext
 from trioraft._types import GroupKey

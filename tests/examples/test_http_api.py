@@ -11,13 +11,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import attrs
-import http_api
 import pytest
 import trio
-from http_api import KEY_BYTES_MAX, KeyValueApi
-from http_client import Answer, HttpConnection
-from http_server import HttpServer, Request, Response
-from kv import KeyValueStore
+from kv_node import http_api
+from kv_node.http_api import KEY_BYTES_MAX, KeyValueApi
+from kv_node.http_server import HttpServer, Request, Response
+from kv_node.store import KeyValueStore
+from launcher.http_client import Answer, HttpConnection
 
 import trioraft
 from trioraft import (

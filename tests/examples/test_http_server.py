@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 import trio
-from http_client import HttpConnection, NoAnswerError, NotSentError
-from http_server import HttpLimits, HttpServer, Request, Response, json_response
+from kv_node.http_server import HttpLimits, HttpServer, Request, Response, json_response
+from launcher.http_client import HttpConnection, NoAnswerError, NotSentError
 
 LIMITS = HttpLimits(
     head_bytes_max=2048,

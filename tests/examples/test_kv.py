@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pytest
-from kv import KeyValueStore, Store
+from kv_node.store import KeyValueStore, Store
 
 from trioraft import ApplyContext
 from trioraft.wire import decode_value, encode_value

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 import pytest
-from latency import Histogram, RollingHistogram
+from launcher.latency import Histogram, RollingHistogram
 
 
 def test_quantiles_are_right_to_within_five_percent() -> None:

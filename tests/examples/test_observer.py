@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster_nodes import ClusterNodes, StartError
-from log_limits import LogLimits
-from node_process import NodeProcess, NodeState
-from observer import Observer
+from kv_node.log_limits import LogLimits
+from launcher.node_process import NodeProcess, NodeState
+from launcher.nodes import ClusterNodes, StartError
+from launcher.observer import Observer
 
 
 def make_nodes(count: int, tmp_path: Path, replicas: int | None = None) -> ClusterNodes:

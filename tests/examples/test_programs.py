@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Self
 
-import cluster
 import pytest
 import raft_multi_node
-from ports import free_ports, is_free
+from launcher import cli
+from launcher.ports import free_ports, is_free
 
 from tests.tools.upgrade import NoHistoryError, unpack
 
@@ -111,7 +111,7 @@ def test_the_launcher_refuses_what_cannot_be(
     arguments: list[str], text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as caught:
-        cluster.parse_arguments(arguments)
+        cli.parse_arguments(arguments)
     assert caught.value.code == 2
     assert text in capsys.readouterr().err
 
@@ -131,9 +131,9 @@ def test_groups_begin_on_some_of_the_nodes_in_turn() -> None:
 
 
 def test_with_churn_there_are_five_nodes_and_three_replicas() -> None:
-    options, *_ = cluster.parse_arguments(["--churn"])
+    options, *_ = cli.parse_arguments(["--churn"])
     assert (options.nodes, options.replicas) == (5, 3)
-    options, *_ = cluster.parse_arguments([])
+    options, *_ = cli.parse_arguments([])
     assert (options.nodes, options.replicas) == (3, 3)
 
 

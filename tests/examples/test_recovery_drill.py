@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from ports import free_ports, is_free
+from launcher.ports import free_ports, is_free
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "backup.md").read_text()

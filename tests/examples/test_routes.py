@@ -6,7 +6,7 @@ import random
 
 import pytest
 import trio
-from routes import Routes
+from launcher.routes import Routes
 from trio.testing import MockClock
 
 RNG = random.Random(1)

@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 import yaml
-from ports import free_ports
+from launcher.ports import free_ports
 
 from trioraft.cli import main
 

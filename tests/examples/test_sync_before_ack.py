@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import pytest
 import raft_multi_node
-from ports import free_ports
+from launcher.ports import free_ports
 
 from trioraft import WireError
 from trioraft.core import AppendEntries, AppendEntriesReply

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-import trace_proposal
+from benchmarks import trace_proposal
 
 
 def test_steps_are_summed_for_each_task() -> None:

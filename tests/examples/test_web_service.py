@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import trio
 import web_service
-from http_client import Answer, HttpConnection, NoAnswerError, NotSentError
-from ports import free_ports
+from launcher.http_client import Answer, HttpConnection, NoAnswerError, NotSentError
+from launcher.ports import free_ports
 
 HOST = "127.0.0.1"
 

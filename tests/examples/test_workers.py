@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 import workers
-from ports import free_ports
+from launcher.ports import free_ports
 
 HOST = "127.0.0.1"
 

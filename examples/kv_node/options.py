@@ -1,0 +1,139 @@
+"""Command line of ``raft_multi_node.py``."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from pathlib import Path
+
+import attrs
+
+from kv_node.addresses import Address, AddressError, make_address, number_nodes
+from kv_node.log_limits import LogLimits, add_limits, read_limits
+from kv_node.paths import typed_path
+
+GROUPS_MAX = 10_000
+
+
+@attrs.frozen(kw_only=True)
+class NodeOptions:
+    """The options of the command line."""
+
+    node_id: int
+    own: Address
+    nodes: dict[int, Address]
+    """All nodes, this one included."""
+    data_dir: Path
+    cluster_id: str = "demo"
+    groups: int = 8
+    replicas: int | None = None
+    """The nodes on which each group begins; None: all."""
+    limits: LogLimits = attrs.Factory(LogLimits)
+    http: Address | None = None
+    insecure: bool = False
+    """Whether plain TCP may leave this machine."""
+    watch_stdin: bool = False
+    """Whether to end when stdin is closed: the process that started this node has ended then."""
+
+    def first_members(self, group_id: int) -> list[int]:
+        """Return the nodes that begin a group: some of the nodes in turn, so that all have about
+        equally many.
+        """
+        nodes = sorted(self.nodes)
+        return [
+            nodes[(group_id + number) % len(nodes)] for number in range(self.replicas or len(nodes))
+        ]
+
+
+def parse_options(arguments: Sequence[str] | None = None) -> NodeOptions:
+    """Read the command line; a contradiction ends the program with status 2
+    and a sentence on stderr.
+    """
+    parser = argparse.ArgumentParser(
+        description="One node of a Multi-Raft cluster with a replicated key-value store."
+    )
+    parser.add_argument("--node-id", type=int, required=True, help="this node's number, from 1")
+    parser.add_argument(
+        "--port", type=int, required=True, help="where this node listens for its peers"
+    )
+    parser.add_argument(
+        "--host",
+        default="127.0.0.1",
+        help="the address at which the peers reach this node (default %(default)s)",
+    )
+    parser.add_argument(
+        "--peer",
+        action="append",
+        default=[],
+        metavar="[ID=]HOST:PORT",
+        help="another node, once for each; without ids: in address order",
+    )
+    parser.add_argument(
+        "--data-dir",
+        type=typed_path,
+        help="where the node keeps its log (default raft-data/node-ID)",
+    )
+    parser.add_argument(
+        "--cluster-id",
+        default="demo",
+        help="nodes of different clusters refuse each other (default %(default)s)",
+    )
+    parser.add_argument(
+        "--groups",
+        type=int,
+        default=8,
+        help="how many groups, numbered from 1 (default %(default)s)",
+    )
+    parser.add_argument(
+        "--replicas",
+        type=int,
+        metavar="N",
+        help="how many nodes each group begins on (default: all)",
+    )
+    add_limits(parser)
+    parser.add_argument(
+        "--http", type=int, metavar="PORT", help="serve the key-value store over HTTP"
+    )
+    parser.add_argument(
+        "--http-host",
+        default="127.0.0.1",
+        help="where HTTP listens; it knows no passwords (default %(default)s)",
+    )
+    parser.add_argument(
+        "--insecure",
+        action="store_true",
+        help="allow --host to be no loopback address: plain TCP, no passwords",
+    )
+    parser.add_argument(
+        "--watch-stdin", action="store_true", help="end when stdin is closed (for launchers)"
+    )
+    given = parser.parse_args(arguments)
+    for name, port in (("--port", given.port), ("--http", given.http)):
+        if port is not None and not 1 <= port <= 65535:
+            parser.error(f"{name} must be from 1 to 65535, not {port}")
+    if not 1 <= given.groups <= GROUPS_MAX:
+        parser.error(f"--groups must be from 1 to {GROUPS_MAX}, not {given.groups}")
+    try:
+        own = make_address(given.host, given.port)
+        nodes = number_nodes(given.node_id, own, given.peer)
+    except AddressError as error:
+        parser.error(str(error))
+    if given.replicas is not None and not 1 <= given.replicas <= len(nodes):
+        parser.error(
+            f"--replicas must be from 1 to {len(nodes)}, the number of nodes, not {given.replicas}"
+        )
+    return NodeOptions(
+        node_id=given.node_id,
+        own=own,
+        nodes=nodes,
+        data_dir=given.data_dir
+        if given.data_dir is not None
+        else Path("raft-data") / f"node-{given.node_id}",
+        cluster_id=given.cluster_id,
+        groups=given.groups,
+        replicas=given.replicas,
+        limits=read_limits(parser, given),
+        http=None if given.http is None else Address(given.http_host, given.http),
+        insecure=given.insecure,
+        watch_stdin=given.watch_stdin,
+    )
