@@ -20,13 +20,13 @@ from trioraft.transport import (
     SendPiece,
     ServedNode,
     TcpTransport,
-    _connection,
+    _handshake,
     _peer,
     _server,
 )
-from trioraft.transport._connection import Outbox, Overflow
+from trioraft.transport._inbound import InboundReader
+from trioraft.transport._outbox import Outbox, Overflow
 from trioraft.transport._peer import Incidents, Peer, Sender, SnapshotConnections
-from trioraft.transport._server import InboundReader
 from trioraft.wire import encode_message
 
 Patch = pytest.MonkeyPatch
@@ -243,7 +243,7 @@ def does_not_count_what_is_for_nobody(patch: Patch) -> None:
 
 @found_by("test_other_cluster_is_refused")
 def lets_other_clusters_in(patch: Patch) -> None:
-    judge = _connection.judge
+    judge = _handshake.judge
     patch.setattr(
         _server,
         "judge",
@@ -255,7 +255,7 @@ def lets_other_clusters_in(patch: Patch) -> None:
 
 @found_by("test_other_node_at_the_address_is_refused")
 def takes_whoever_answers(patch: Patch) -> None:
-    judge, introduce = _connection.judge, _connection.introduce
+    judge, introduce = _handshake.judge, _handshake.introduce
     patch.setattr(
         _server,
         "judge",
@@ -282,7 +282,7 @@ def does_not_ask_where_it_accepts(patch: Patch) -> None:
 
 @found_by("test_refusal_of_who_accepts_is_seen_by_who_dials")
 def refuses_without_a_word(patch: Patch) -> None:
-    patch.setattr(_connection, "split_reason", lambda reason: ("refused", ""))
+    patch.setattr(_handshake, "split_reason", lambda reason: ("refused", ""))
 
 
 @found_by(
@@ -290,7 +290,7 @@ def refuses_without_a_word(patch: Patch) -> None:
     "test_both_sides_judge_each_other_and_hear_of_it",
 )
 def does_not_ask_where_it_dials(patch: Patch) -> None:
-    introduce = _connection.introduce
+    introduce = _handshake.introduce
 
     class Nodder:
         def check_peer(self, peer: Any) -> None:

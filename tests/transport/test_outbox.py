@@ -10,7 +10,7 @@ import trio
 from tests.transport.kit import append, pulse, vote
 from trioraft._types import GroupKey
 from trioraft.observe import Repeats
-from trioraft.transport._connection import Outbox, Overflow, SendRound
+from trioraft.transport._outbox import Outbox, Overflow, SendRound
 from trioraft.wire import MESSAGES_START, Envelope, Forward, decode_messages, encode_message
 
 SIZE = sum(map(len, encode_message(append(1, 2, size=100), 1, 2)))

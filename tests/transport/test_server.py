@@ -27,7 +27,8 @@ from trioraft.transport import (
     TcpTransportConfig,
     warn_of_low_limit,
 )
-from trioraft.transport._server import DESCRIPTORS_RESERVED, STRETCH_SECONDS
+from trioraft.transport._inbound import STRETCH_SECONDS
+from trioraft.transport._server import DESCRIPTORS_RESERVED
 from trioraft.wire import (
     PING,
     PONG,
@@ -176,7 +177,7 @@ async def test_answer_of_another_node_is_refused_by_who_dialled() -> None:
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
 
         async def liar(stream: trio.SocketStream) -> None:
-            from trioraft.transport._connection import answer, receive_greeting
+            from trioraft.transport._handshake import answer, receive_greeting
 
             await receive_greeting(stream)
             await answer(stream, identity(4), None)
@@ -514,7 +515,7 @@ async def test_decoder_that_fails_costs_the_peer_its_connection_and_not_the_node
     def fail(*_: object, **__: object) -> None:
         raise RecursionError("bug")
 
-    monkeypatch.setattr("trioraft.transport._server.decode_messages", fail)
+    monkeypatch.setattr("trioraft.transport._inbound.decode_messages", fail)
     async with Listening() as here:
         caller = await here.dial()
         await caller.hello(1, 2)

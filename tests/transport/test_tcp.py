@@ -39,8 +39,9 @@ from trioraft._types import GroupKey, Member
 from trioraft.observe import Repeats
 from trioraft.transport import RpcServer, RpcServerConfig, TcpTransport, TcpTransportConfig
 from trioraft.transport._config import Address
-from trioraft.transport._connection import Outbox, OutgoingConnection, Overflow, SendRound
+from trioraft.transport._connection import OutgoingConnection
 from trioraft.transport._contract import LaneCounters
+from trioraft.transport._outbox import Outbox, Overflow, SendRound
 from trioraft.transport._tcp import open_tcp, quick_receive
 from trioraft.wire import BodyKind, Envelope, Forward, FrameReader, Settings
 

@@ -18,8 +18,8 @@ from tests.transport.kit import LOCAL, Cable, Node, append, identity, pulse, vot
 from trioraft._types import GroupKey
 from trioraft._wakeup import Wakeup
 from trioraft.transport import RpcServerConfig, TcpTransportConfig
+from trioraft.transport._inbound import InboundReader
 from trioraft.transport._peer import Backoff
-from trioraft.transport._server import InboundReader
 from trioraft.wire import (
     PING,
     PULSE_LINES_MAX,
@@ -139,7 +139,7 @@ async def test_write_timeout_ends_a_peer_that_pings_and_never_reads(
 async def test_wrong_answer_to_a_ping_ends_the_connection(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, answer: bytes, reason: str
 ) -> None:
-    monkeypatch.setattr("trioraft.transport._server.PONG", encode_frame([answer]))
+    monkeypatch.setattr("trioraft.transport._inbound.PONG", encode_frame([answer]))
     async with wired() as (one, _two, _):
         await one.receiver.wait(lambda: one.receiver.unreachable_peers == [2])
         assert reason in str(one.peer(2).last_refusal)

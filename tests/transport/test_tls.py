@@ -43,7 +43,7 @@ from trioraft.transport import (
     peer_name,
 )
 from trioraft.transport._config import Address
-from trioraft.transport._connection import introduce
+from trioraft.transport._handshake import introduce
 from trioraft.wire import FRAME_BYTES_LIMIT, HELLO_BYTES_MAX, FrameReader
 
 OPEN = TcpTransportConfig(insecure=True)

@@ -58,7 +58,6 @@ from ._config import (
     check_protected as check_protected,
     parse_address as parse_address,
 )
-from ._connection import greet as greet
 from ._contract import (
     Acceptor as Acceptor,
     Caller as Caller,
@@ -75,6 +74,7 @@ from ._contract import (
     TransportStatistics as TransportStatistics,
 )
 from ._forking import close_in_children as close_in_children
+from ._handshake import greet as greet
 from ._memory import MemoryNetwork as MemoryNetwork, MemoryTransport as MemoryTransport
 from ._server import (
     RpcServer as RpcServer,

@@ -58,9 +58,10 @@ from ..wire import (
     encode_call,
 )
 from ._config import RpcServerConfig
-from ._connection import logger
 from ._contract import Caller, Service
 from ._tls import TlsError
+
+logger = logging.getLogger("trioraft.transport")
 
 _RECEIVE_BYTES: Final = 64 << 10
 _QUEUE_BYTES: Final = 256 << 10

@@ -45,19 +45,13 @@ from .._wakeup import Wakeup
 from ..observe import Repeats
 from ..wire import encode_frame
 from ._config import Address, AnyAddress, TcpTransportConfig
-from ._connection import (
-    APPEND,
-    CONTROL,
-    SNAPSHOT,
-    Outbox,
-    OutgoingConnection,
-    Overflow,
-    SendRound,
-    introduce,
-    logger,
-)
+from ._connection import OutgoingConnection
 from ._contract import Identity, LaneCounters, PeerStatistics, Receiver, SendPiece
+from ._handshake import APPEND, CONTROL, SNAPSHOT, introduce
+from ._outbox import Outbox, Overflow, SendRound
 from ._tls import TlsError, TlsStream
+
+logger = logging.getLogger("trioraft.transport")
 
 _REST_SECONDS: Final = 30.0
 """The longest wait between attempts to reach a peer that is gone and that no group needs."""

@@ -52,9 +52,9 @@ from ._config import (
     check_protected,
     parse_address,
 )
-from ._connection import SendRound
 from ._contract import Identity, MultiplexedTransport, Receiver, SendPiece, TransportStatistics
 from ._forking import close_in_children, connect_socket
+from ._outbox import SendRound
 from ._peer import Incidents, OpenStream, Peer
 from ._tls import NO_TLS, Credentials, TlsError
 

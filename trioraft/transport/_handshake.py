@@ -1,0 +1,188 @@
+"""The handshake of both sides."""
+
+from __future__ import annotations
+
+import re
+
+import trio
+
+from .._errors import TransportError, WireError
+from .._types import NodeId
+from ..wire import (
+    HELLO_BYTES_MAX,
+    NO_STORE,
+    FrameReader,
+    Hello,
+    ProtocolVersionError,
+    Welcome,
+    decode_welcome,
+    encode_frame,
+    encode_hello,
+    encode_welcome,
+)
+from ._contract import Identity, Receiver
+from ._tls import PeerName, distrust
+
+_TEXT_MAX = 300
+
+
+def printable(text: str) -> str:
+    """Return a text from another node in a form that is fit for a log line: bounded, and without
+    line breaks or control characters.
+    """
+    return "".join(letter if letter.isprintable() else "?" for letter in text[:_TEXT_MAX])
+
+
+CONTROL, APPEND, SNAPSHOT = "control", "append", "snapshot"
+_KIND = re.compile("[a-z][a-z-]{0,31}")
+
+
+async def receive_greeting(stream: trio.abc.ReceiveStream, begun: bytes = b"") -> bytes:
+    """Read the first frame of a connection and return its body.
+
+    Args:
+        begun: what was read of the connection already.
+
+    Raises:
+        WireError: what came is no valid frame, or is too large for a handshake.
+        TransportError: ``closed``: the connection ended before the frame was whole.
+    """
+    reader = FrameReader(HELLO_BYTES_MAX)
+    reader.feed(begun)
+    while (body := reader.next_frame()) is None:
+        data = await stream.receive_some(HELLO_BYTES_MAX)
+        if not data:
+            raise TransportError("closed", None, "the connection was closed during the handshake")
+        reader.feed(data)
+    return bytes(body)
+
+
+async def greet(stream: trio.abc.Stream, hello: Hello) -> Welcome:
+    """Say hello on a connection that was dialled, and return the answer.
+
+    Raises:
+        TransportError: the other side refused, or is no node; `kind` says why.
+    """
+    peer = hello.receiver or None
+    try:
+        await stream.send_all(encode_frame([encode_hello(hello)]))
+        welcome = decode_welcome(await receive_greeting(stream))
+    except ProtocolVersionError as error:
+        raise TransportError("version", peer, str(error)) from error
+    except WireError as error:
+        raise TransportError(
+            "protocol", peer, f"what answers there is no node of ours: {error}"
+        ) from error
+    if welcome.refusal is not None:
+        raise TransportError(
+            printable(welcome.refusal),
+            peer,
+            f"refused by the other side: {printable(welcome.detail)}",
+        )
+    return welcome
+
+
+async def introduce(
+    stream: trio.abc.Stream, me: Identity, peer: NodeId, lane: str, receiver: Receiver
+) -> Identity:
+    """Introduce this node on a connection that it dialled, and make sure that the right node
+    answers.
+
+    Raises:
+        TransportError: the other side refused, or this side did; `kind` says why.
+    """
+    doubt = distrust(stream, me.cluster_id, peer)
+    if doubt is not None:
+        raise TransportError(doubt[0], peer, f"refused by us: {doubt[1]}")
+    hello = Hello(
+        cluster_id=me.cluster_id,
+        sender=me.node_id,
+        receiver=peer,
+        store_id=me.store_id,
+        incarnation=me.incarnation,
+        lane=lane,
+        settings=me.settings,
+    )
+    welcome = await greet(stream, hello)
+    if welcome.sender != peer:
+        raise TransportError("wrong-node", peer, f"node {welcome.sender} answers there")
+    identity = Identity(
+        me.cluster_id, welcome.sender, welcome.store_id, welcome.incarnation, welcome.settings
+    )
+    # NB: a snapshot is sent in its caller's task. When the transport ends, that task is cancelled
+    # only here, and the receiver may be gone by now.
+    await trio.lowlevel.checkpoint_if_cancelled()
+    reason = receiver.check_peer(identity)
+    if reason is not None:
+        kind, text = split_reason(reason)
+        raise TransportError(kind, peer, f"refused by us: {text}")
+    return identity
+
+
+def judge(hello: Hello, me: Identity, receiver: Receiver) -> tuple[str, str] | None:
+    """Decide whether the sender of `hello` is accepted. Return None, or the kind and the text of
+    the refusal.
+    """
+    if hello.cluster_id != me.cluster_id:
+        return _other_cluster(hello)
+    if hello.receiver != me.node_id:
+        return _other_node(hello, me)
+    if hello.sender == me.node_id:
+        return "wrong-node", f"the caller says that it is node {me.node_id}, and so is this one"
+    reason = receiver.check_peer(
+        Identity(hello.cluster_id, hello.sender, hello.store_id, hello.incarnation, hello.settings)
+    )
+    return None if reason is None else split_reason(reason)
+
+
+def judge_client(
+    hello: Hello, me: Identity, who: PeerName | None, *, is_near: bool
+) -> tuple[str, str] | None:
+    """Decide whether a caller that is no node is accepted. Return as `judge` does.
+
+    Args:
+        who: the name in its certificate, if it has one.
+        is_near: it is on this machine.
+    """
+    if who is not None and who.cluster != me.cluster_id:
+        text = f"the certificate is that of {who}, and this node is of another cluster"
+        return "wrong-cluster", text
+    if not (hello.cluster_id or who or is_near):
+        return "wrong-cluster", "a caller from another machine has to name the cluster"
+    if hello.cluster_id not in ("", me.cluster_id):
+        return _other_cluster(hello)
+    return None if hello.receiver in (0, me.node_id) else _other_node(hello, me)
+
+
+def _other_cluster(hello: Hello) -> tuple[str, str]:
+    # NB: the refusal does not name this node's own cluster id, because anyone may ask.
+    text = f"the caller is of cluster {printable(hello.cluster_id)!r}, and this node is not"
+    return "wrong-cluster", text
+
+
+def _other_node(hello: Hello, me: Identity) -> tuple[str, str]:
+    return (
+        "wrong-node",
+        f"this is node {me.node_id}, and the caller wants node {hello.receiver}",
+    )
+
+
+async def answer(
+    stream: trio.abc.SendStream, me: Identity, refusal: tuple[str, str] | None
+) -> None:
+    """Send the welcome: this node's identity, or the refusal. A refused caller does not learn the
+    store id and the incarnation by which it could pass for this node elsewhere.
+    """
+    if refusal is None:
+        welcome = Welcome(me.node_id, me.store_id, me.incarnation, settings=me.settings)
+    else:
+        welcome = Welcome(me.node_id, NO_STORE, 0, *refusal)
+    await stream.send_all(encode_frame([encode_welcome(welcome)]))
+
+
+def split_reason(reason: str) -> tuple[str, str]:
+    """Split a reason into its kind and its text: ``wrong-store: node 2 was another one``. A reason
+    without a valid kind gets the kind ``refused``.
+    """
+    kind, _, text = reason.partition(":")
+    return (kind, text.strip() or reason) if _KIND.fullmatch(kind) else ("refused", reason)

@@ -1,0 +1,201 @@
+"""The reader of one accepted connection."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable
+from time import perf_counter
+from typing import Any, Final, TypeVar
+
+import trio
+
+from .._errors import WireError
+from .._types import NodeId
+from ..observe import Repeats
+from ..wire import (
+    PONG,
+    BodyKind,
+    FrameReader,
+    body_kind,
+    decode_messages,
+    decode_pulse,
+)
+from ._config import RpcServerConfig
+from ._connection import DEADLINE_SLACK
+from ._contract import (
+    InboundCounters,
+    Receiver,
+    SnapshotReceiver,
+)
+from ._tcp import quick_receive
+from ._tls import TlsError
+
+logger = logging.getLogger("trioraft.transport")
+
+
+_RECEIVE_BYTES = 64 << 10
+
+STRETCH_SECONDS: Final = 0.005
+"""Other tasks have their turn after this time, even if more frames have come."""
+
+_Decoded = TypeVar("_Decoded")
+
+
+class BadFrame(Exception):
+    """The bytes that came in cannot be read, so the connection ends. This error never leaves the
+    package.
+    """
+
+
+class InboundReader:
+    """Reads one connection that a peer dialled, from the end of the handshake to the end of the
+    connection.
+    """
+
+    def __init__(
+        self,
+        stream: trio.abc.Stream,
+        *,
+        me: NodeId,
+        peer: NodeId,
+        receiver: Receiver,
+        config: RpcServerConfig,
+        frame_bytes_max: int,
+        counters: InboundCounters,
+        repeats: Repeats,
+    ) -> None:
+        self._stream, self._config = stream, config
+        self._receive_some = quick_receive(stream)
+        self._me, self._peer, self._receiver = me, peer, receiver
+        self._counters, self._repeats = counters, repeats
+        self._frames = FrameReader(frame_bytes_max)
+        self._silence = trio.CancelScope()
+
+    async def run(self, *, is_snapshot: bool) -> str:
+        """Read until the connection ends.
+
+        Returns: why it ended, as a kind, a colon and a text.
+
+        Raises:
+            BadFrame: something came in that is no frame, or a frame that does not belong on this
+                connection.
+        """
+        try:
+            with self._silence:
+                if is_snapshot:
+                    await self._read_pieces()
+                else:
+                    await self._read_frames()
+                if self._frames.buffered:
+                    raise BadFrame("the connection was cut inside a frame")
+                return "closed: by the peer"
+        except WireError as error:
+            raise BadFrame(str(error)) from error
+        except TlsError as error:
+            return f"{error.kind}: {error}"
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            return "broken: the connection broke"
+        return f"read-timeout: nothing came for {self._config.read_timeout} s"
+
+    async def _receive(self) -> bool:
+        """Read the next bytes and feed them to the frame reader. Return False at the end of the
+        connection.
+        """
+        # NB: one scope serves all reads, and its deadline is moved now and then. That is cheaper
+        # than a scope for each read.
+        until = trio.current_time() + self._config.read_timeout
+        if not until <= self._silence.deadline < math.inf:
+            self._silence.deadline = until + self._config.read_timeout * DEADLINE_SLACK
+        data = await self._receive_some(_RECEIVE_BYTES)
+        self._counters.bytes += len(data)
+        self._frames.feed(data)
+        return bool(data)
+
+    async def _read_frames(self) -> None:
+        while await self._receive():
+            end = perf_counter() + STRETCH_SECONDS
+            while (body := self._frames.next_frame()) is not None:
+                # NB: busy groups take what a frame brings at once, and their machines compute then.
+                if perf_counter() >= end:
+                    await trio.lowlevel.checkpoint()
+                    end = perf_counter() + STRETCH_SECONDS
+                self._counters.frames += 1
+                kind = body_kind(body)
+                if kind is BodyKind.MESSAGES:
+                    self._take_messages(body)
+                elif kind is BodyKind.PULSE:
+                    self._take_pulse(body)
+                elif kind is BodyKind.PING:
+                    await self._answer_ping()
+                else:
+                    raise BadFrame("a body that does not belong on this connection")
+
+    async def _read_pieces(self) -> None:
+        """Read a connection for snapshots. Each body is a piece. The next piece is read when the
+        receiver has finished with the one before.
+        """
+        receiver = self._receiver
+        if not isinstance(receiver, SnapshotReceiver):
+            raise BadFrame("this node takes no snapshots")
+        while await self._receive():
+            while (body := self._frames.next_frame()) is not None:
+                self._counters.frames += 1
+                self._silence.deadline = math.inf
+                await receiver.snapshot(self._peer, body)
+
+    async def _answer_ping(self) -> None:
+        with trio.CancelScope(deadline=trio.current_time() + self._config.write_timeout) as scope:
+            await self._stream.send_all(PONG)
+        if scope.cancelled_caught:
+            raise trio.BrokenResourceError("the peer asks for answers and does not take them")
+
+    def _take_messages(self, body: bytes) -> None:
+        bytes_max = self._frames.frame_bytes_max
+        frame = self._guarded(
+            "message frame",
+            decode_messages,
+            body,
+            self._peer,
+            self._me,
+            payload_bytes_max=bytes_max,
+        )
+        if frame.bad:
+            self._counters.bad_messages += frame.bad
+            self._repeats.log(
+                logger,
+                logging.WARNING,
+                f"bad-message {self._peer}",
+                "%d messages of node %d were skipped: not understood",
+                frame.bad,
+                self._peer,
+            )
+        if frame.envelopes:
+            self._counters.messages += len(frame.envelopes)
+            self._receiver.messages(self._peer, frame.envelopes)
+
+    def _take_pulse(self, body: bytes) -> None:
+        self._receiver.pulse(self._peer, self._guarded("pulse", decode_pulse, body))
+
+    def _guarded(
+        self, what: str, decode: Callable[..., _Decoded], *arguments: Any, **options: Any
+    ) -> _Decoded:
+        """Run a decoder. Only `WireError` should leave it. Any other error costs the peer its
+        connection, and does not stop this node.
+        """
+        try:
+            return decode(*arguments, **options)
+        except WireError:
+            raise
+        except Exception as error:
+            text = "the decoder failed on a %s of node %d"
+            self._repeats.log(
+                logger,
+                logging.ERROR,
+                f"decoder {self._peer}",
+                text,
+                what,
+                self._peer,
+                exc_info=error,
+            )
+            raise BadFrame(f"the decoder failed on a {what}") from error
