@@ -32,7 +32,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 import trioraft
-from examples.ports import free_ports
+from examples.launcher.ports import free_ports
 from trioraft import objects
 from trioraft.cli._main import _parser as make_parser
 from trioraft.testing import LocalObject, StorageSuite, TransportSuite
@@ -428,7 +428,7 @@ def without_layout(code: str) -> str:
 @pytest.mark.parametrize("page", pages_with("example"))
 def test_examples_stand_there_as_they_are_tested(page: str) -> None:
     tests = "".join(path.read_text() for path in (ROOT / "tests/examples").glob("test_*.py"))
-    examples = "".join(path.read_text() for path in (ROOT / "examples").glob("*.py"))
+    examples = "".join(path.read_text() for path in (ROOT / "examples").rglob("*.py"))
     for block in blocks(page, "example"):
         path, _, code = block.code.removeprefix("# ").partition("\n")
         assert without_layout(code) in without_layout((ROOT / path).read_text()), path

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from examples.ports import free_ports, is_free
+from examples.launcher.ports import free_ports, is_free
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()

@@ -34,7 +34,7 @@ from typing import Any
 
 import trio
 
-from examples.ports import free_ports
+from examples.launcher.ports import free_ports
 from tests.tools.mutants import MUTANTS, copy_project
 from trioraft.testing._timeline import Record, Span, render
 
