@@ -1,33 +1,33 @@
-"""The errors that trioraft raises: what happened, and whether the same request can safely be made
-again.
+"""The exceptions that trioraft raises, and whether a failed request is safe to retry.
 
 ======================  ==================================================  ========================
-error                   what happened                                       safe to retry?
+error                   meaning                                             safe to retry?
 ======================  ==================================================  ========================
-`NotLeaderError`        no leader could be asked for as long as an          yes
-                        election takes; in no log
-`ReplicaDiffersError`   this replica's state is in doubt; in no log         yes, or elsewhere
-`ProposalDroppedError`  the entry was replaced or never made it; in no log  yes
-`BusyError`             no room, or a read that took too long; in no log    yes, later
-`EntryTooLargeError`    over the limit of the group; in no log              never: split it
-`ChangeRefusedError`    the membership stays; see `kind`                    see `kind`
-`TransferRefusedError`  the leader stays; see `kind`                        yes
-`SessionExpiredError`   the log has forgotten the session                   only if idempotent
-`OutcomeUnknownError`   may be applied, or may not; see `reason`, `fate()`  only if idempotent, or
+`NotLeaderError`        no leader was reachable for the duration of an      yes
+                        election; not logged
+`ReplicaDiffersError`   this replica may have diverged; not logged          yes, or on another node
+`ProposalDroppedError`  the entry was overwritten or never appended         yes
+`BusyError`             a queue is full, or a read timed out; not logged    yes, later
+`EntryTooLargeError`    larger than the group's limit; not logged           no: split the command
+`ChangeRefusedError`    a membership change was rejected; see `kind`        depends on `kind`
+`TransferRefusedError`  a leadership transfer failed; see `kind`            yes
+`SessionExpiredError`   the group no longer has the session                 only if idempotent
+`OutcomeUnknownError`   may or may not be applied; see `reason`, `fate()`   only if idempotent, or
                         and `request_id`                                    in a session
-`GroupStoppedError`     this replica stopped; see `reason`                  elsewhere
-`VersionError`          code and log are of different versions; in no log   after `upgrade`
-`CommandFailedError`    applied, and the command's body raised              never: it is done
-`QuotaExceededError`    the object is at its quota; nothing was changed     after deleting data
-`ResultError`           applied, and the result cannot be told              never: it is done
-`QueryFailedError`      the code that answers a query raised                yes: it changes nothing
-`NotAllowedError`       the caller has no right to do this                  after it got the right
-`PlacementError`        too few nodes can take the group; nothing was made  after the text's step
+`GroupStoppedError`     this replica has stopped; see `reason`              on another node
+`VersionError`          code and log versions do not match; not logged      after `upgrade`
+`CommandFailedError`    applied, but the method raised an exception         no: already applied
+`QuotaExceededError`    the object is at its quota; nothing changed         after deleting data
+`ResultError`           applied, but the result cannot be returned          no: already applied
+`QueryFailedError`      the query raised an exception                       yes: it changes nothing
+`NotAllowedError`       the caller lacks permission                         once it has permission
+`PlacementError`        too few nodes can host the group; nothing created   after fixing the cause
 ======================  ==================================================  ========================
 
-The parts, in this order: texts of exceptions in a form that can travel, the errors, and the checks
-of node ids and of configuration fields (`checked_node`, `whole`, `seconds`, `truth`), which raise
-`ConfigError` on all floors.
+"Not logged" means that the request is in no replica's Raft log and will never be applied.
+
+The module also has helpers that format user objects safely for messages, and the validators that
+every layer uses to raise `ConfigError`.
 """
 
 from __future__ import annotations
@@ -44,15 +44,11 @@ from ._types import EntryId, GroupId, Index, NodeId, Term
 Fate = Literal["applied", "dropped", "unknown"]
 
 TEXT_MAX: Final = 4096
-"""Characters of an exception's text that are passed on. A longer text could make an answer too
-large for its frame.
-"""
+"""Maximum length of a forwarded exception message, in characters, so that it fits in a frame."""
 
 
 def cut_text(text: str) -> str:
-    """Return a text in a form that can travel: of limited length, and without characters that UTF-8
-    cannot encode, which would raise an error of their own.
-    """
+    """Truncate a string to `TEXT_MAX` and replace characters that UTF-8 cannot encode."""
     return text[:TEXT_MAX].encode(errors="replace").decode()
 
 
@@ -60,45 +56,45 @@ _CONTROLS: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud
 
 
 def printable(text: str) -> str:
-    """Return a text for a terminal or a log. Control characters, line breaks, bidirectional
-    overrides and lone surrogates become Python escapes. Escaping twice changes nothing more.
+    """Escape a string for a terminal or a log file.
 
-    For display only: results and JSON values keep their text.
+    Control characters, line breaks, bidirectional overrides and lone surrogates become Python
+    escapes. The function is idempotent. Use it for display only: results and JSON values keep the
+    original text.
     """
     return _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 def text_of(value: Any, make: Callable[[Any], str] = str) -> str:
-    """Return the text of an exception, or of any object of users' code, in a form that can travel.
-    To be used for all of them, because their `__str__` may raise. So may a `make`.
+    """Convert an exception or other user object to a string that is safe to send to another node.
+
+    Use this instead of `str` for all user objects: their `__str__`, or `make`, may raise.
     """
     try:
         return cut_text(make(value))
     except KeyboardInterrupt:
-        raise  # meant for the whole program
+        raise  # addressed to the whole program
     except BaseException:  # noqa: ASYNC103, BLE001  # a broken message must not hide the error
-        return "(its text cannot be made)"  # noqa: ASYNC104  # nothing here can be cancelled
+        return "(its text cannot be made)"  # noqa: ASYNC104  # no checkpoint here
 
 
 def repr_of(value: object) -> str:
-    """Return the `repr` of any object of users' code, as `text_of` does."""
+    """Like `text_of`, but return the object's `repr`."""
     return text_of(value, repr)
 
 
 def class_of(value: object) -> str:
-    """Return the name of the class of any object of users' code, as `text_of` does."""
+    """Like `text_of`, but return the name of the object's class."""
     return text_of(type(value), attrgetter("__name__"))
 
 
 def full_name(kind: type) -> str:
-    """Return the name of a class of users' code with that of its module, as `text_of` does."""
+    """Like `text_of`, but return the module-qualified name of a class."""
     return text_of(kind, lambda kind: f"{kind.__module__}.{kind.__qualname__}")
 
 
 def explain(error: BaseException) -> str:
-    """Return an exception as the end of a message: its class and text. The texts of trioraft's own
-    errors need no class.
-    """
+    """Format an exception as ``Class: message``. The class is omitted for a `RaftError`."""
     text = text_of(error)
     if isinstance(error, RaftError):
         return text
@@ -106,47 +102,49 @@ def explain(error: BaseException) -> str:
 
 
 def name_nodes(nodes: Collection[NodeId]) -> str:
-    """Return ``node 2`` or ``nodes 2, 3``, for a message."""
+    """Format node ids as ``node 2`` or ``nodes 2, 3``."""
     return f"node{'s' * (len(nodes) != 1)} {', '.join(map(str, sorted(nodes)))}"
 
 
 class RaftError(Exception):
-    """Base of all errors that trioraft raises on purpose."""
+    """Base class of all trioraft exceptions."""
 
 
 class InvariantError(RaftError):
-    """A check that guards safety failed: there is a bug, or the state is damaged. The group stops.
-    The checks are also made under ``python -O``.
+    """A safety check failed, which indicates a bug or corrupt state. The group stops.
+
+    These checks also run under ``python -O``.
     """
 
 
 class ConfigError(RaftError, ValueError):
-    """A configuration value is out of range, or two values contradict each other. The text names
-    the field and the range.
+    """A setting or argument is invalid, or two settings conflict. The message names the field and
+    its allowed range.
     """
 
 
 class NotLeaderError(RaftError):
-    """No leader took the request. The proposal is in no log. `leader` is the node that leads as far
-    as is known, or None.
+    """No leader accepted the request. It was not logged and is safe to retry.
+
+    `leader` is the id of the last known leader, or None.
     """
 
     def __init__(self, leader: NodeId | None, reason: str | None = None) -> None:
         self.leader = leader
         if reason is None:
             reason = (
-                f"not the leader; ask node {leader}"
+                f"not the leader; the leader is node {leader}"
                 if leader is not None
-                else "not the leader, and none is known yet"
+                else "not the leader, and no leader is known yet"
             )
         super().__init__(reason)
 
 
 class ReplicaDiffersError(NotLeaderError):
-    """The state of the replica that was asked differs from the state of the majority. The replica
-    answers no request until it has taken over the majority's state. The request is in no log.
+    """The replica's state has diverged from the majority's. The request was not logged.
 
-    Ask again later: that takes as long as a snapshot does. Other nodes answer meanwhile.
+    The replica rejects all requests until it has been repaired, which takes as long as a snapshot
+    transfer. Retry later, or use another node.
     """
 
     def __init__(self, text: str) -> None:
@@ -154,29 +152,30 @@ class ReplicaDiffersError(NotLeaderError):
 
 
 class ChangeRefusedError(RaftError):
-    """The membership was not changed, or not further than the text says. `kind` is a short, stable
-    name.
+    """A membership change was rejected. If it was partly carried out, the message says how far.
+
+    `kind` is a stable reason code:
 
     ==========================  ====================================================================
-    kind                        why
+    kind                        reason
     ==========================  ====================================================================
-    ``already_joint``           a joint configuration cannot be entered from another
-    ``change_pending``          another change is under way: ask again when it is through
-    ``joint_in_progress``       the change before has yet to leave its joint configuration
-    ``learner_behind``          a node that shall vote has not caught up: ask again when it has
-    ``learner_silent``          a node that shall vote does not answer: is its node up, and was
-                                `add_group` called there?
-    ``mismatch``                a node that shall vote has another group of the same name: the text
-                                says how both were begun, and the way out
-    ``needs_joint``             more than one voter changes: a direct step could make two leaders
-    ``no_voters_to_join_from``  a configuration without voters has no outgoing half
-    ``node_too_old``            a node lacks the group's feature level, or its version of the class
+    ``already_joint``           the configuration is already joint
+    ``change_pending``          another change is in progress; retry when it has finished
+    ``joint_in_progress``       the previous change has not left its joint configuration yet
+    ``learner_behind``          a new voter has not caught up; retry when it has
+    ``learner_silent``          a new voter does not respond; check that its node is running and
+                                has called `add_group`
+    ``mismatch``                a new voter hosts a different group with the same id; the message
+                                says how each was bootstrapped and how to fix it
+    ``needs_joint``             more than one voter changes, which requires joint consensus
+    ``no_voters_to_join_from``  a configuration without voters cannot become joint
+    ``node_too_old``            a node does not support the group's feature level or class version
     ``not_joint``               there is no joint configuration to leave
-    ``removes_all_voters``      the group would have no voter left
-    ``stale_expect``            the configuration is not the one that was expected: look at it, and
-                                ask again
-    ``term_not_begun``          the leader has not committed an entry of its own term yet: ask again
-    ``unknown_node``            the leader knows no address of a node: set it by `set_address`
+    ``removes_all_voters``      the group would have no voters left
+    ``stale_expect``            the current configuration is not the expected one; read it again
+                                and retry
+    ``term_not_begun``          the leader has not committed an entry in its term yet; retry
+    ``unknown_node``            the leader has no address for a node; call `set_address`
     ==========================  ====================================================================
     """
 
@@ -186,17 +185,18 @@ class ChangeRefusedError(RaftError):
 
 
 class TransferRefusedError(RaftError):
-    """Leadership was not handed over, and the group goes on as before. `kind` is a short, stable
-    name.
+    """A leadership transfer failed. The group keeps its current leader.
+
+    `kind` is a stable reason code:
 
     ============  =======================================================================
-    kind          why
+    kind          reason
     ============  =======================================================================
-    ``leads``     the target leads already
-    ``no_voter``  the target is a learner, no member, or was removed or demoted meanwhile
-    ``pending``   a transfer to another node is under way
+    ``leads``     the target is already the leader
+    ``no_voter``  the target is not a voter, or stopped being one during the transfer
+    ``pending``   another transfer is in progress
     ``silent``    the target's node is not live
-    ``timeout``   the target did not catch up, or did not win, within an election timeout
+    ``timeout``   the target did not catch up and win within an election timeout
     ============  =======================================================================
     """
 
@@ -206,9 +206,10 @@ class TransferRefusedError(RaftError):
 
 
 class SessionExpiredError(RaftError):
-    """The log has forgotten the session, or its answer to a command that the client had
-    acknowledged. An earlier attempt of the command may have been applied. The attempt that raises
-    this error has not been applied.
+    """The group no longer has the session, or has discarded the result of a command that the client
+    already acknowledged.
+
+    This attempt was not applied, but an earlier attempt of the same command may have been.
     """
 
     def __init__(self, session_id: int, sequence: int | None = None) -> None:
@@ -223,35 +224,35 @@ class SessionExpiredError(RaftError):
 
 
 class ProposalDroppedError(RaftError):
-    """The proposal is in no log and never will be, so it is safe to propose it again."""
+    """The proposal was not committed and never will be. It is safe to retry."""
 
 
 class BusyError(RaftError):
-    """A queue or a window is full, or a read has waited too long. The request is in no log: slow
-    down, then try again.
+    """A queue or window is full, or a read timed out. The request was not logged: back off and
+    retry.
     """
 
 
 class NotAllowedError(RaftError):
-    """A caller that is no node has no right to do this. Nothing has happened. The text says which
-    right it needs.
+    """A client lacks the permission for this request, so nothing was done. The message names the
+    required permission.
     """
 
 
 class OutcomeUnknownError(RaftError):
-    """The proposal was handed over, and its answer did not come. It may be applied or not, now or
-    later. `reason` says why the answer is missing.
+    """The proposal was submitted, but no result arrived. It may or may not be applied, now or
+    later.
 
-    `index` and `term` name the entry where they are known. `request_id` names the request where it
-    has a name:
+    `reason` says why there is no result. `index` and `term` identify the log entry, if known.
+    `request_id` identifies the request, if it has an id:
 
-    - (id of the session, sequence) for a command of a client's session. The command may be sent
-      again under that name.
-    - (incarnation of this node's process, number) for a request that was passed on to the leader's
-      node. It is never sent again.
+    - (session id, sequence number) for a command in a client session. The command can be retried
+      safely under the same id.
+    - (incarnation of this node's process, request number) for a request that was forwarded to the
+      leader. Such a request is never resent.
     """
 
-    _fate: Callable[[], Awaitable[Fate]] | None = None  # an error from another process has none
+    _fate: Callable[[], Awaitable[Fate]] | None = None  # None if raised in another process
 
     def __init__(
         self,
@@ -269,25 +270,24 @@ class OutcomeUnknownError(RaftError):
         super().__init__(f"{reason}{at}: {advice}")
 
     async def fate(self) -> Fate:
-        """Wait until it is known what became of the proposal, as far as this node can tell.
+        """Wait until this node can determine the outcome of the proposal.
 
-        Returns ``"applied"`` or ``"dropped"``. Returns ``"unknown"`` at once if nothing is left
-        that could tell.
+        Returns ``"applied"`` or ``"dropped"``, or immediately ``"unknown"`` if the outcome can no
+        longer be determined. Cancelling the wait does not affect the proposal.
         """
         return "unknown" if self._fate is None else await self._fate()
 
 
 class GroupStoppedError(RaftError):
-    """This replica no longer runs. `reason` is the error that stopped it, or None after an orderly
-    stop.
+    """This replica has stopped. `reason` is the exception that stopped it, or None after a clean
+    shutdown.
     """
 
     def __init__(
         self, group_id: GroupId, reason: BaseException | None = None, fate: str = ""
     ) -> None:
-        """
-        Args:
-            fate: what became of the request, where that is known.
+        """Args:
+            fate: the outcome of the request, if known; appended to the message.
         """
         self.group_id, self.reason = group_id, reason
         super().__init__(
@@ -298,53 +298,54 @@ class GroupStoppedError(RaftError):
 
 
 class GroupNotFoundError(RaftError):
-    """This node hosts no such group. Call `add_group` first, or ask another node."""
+    """This node does not host the group. Call `add_group` first, or use another node."""
 
 
 class GroupExistsError(RaftError):
-    """The group exists here with other members or in another incarnation, or its tombstone is in
-    the way. The text says which.
+    """The group already exists on this node with different members or a different incarnation, or
+    it was removed and has a tombstone. The message says which.
     """
 
 
 class PlacementError(RaftError):
-    """The cluster has too few nodes that can take a group. Nothing was changed. The text says for
-    each node why it cannot.
+    """Too few nodes can host the group, so nothing was changed. The message gives the reason for
+    each node.
     """
 
 
 class EntryTooLargeError(RaftError):
-    """A command is larger than `entry_bytes_max`. It is in no log."""
+    """The command is larger than `entry_bytes_max`. It was not logged."""
 
 
 class QuotaExceededError(RaftError):
-    """A command would have made an object larger than its quota, and changed nothing. Reads and
-    deletes still work. Delete data, or raise the quota with ``set_quota``.
+    """The command would have exceeded the object's quota, so it changed nothing.
+
+    Reads and deletes still work. Delete data, or raise the quota with ``set_quota``.
     """
 
 
 class StateMachineError(RaftError):
-    """The state machine failed while it applied `index`, so this replica has stopped. The machine's
-    exception is the cause of this one.
+    """The state machine raised an exception while applying entry `index`, which stopped this
+    replica.
 
-    The command is applied again when the node starts.
+    The original exception is the ``__cause__``. The command is applied again when the node
+    restarts.
     """
 
     def __init__(self, group_id: GroupId, index: Index, code: str, error: BaseException) -> None:
-        """
-        Args:
-            code: the name of the code that raised `error`.
+        """Args:
+            code: the name of the method that raised `error`.
         """
         self.group_id, self.index = group_id, index
         super().__init__(f"{code} failed at index {index} of group {group_id}: {explain(error)}")
 
 
 class QueryFailedError(RaftError):
-    """The code that answers a query raised an exception that the machine does not declare. No state
-    has changed.
+    """A query raised an exception that the state machine does not declare. No state changed.
 
-    `class_name` and `text` are those of the exception. If this node answered the query, the
-    exception is the cause of this one. If another node did, its log has the traceback.
+    `class_name` and `text` describe the original exception. If the query ran on this node, that
+    exception is the ``__cause__``. Otherwise the traceback is in the log output of the node that
+    ran it.
     """
 
     def __init__(self, code: str, class_name: str, text: str) -> None:
@@ -353,22 +354,24 @@ class QueryFailedError(RaftError):
 
 
 class VersionError(RaftError):
-    """A replicated object's code and its group's log are of different versions. The text names
-    both.
+    """The version of a replicated object's code does not match its group's log. The message names
+    both versions.
 
-    - Raised to a caller: the method is not in use yet, or not in this form. The call is in no log.
-    - As the reason why a group stopped: the log has entries that this node's code does not know. No
-      data is lost: start the node with the newer code.
+    - Raised by a call: the group has not been upgraded to this method, or to this version of it.
+      The call was not logged.
+    - As the reason why a group stopped: the log contains entries that this node's code does not
+      support. No data is lost; restart the node with the newer code.
     """
 
 
 class CommandFailedError(RaftError):
-    """The body of a replicated object's command raised an exception that the class does not
-    declare. That is the command's result, on all replicas alike: the command is applied, the group
-    goes on, and what the body had changed before stays changed.
+    """A command method of a replicated object raised an exception that its class does not declare.
 
-    `class_name` and `text` are those of the exception. Its traceback is in the log of the node that
-    led the group. In the message of this error, control characters are escaped; `text` keeps them.
+    The exception is the command's result on every replica. The command counts as applied, the group
+    keeps running, and changes that the method made before it raised are not rolled back.
+
+    `class_name` and `text` describe the original exception; the leader logs its traceback. Control
+    characters are escaped in this error's message but not in `text`.
     """
 
     def __init__(
@@ -381,27 +384,25 @@ class CommandFailedError(RaftError):
 
 
 class ResultError(RaftError):
-    """A command was applied (or a query answered), and its result cannot be returned: it is no
-    plain value, or it was lost on the way and is not kept.
+    """The command was applied (or the query ran), but its result cannot be returned: it is not
+    serializable, or it was lost in transit and is not cached.
     """
 
 
 class SnapshotError(RaftError):
-    """A snapshot could not be taken, and the group goes on without it; or the machine could not be
-    restored from one, and the group has stopped.
+    """Taking or restoring a snapshot failed. The group keeps running after a failure to take one,
+    and stops after a failure to restore one.
     """
 
 
 class WireError(RaftError):
-    """Bytes are no valid frame, message or value; or CBOR cannot carry a value. No other exception
-    leaves a decoder.
+    """The input is not a valid frame, message or value, or a value cannot be encoded as CBOR.
+    Decoders raise no other exception.
     """
 
 
 class TransportError(RaftError):
-    """A peer cannot be reached, or is not the node that it should be. `kind` is a short, stable
-    name.
-    """
+    """A peer is unreachable or is not the expected node. `kind` is a stable reason code."""
 
     def __init__(self, kind: str, peer: NodeId | None, text: str) -> None:
         self.kind, self.peer = kind, peer
@@ -409,17 +410,17 @@ class TransportError(RaftError):
 
 
 REPLACE_REPLICA: Final = (
-    "replace this replica, once the group goes on without it: until then, keep its files, which may"
-    " be the last copy"
+    "replace this replica once the group is working without it; until then, keep its files, which"
+    " may be the last copy"
 )
-"""What to do about a replica whose files are damaged or missing. No message may say less: operators
-read it in a hurry, and may have lost the other replicas as well.
+"""Advice for a replica with corrupt or missing files. Always use it in full: an operator reads it
+in a hurry, and may have lost the other replicas too.
 """
 
 
 class StorageError(RaftError):
-    """The disk, or what is on it, is not as it must be. `kind` is a short, stable name; `path`
-    names the file.
+    """A disk operation failed, or stored data is invalid. `kind` is a stable reason code, and
+    `path` is the affected file.
     """
 
     def __init__(self, kind: str, path: str, text: str) -> None:
@@ -428,36 +429,35 @@ class StorageError(RaftError):
 
 
 class CorruptSnapshotError(StorageError):
-    """There are damaged or foreign bytes at `offset` of the snapshot `path`. The file is kept as it
-    is, and no data is served from it.
+    """The snapshot file `path` is corrupt or holds foreign data at `offset`. The file is left
+    untouched, and no data is served from it.
     """
 
     def __init__(self, path: str, offset: int, text: str) -> None:
         self.offset = offset
-        super().__init__("corrupt", path, f"damaged at offset {offset}: {text}")
+        super().__init__("corrupt", path, f"corrupt at offset {offset}: {text}")
 
 
 class CorruptLogError(StorageError):
-    """There are damaged bytes at `offset` of `path`. The file is kept as it is, and no data is
-    served from it.
+    """The file `path` is corrupt at `offset`. It is left untouched, and no data is served from it.
     """
 
     def __init__(self, path: str, offset: int, text: str) -> None:
         self.offset = offset
-        super().__init__("corrupt", path, f"damaged at offset {offset}: {text}")
+        super().__init__("corrupt", path, f"corrupt at offset {offset}: {text}")
 
 
 Check: TypeAlias = Callable[[Any, "attrs.Attribute[Any]", Any], None]
-"""A validator of `attrs` for a configuration field. It raises `ConfigError`, which names the field,
-what the field takes, and what it got.
+"""An `attrs` validator for a setting. It raises a `ConfigError` that names the field, the allowed
+values and the actual value.
 """
 
 
 def whole(low: int, high: int, unit: str = "") -> Check:
-    """Return the check that a field is a whole number from `low` to `high`.
+    """Return a validator for an integer from `low` to `high`, inclusive.
 
     Args:
-        unit: what is counted, for the message: ``" of bytes"``.
+        unit: inserted into the message, for example ``" of bytes"``.
     """
 
     def check(_instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
@@ -467,7 +467,7 @@ def whole(low: int, high: int, unit: str = "") -> Check:
 
 
 def seconds(low: float, high: float) -> Check:
-    """Return the check that a field is a number of seconds from `low` to `high`."""
+    """Return a validator for a duration from `low` to `high` seconds, inclusive."""
 
     def check(_instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
         check_seconds(attribute.name, value, low, high)
@@ -476,31 +476,19 @@ def seconds(low: float, high: float) -> Check:
 
 
 def check_kind(name: str, value: object, kind: type) -> None:
-    """Check that an argument is of a class, or None.
-
-    Raises:
-        ConfigError: it is not. The text names the argument and the class.
-    """
+    """Raise `ConfigError` unless the argument `name` is None or an instance of `kind`."""
     if not isinstance(value, kind | None):
         raise ConfigError(f"`{name}` must be a {kind.__name__}, not {repr_of(value)}")
 
 
 def check_flag(name: str, value: object) -> None:
-    """Check that a boolean argument is not a string: ``"false"`` would count as true.
-
-    Raises:
-        ConfigError: it is a string. The text names the argument.
-    """
+    """Raise `ConfigError` if the boolean argument `name` is a string: ``"false"`` is truthy."""
     if isinstance(value, str | bytes):
         raise ConfigError(f"`{name}` must be True or False, not the string {repr_of(value)}")
 
 
 def check_whole(name: str, value: Any, low: int, high: int, unit: str = "") -> None:
-    """Check that an argument is a whole number from `low` to `high`.
-
-    Raises:
-        ConfigError: it is not. The text names the argument and the range.
-    """
+    """Raise `ConfigError` unless the argument `name` is an integer from `low` to `high`."""
     if type(value) is not int or not low <= value <= high:
         raise ConfigError(
             f"{name} must be a whole number{unit} from {low} to {high}, not {repr_of(value)}"
@@ -508,12 +496,8 @@ def check_whole(name: str, value: Any, low: int, high: int, unit: str = "") -> N
 
 
 def check_seconds(name: str, value: Any, low: float, high: float) -> None:
-    """Check that an argument is a number of seconds from `low` to `high`.
-
-    Raises:
-        ConfigError: as `check_whole`.
-    """
-    # NB: the comparison is written so that it refuses NaN, which compares as false with everything.
+    """Raise `ConfigError` unless the argument `name` is a number from `low` to `high`."""
+    # NB: the negated comparison also rejects NaN.
     if type(value) not in (int, float) or not low <= value <= high:
         raise ConfigError(
             f"{name} must be a number of seconds from {low:.12g} to {high:.12g}, not"
@@ -522,17 +506,13 @@ def check_seconds(name: str, value: Any, low: float, high: float) -> None:
 
 
 def checked_node(value: Any) -> int:
-    """Return a node id that a user or another node has given.
-
-    Raises:
-        ConfigError: it is impossible.
-    """
+    """Return a node id supplied by a user or a peer, or raise `ConfigError` if it is invalid."""
     if type(value) is not int or not 1 <= value < 1 << 32:
         raise ConfigError(f"a node id is a whole number from 1 to 2**32 - 1, not {repr_of(value)}")
     return value
 
 
 def truth(_instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
-    """Check that a field is True or False."""
+    """Validate that a field is True or False."""
     if type(value) is not bool:
         raise ConfigError(f"{attribute.name} must be True or False, not {repr_of(value)}")

@@ -1,17 +1,17 @@
-"""Feature levels: which revision of the library's own rules a group follows.
+"""Feature levels: the revision of the library's own apply logic that a group uses.
 
-A change in how a logged command is applied would make old and new replicas diverge during a rolling
-upgrade. So such a change takes effect at a feature level, which is replicated state of the group.
-It is separate from the versions of an application's commands.
+Changing how a logged command is applied would make old and new replicas diverge during a rolling
+upgrade. Such a change therefore takes effect only at a new feature level, which is part of the
+group's replicated state. Feature levels are independent of an application's command versions.
 
 =====  =============================================================================================
-level  what it brings
+level  adds
 =====  =============================================================================================
 0      the behavior of releases that announce no level
-1      owners of client sessions, quotas, and the current rules of `ReplicatedDatabase`
+1      client session owners, quotas, and the current rules of `ReplicatedDatabase`
 =====  =============================================================================================
 
-A level never changes once it is released: entries that were logged under it replay under it.
+A released level never changes, because entries must replay under the level they were logged at.
 """
 
 from typing import Final

@@ -1,4 +1,4 @@
-"""The contract of a replicated state machine, which is what a user of the library writes."""
+"""The interface that a custom replicated state machine implements."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ from ._types import GroupId, Index, NodeId, Term
 
 
 class ApplyContext(NamedTuple):
-    """Where a command stands in the log, and its time. All fields but `node_id` are equal on all
-    replicas, so `node_id` must never get into the state.
+    """The log position and timestamp of the command being applied.
+
+    All fields except `node_id` are identical on every replica. Never let `node_id` affect the
+    state.
     """
 
     group_id: GroupId
@@ -19,224 +21,220 @@ class ApplyContext(NamedTuple):
     term: Term
     node_id: NodeId
     time: float = 0.0
-    """When the leader took the command, in seconds since 1970, as `time.time()` counts them. Use it
-    in place of a clock, to let things expire: it is the same on all replicas, also after a restart,
-    and never less than that of the command before.
+    """When the leader appended the command, in seconds since the Unix epoch. Use it instead of
+    `time.time()`, for example for expiry: it is identical on every replica and on replay, and it
+    never decreases.
 
-    It is as right as the clock of the leader's node. If that clock is ahead, so is this time, at
-    once and on all replicas. It does not go back: it then runs a tenth slower until it is right.
+    It is only as accurate as the leader's clock. If that clock jumps ahead, so does this time, on
+    all replicas. It does not jump back afterwards, but runs 10% slow until it is correct again.
     """
 
 
 Digest: TypeAlias = bytes | Mapping[str, bytes]
-"""What a state is compared by with the states of the other replicas: one value for all of it, or
-several by name.
-"""
+"""A fingerprint for comparing state across replicas: one value, or several named parts."""
 
 
 class Codec(Protocol):
-    """Maps commands of an application's own types to bytes."""
+    """Converts an application's commands to and from bytes."""
 
     def encode(self, command: Any) -> bytes:
-        """Turn a command into bytes, on the node that proposes it. An exception refuses the
-        proposal.
-        """
+        """Serialize a command on the proposing node. An exception rejects the proposal."""
 
     def decode(self, payload: bytes) -> Any:
-        """Turn bytes back into the command, on every replica. An exception stops the group, so this
-        must decode everything that `encode` has ever made.
+        """Deserialize a command on every replica.
+
+        An exception stops the group, so this must accept everything that `encode` has ever
+        produced.
         """
 
 
 class StateMachine:
-    """State that is equal on all replicas, because each applies the same commands in the same
-    order.
+    """Base class for replicated state. Every replica applies the same commands in the same order.
 
-    `apply` must be deterministic: no clock but `ApplyContext.time`, no randomness, no input from
-    outside. It runs inline on the event loop, so it must be quick. A machine with `blocking = True`
-    runs in a worker thread instead, a batch at a time, and cannot slow down other groups.
+    `apply` must be deterministic: no randomness, no external input, and no clock except
+    `ApplyContext.time`. By default it runs on the event loop, so it must be fast. With `blocking =
+    True`, batches of commands run in a worker thread and do not delay other groups.
     """
 
     blocking: ClassVar[bool] = False
-    """True: `apply` may block (files, a database), so it runs in a worker thread."""
+    """Set to True if `apply` may block on I/O. It then runs in a worker thread."""
 
     codec: ClassVar[Codec | None] = None
-    """Turns commands into bytes and back. None: CBOR, for all values that CBOR can carry."""
+    """Serializes commands. The default, None, uses CBOR."""
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = ()
-    """Exceptions that are *results*: every replica raises them alike, and the caller who proposed
-    the command gets them. Any other exception stops this replica.
+    """Exception types that count as *results*. Every replica must raise them identically, and the
+    proposer receives them. Any other exception from `apply` stops this replica.
 
-    An exception that tells of this process stops this replica even if it is declared: a
-    `MemoryError`, a `RecursionError`, an `ImportError`, an `OSError` with an `errno`. The other
-    replicas may have carried the command out. An `OSError` that reports a number out of range
-    (``EOVERFLOW``, ``ERANGE`` or ``EDOM``) and names no file can only come from the arguments, so
-    it can be declared.
+    Errors that depend on the local process stop the replica even if they are declared, because the
+    other replicas may have applied the command: `MemoryError`, `RecursionError`, `ImportError`, and
+    an `OSError` with an `errno`. An `OSError` for an out-of-range number (``EOVERFLOW``, ``ERANGE``
+    or ``EDOM``) without a file name depends only on the arguments, so it can be declared.
     """
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
-        """Apply one command and return its result (any CBOR value), which goes to the caller who
-        proposed it.
+        """Apply one command and return its result (any CBOR value) to the proposer.
 
-        Called once per entry, in the order of the log. After a restart, a machine in memory gets
-        the newest snapshot (`restore`) and then the commands behind it again. A durable machine
-        gets the commands behind its `stored_index`.
+        Called once per entry, in log order. After a restart, an in-memory state machine is restored
+        from the latest snapshot and then replays the commands after it. A durable state machine
+        replays the commands after its `stored_index`.
         """
         raise NotImplementedError
 
     def query(self, query: Any) -> Any:
-        """Answer a query from the state as it is, and change nothing. For `RaftGroup.read`.
+        """Run a read-only query against the current state, for `RaftGroup.read`.
 
-        Runs where `apply` runs, between two commands: inline on the event loop, or in a worker
-        thread if `blocking`. (See `query_stored` for another way.) An exception stops nothing.
-        `declared_errors` reach the caller as they are; of any other exception, a `QueryFailedError`
-        tells class and text. Between nodes, query and answer travel as CBOR values.
+        Runs between two commands in the same place as `apply`: on the event loop, or in a worker
+        thread if `blocking` is set. See `query_stored` for concurrent queries. Queries and results
+        are encoded as CBOR when they cross nodes.
+
+        An exception does not stop the replica. The caller receives `declared_errors` unchanged, and
+        any other exception as a `QueryFailedError`.
         """
         raise NotImplementedError
 
     def snapshot(self) -> Iterable[Any]:
-        """Return a view of the whole state as it is now, at once. The view must not change while
-        the machine goes on to apply commands.
+        """Return a point-in-time view of the whole state, quickly.
 
-        The view yields records: any CBOR values, each much smaller than the state, because one
-        record is handled in one piece. The view is iterated once, later, in worker threads (not
-        always the same one), and closed if it has a `close`. Copy what `apply` changes, or use
-        structures that share (a copied dict of immutable values will do); a durable machine opens a
-        read transaction. This method itself must not be a generator function: its body would not
-        run before the first record is pulled.
+        The view is an iterable of records. A record is any CBOR value and is processed in one
+        piece, so keep it much smaller than the state. The view is iterated once, later, in worker
+        threads (not always the same one), and then closed if it has a `close` method.
 
-        Called where `apply` is called, between two commands. A machine that does not define it is
-        never snapshotted: its log grows for ever. An exception, here or while the view is iterated,
-        stops nothing: it is reported, and the snapshot is tried again later.
+        Later commands must not change the view. Copy whatever `apply` mutates (a shallow copy of a
+        dict of immutable values is enough), or open a read transaction. This method must not be a
+        generator function, because its body would not run until the first record is requested.
+
+        Called between two commands, in the same place as `apply`. If it is not overridden, the log
+        is never compacted and grows without bound. An exception here or during iteration does not
+        stop the replica: it is reported, and the snapshot is retried later.
         """
         raise NotImplementedError
 
     def restore(self, records: Iterator[Any]) -> None:
-        """Replace the whole state by what `snapshot` yielded, on this replica or on another.
+        """Replace the whole state with the records of a snapshot, which may come from another
+        replica.
 
-        Called in a worker thread, at the start or when the replica has fallen too far behind. No
-        command is applied meanwhile. A durable machine stores the new state and its index
-        (`stored_index`) in one transaction, which ends here, or in `store_state` if it has that.
-        `records` may raise any exception at any point, also one that is no `Exception` when the
-        group stops, and the old state must then be as it was.
+        Called in a worker thread, at startup or when the replica has fallen too far behind. No
+        commands are applied meanwhile. A durable state machine must store the new state and its
+        index (`stored_index`) in one transaction, and commit it here or, if it defines one, in
+        `store_state`.
 
-        An exception of this method stops the group.
+        Iterating `records` may raise at any point, including a `BaseException` when the group
+        stops. The old state must then remain intact.
+
+        An exception from this method stops the group.
         """
         raise NotImplementedError
 
     def digest(self) -> Digest | Callable[[], Digest] | None:
-        """Return what the present state is compared by with the states of the other replicas. Equal
-        states must give equal bytes.
+        """Return a fingerprint of the current state. Equal states must produce equal bytes.
 
-        With a digest, a group notices that its replicas differ, and a replica that differs from the
-        majority gets the majority's state. A machine that does not define this method is not
-        compared, nor is one that returns None.
+        The group compares digests to detect diverged replicas, and repairs them with the majority's
+        state. Replicas are not compared if this method is not overridden or returns None.
 
-        The bytes may be of any length: they are hashed before they travel. Several values by name
-        (of a table, or a shard) tell more when they differ, and are compared only where both
-        replicas have the name. Where digesting takes long, copy what `apply` changes, as `snapshot`
-        does, and return a function that makes the digest of the copy. That function is called once,
-        later, in a worker thread.
+        The bytes may have any length, because they are hashed before they are sent. Named parts
+        (one per table or shard, say) show where replicas differ; a part is compared only if both
+        replicas have it. If the digest is expensive, copy what `apply` mutates, as in `snapshot`,
+        and return a function that digests the copy. That function is called once, later, in a
+        worker thread.
 
-        Called from time to time where `apply` is called, between two commands. The calls take about
-        a hundredth of the time. An exception stops nothing, and is reported.
+        Called periodically between two commands, in the same place as `apply`, and paced to take
+        about 1% of the time. An exception is reported and does not stop the replica.
         """
         raise NotImplementedError
 
     def stored_index(self) -> Index:
-        """Return the index up to which the machine has stored its state durably by itself. Called
-        at the start. 0: the state is in memory, or nothing is stored yet.
+        """Return the last index that the state machine has stored durably, or 0 if its state is in
+        memory or nothing is stored yet. Called at startup.
 
-        Commands up to this index will not come again, and every later one will. So the index is
-        written in the same transaction as the effects of the commands. There are two ways:
+        Exactly the commands after this index are replayed, so write the index in the same
+        transaction as the commands' effects. There are two ways to do that:
 
-        - The machine ends its transactions in `store_state`, which gets the index. Then the group
-          has sessions.
-        - The machine has no `store_state`, and ends a transaction in each `apply`, where it writes
-          `ApplyContext.index`. Then the group has no sessions.
+        - Commit in `store_state`, which receives the index. The group then supports sessions.
+        - Omit `store_state`, and commit in every `apply`, storing `ApplyContext.index`. The group
+          then does not support sessions.
 
-        The log is kept for what is not stored. So the machine may lose its last transactions in a
-        power cut, but never a part of one.
+        The log is retained for everything that is not stored yet. A power failure may therefore
+        lose the latest transactions, but must never leave one partly applied.
         """
         return 0
 
     def store_state(self, index: Index, sessions: Sequence[bytes], *, replace: bool) -> None:
-        """End a transaction: store the effects of all calls of `apply` since the last call of this
-        method, or the state that `restore` got, together with `index` and `sessions`.
+        """Commit one transaction with `index`, `sessions` and all changes made by `apply` or
+        `restore` since the previous call.
 
-        For machines that store their state by themselves. Needs `blocking`. Called in the thread of
-        `apply`, after each batch of commands and after `restore`. No caller has the result of a
-        command before that command is stored.
+        For durable state machines; requires `blocking`. Called in the same thread as `apply`, after
+        each batch of commands and after `restore`. A caller receives a command's result only after
+        the command has been stored.
 
         Args:
-            index: what `stored_index` returns at the next start.
-            sessions: further records of what the group knows of its clients. Keep them in order,
-                behind those of earlier calls.
+            index: the value for `stored_index` to return after a restart.
+            sessions: opaque client session records. Append them, in order, to those of earlier
+                calls.
             replace: delete the records of earlier calls first.
 
-        An exception stops the group on this node, and the next start goes on from what was stored
-        last. But if this method or `apply` raises a `StorageError` of the kind ``full`` or
-        ``busy``, the group waits: the machine returns to what it stored last, and gets the commands
-        since then again, each second, until it can store them.
+        An exception stops the group on this node, and a restart resumes from the last stored state.
+        However, if this method or `apply` raises a `StorageError` of kind ``full`` or ``busy``, the
+        group waits instead: the state machine must roll back to its last stored state, and the
+        commands since then are retried every second until they can be stored.
         """
         raise NotImplementedError
 
     def stored_sessions(self) -> Iterable[bytes]:
-        """Return the records that `store_state` got, in order. Called in the thread of `apply`."""
+        """Return the session records passed to `store_state`, in order. Called in the same thread
+        as `apply`.
+        """
         raise NotImplementedError
 
     def query_stored(self, query: Any) -> tuple[Any, Index]:
-        """Answer a query from what is stored, and return the answer with the index that it shows.
-        That is the index of the last call of `store_state` that had ended when this method was
-        called, or a later one.
+        """Run a query against the stored state, and return its result and the index that it
+        reflects.
 
-        For machines that have `store_state` and can read beside it. It takes the place of `query`,
-        and runs in several worker threads at once, also while commands are applied. So queries that
-        take long hold up no command.
+        The index must be at least that of the last `store_state` call that finished before this
+        method was called.
+
+        For state machines that define `store_state` and support concurrent readers. It replaces
+        `query`, and runs in several worker threads at once and concurrently with `apply`, so slow
+        queries do not delay commands.
         """
         raise NotImplementedError
 
     _trioraft_is_patient: ClassVar[bool] = False
-    """Whether callers wait for an answer for as long as a query runs, and not for `forward_timeout`
-    at most.
-    """
+    """Whether callers wait as long as a query is running, instead of at most `forward_timeout`."""
 
     _trioraft_has_levels: ClassVar[bool] = False
-    """Whether the library takes part in applying commands, so that the group needs a feature level
-    (`trioraft._features`). The log of any other group holds only what its application put there.
+    """Whether library code takes part in applying commands, so that the group needs a feature level
+    (`trioraft._features`). Other groups log only their application's commands.
     """
 
     def _trioraft_set_level(self, level: int) -> None:
-        """Follow the rules of a feature level from the next command on. Called where `apply` or
-        `restore` is called.
+        """Use a feature level from the next command on. Called in the same place as `apply` or
+        `restore`.
         """
 
     def _trioraft_code(self, method: str, argument: Any) -> str:
-        """Return the name, for messages, of the code that runs for a command, a query or a
-        snapshot.
-        """
+        """Return the name of the code that handles a command, query or snapshot, for messages."""
         return f"{type(self).__name__}.{method}()"
 
     def _trioraft_usage(self) -> tuple[int, int] | None:
-        """Return the logical bytes in use and the quota; None if there is no quota. Called on the
-        event loop at any time, so it must not block.
+        """Return the logical bytes in use and the quota, or None without a quota. May be called on
+        the event loop at any time, so it must not block.
         """
         return None
 
     def _trioraft_warnings(self) -> Sequence[str]:
-        """Return what status should report about this replica's state, one sentence each. Called
-        like `_trioraft_usage`.
-        """
+        """Return one-sentence warnings for this replica's status. Called like `_trioraft_usage`."""
         return ()
 
     def _trioraft_is_result(self, error: Exception) -> bool:
-        """Whether all replicas raise `error`, which `apply` raised, alike."""
+        """Whether `error`, raised by `apply`, is deterministic and therefore the command's result.
+        """
         return isinstance(error, self.declared_errors) and not tells_of_the_process(error)
 
 
-_SQLITE_REFUSALS: Final = frozenset({1, 4, 18, 19, 20, 23, 25})
-"""Codes with which SQLite refuses a statement, equally on all replicas: ERROR, ABORT, TOOBIG,
-CONSTRAINT, MISMATCH, AUTH, RANGE. All others tell of the file, the disk, or the memory.
+_SQLITE_STATEMENT_ERRORS: Final = frozenset({1, 4, 18, 19, 20, 23, 25})
+"""SQLite result codes that depend only on the statement: ERROR, ABORT, TOOBIG, CONSTRAINT,
+MISMATCH, AUTH, RANGE. All other codes depend on the file, the disk or memory.
 """
 
 
@@ -247,19 +245,20 @@ resources have other codes. ``EINVAL`` is left out, because file systems and soc
 
 
 def tells_of_the_process(error: BaseException) -> bool:
-    """Whether an error of a command may have come up on this replica only.
+    """Whether a command's error may be specific to this process, and so not occur on other
+    replicas.
 
-    An `OSError` that a command raises by itself has no `errno`; an `OSError` of the operating
-    system has one, and is local unless it reports a number out of range and names no file. An error
-    of SQLite has a code: only some codes tell of the statement.
+    An `OSError` raised by application code has no `errno`. One from the operating system does, and
+    is local unless it reports an out-of-range number without a file name. A SQLite error is local
+    unless its code depends only on the statement.
     """
     if isinstance(error, OSError):
         if not isinstance(error.errno, int):
-            return False  # `OSError("no such user", name)` puts its first argument there
+            return False  # `OSError("no such user", name)` stores its first argument there
         return error.errno not in _OUT_OF_RANGE or error.filename is not None
     # Not `getattr`, which would run the `__getattr__` of a user's exception class.
     if isinstance(code := vars(error).get("sqlite_errorcode"), int):
-        return code & 0xFF not in _SQLITE_REFUSALS
+        return code & 0xFF not in _SQLITE_STATEMENT_ERRORS
     # NB: a generator that is closed may raise another error, whose context is a `GeneratorExit`.
     return isinstance(error, MemoryError | RecursionError | ImportError) or not isinstance(
         error, Exception | GeneratorExit

@@ -1,7 +1,7 @@
-"""The ids that all packages share.
+"""Identifier and time types shared by all packages.
 
-Index 0 and term 0 mean *none*: the first entry of a log is 1@1. Ranges of indexes are half-open,
-`[low, high)`.
+Index 0 and term 0 mean *none*: the first entry of a log is 1@1. Index ranges are half-open, `[low,
+high)`.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ Term: TypeAlias = int
 Index: TypeAlias = int
 
 Millis: TypeAlias = int
-"""A point in time or a duration, in whole milliseconds of the node's own clock. Never compared
-between nodes.
+"""A timestamp or duration in integer milliseconds on the node's own clock. Timestamps are never
+compared across nodes.
 """
 
 NEVER: Millis = 1 << 62
-"""A point in time that never comes."""
+"""A timestamp later than any other."""
 
 LONG_AGO: Millis = -NEVER
-"""A point in time before any other."""
+"""A timestamp earlier than any other."""
 
 
 class EntryId(NamedTuple):
     """The position of a log entry, shown as ``7@2`` (index@term).
 
-    The tuple order, term first, is Raft's "at least as up-to-date" (paper 5.4.1).
+    The term comes first, so tuple comparison is Raft's "at least as up-to-date" (paper 5.4.1).
     """
 
     term: Term
@@ -43,20 +43,18 @@ class EntryId(NamedTuple):
 
 
 NOTHING = EntryId(0, 0)
-"""The position before the first entry. Also the replica number of the members that began a
-group.
-"""
+"""The position before the first entry. Also the replica number of a group's initial members."""
 
 
 class Member(NamedTuple):
-    """A node in a group, with the number of its replica and the genesis of the group.
+    """A group member: its node, its replica number and the group's genesis.
 
-    The replica number is the position of the entry that added the member, or `NOTHING` for a member
-    that began the group. A number is never used twice. So what a node said before it was removed
-    and added again does not count for its present replica.
+    The *replica number* is the position of the entry that added the member, or `NOTHING` for an
+    initial member. Numbers are never reused, so messages that a node sent before it was removed and
+    re-added do not count for its new replica.
 
-    The genesis is a checksum of the voters that began the group. Two groups of one name that other
-    voters began have no member in common. 0: a replica that joins does not know it yet.
+    The *genesis* is a checksum of the initial voters. It distinguishes groups that have the same id
+    but were bootstrapped with different voters. It is 0 while a joining replica does not know it.
     """
 
     node_id: NodeId
@@ -68,22 +66,20 @@ class Member(NamedTuple):
 
 
 DRAWN_INCARNATION_MIN: Final = 1 << 31
-"""Incarnations from this one on were drawn at random, by a recovery or by the restore of a backup.
-Applications choose lower ones.
+"""Incarnations from this value up are generated randomly by forced recovery or by restoring a
+backup. Applications choose lower ones.
 """
 
 
 class GroupKey(NamedTuple):
-    """The identity of a group. Two groups with one id and different incarnations have nothing in
-    common.
-    """
+    """The identity of a group. Groups with the same id but different incarnations are unrelated."""
 
     group_id: GroupId
     incarnation: int = 1
 
     @property
     def is_drawn(self) -> bool:
-        """Whether the group was begun anew from a copy of its state."""
+        """Whether the group was re-created by forced recovery or from a backup."""
         return self.incarnation >= DRAWN_INCARNATION_MIN
 
     def __str__(self) -> str:
