@@ -102,7 +102,7 @@ async def test_the_page_names_what_goes_wrong() -> None:
                     "document.getElementById('group').value = '2';"
                     " document.getElementById('find').requestSubmit()"
                 )
-                await browser.wait_text("Group 2 commits and answers")
+                await browser.wait_text("Group 2 is healthy")
 
                 await check(browser, "Node 3 is silent", lambda: silent_node(cluster))
                 await check(browser, "The disk of node 1 is full", lambda: full_disk(cluster))
@@ -111,7 +111,7 @@ async def test_the_page_names_what_goes_wrong() -> None:
                 port = url.rstrip("/").rpartition(":")[2]
                 assert browser.complaints == []
 
-            await browser.wait_text("This node does not answer", 8)
+            await browser.wait_text("This node is not responding", 8)
             async with trioraft.open_http(first.up, f"127.0.0.1:{port}"):
                 await all_is_well(browser)
             nursery.cancel_scope.cancel()

@@ -1,27 +1,23 @@
-"""What a node tells about itself: events, counters, and hooks for them.
+"""Events, counters and instrumentation hooks of a node.
 
-The way of an event:
-
-1. Some part of the node notices something, for instance that a replica has a new role. It makes an
-   event (`RoleChanged`) and calls `Announcer.announce`.
-2. The announcer writes the event to the log ``trioraft.node``, as a sentence. The event itself is
-   in the record's `trioraft_event`.
-3. It calls `Instrument.on_event` of each instrument that was passed to `open_manager`.
+A component creates an event, such as `RoleChanged`, and passes it to `Announcer.announce`. The
+announcer logs it to ``trioraft.node``, with the event object in the record's `trioraft_event`
+attribute, and then calls `Instrument.on_event` on each instrument given to `open_manager`.
 
 Invariants:
 
-- Events are frozen, and contain no payloads of commands, queries or results.
-- Instruments run on the event loop, one after the other, before `announce` returns. An exception of
-  an instrument is logged and counted, and stops nothing.
-- Counters only ever rise. There is one `Counters` object for each node.
-- What repeats itself is logged once a minute for each subject, with a count (`Repeats`). Other
-  floors use the same for their own records.
+- Events are immutable and never contain the payload of a command, query or result.
+- Instruments run sequentially on the event loop, before `announce` returns. Their exceptions are
+  logged, counted and otherwise ignored.
+- Each node has one `Counters` object, and counters never decrease.
+- Repeated log records are limited to one per minute and subject (`Repeats`). Other layers use the
+  same rate limiter.
 
-`_events` has the events, counters, the announcer, and `Observable`, a value on which tasks can
-wait. `_escaping` escapes control characters in all of our log records.
+`_events` defines all of the above, and `Observable`, a value that tasks can wait on. `_escaping`
+escapes control characters in the library's log records.
 
-Not here: the present state of a node or a group (`NodeStatus` in `manager`, `GroupStatus` in
-`group`), and the statistics of connections (`transport`).
+For current state, see `NodeStatus` in `manager` and `GroupStatus` in `group`. Connection statistics
+are in `transport`.
 """
 
 from ._escaping import escape_logs

@@ -28,7 +28,7 @@ def escape_logs() -> None:
 
 
 def _escape(record: logging.LogRecord) -> bool:
-    # A broken `__str__` must not raise into the caller. The handler meets it too, and reports it.
+    # A broken `__str__` must not raise into the caller. The handler will report the same error.
     with suppress(Exception):
         message = record.getMessage()
         if (escaped := printable(message)) != message:
@@ -42,7 +42,7 @@ def _escape(record: logging.LogRecord) -> bool:
 
 
 def _escaped_traceback(error: BaseException) -> str:
-    """Format a traceback in which only the line breaks of its own layout remain."""
+    """Format a traceback, escaping all line breaks except those of the traceback's layout."""
     whole = TracebackException.from_exception(error, compact=True)
     parts: list[Any] = [whole]
     while parts:

@@ -1,12 +1,12 @@
-"""What a node tells about itself while it runs.
+"""Events and counters, and their delivery to the log and to instruments.
 
-- An event is a frozen object, with one class for each kind of event. No event contains a payload.
-  As text, an event is a sentence for the log.
-- `Counters` are plain numbers of one node: cheap to increase, and meant for export.
-- `Announcer` is the one place that logs events and calls the users' hooks (`Instrument`).
-- `Observable` holds a value on which tasks can wait.
+In file order:
 
-The file has them in this order.
+- Events: one immutable class per kind. `str(event)` is its log message.
+- `Counters`: per-node integers that are cheap to increment and meant for export.
+- `Announcer`: logs events and calls the user's `Instrument` hooks.
+- `Repeats`: rate-limits log records.
+- `Observable`: a value that tasks can wait on.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ..core import Role
 
 @attrs.frozen
 class RoleChanged:
-    """A replica on this node has another role, term or leader."""
+    """The role, term or known leader of a local replica changed."""
 
     group_id: GroupId
     role: Role
@@ -43,7 +43,7 @@ class RoleChanged:
 
 @attrs.frozen
 class GroupFailed:
-    """A group has stopped on this node because of an error. The other groups continue."""
+    """A group stopped on this node because of an error. Other groups are unaffected."""
 
     group_id: GroupId
     error: BaseException = attrs.field(repr=repr_of)
@@ -54,8 +54,9 @@ class GroupFailed:
 
 @attrs.frozen
 class PeerLiveness:
-    """A peer has become live, or is no longer live. A peer is live while it hears this node and its
-    disk makes progress.
+    """A peer became live or stopped being live.
+
+    A peer is live while it receives this node's heartbeats and its disk makes progress.
     """
 
     node_id: NodeId
@@ -67,20 +68,20 @@ class PeerLiveness:
 
 @attrs.frozen
 class PeerRefused:
-    """This node refused a peer that is not the node that it should be, on a connection that either
-    side dialled. `reason` starts with a stable name.
+    """This node rejected a peer whose identity is not the expected one, on an inbound or outbound
+    connection. `reason` starts with a stable code.
     """
 
     node_id: NodeId
     reason: str
 
     def __str__(self) -> str:
-        return f"node {self.node_id} is refused: {self.reason}"
+        return f"node {self.node_id} was rejected: {self.reason}"
 
 
 @attrs.frozen
 class DiskSpaceChanged:
-    """The log of the node has no room, so the node takes no part; or the log has room again."""
+    """The node's disk became full, which suspends its participation in Raft, or has space again."""
 
     available: bool
 
@@ -88,14 +89,15 @@ class DiskSpaceChanged:
         return (
             "the disk has space again"
             if self.available
-            else "the disk is full: this node takes no part until there is space"
+            else "the disk is full: this node is suspended until space is freed"
         )
 
 
 @attrs.frozen
 class SlowRoundTrip:
-    """A pulse took more than half the election timeout to come back. Leaders will change without
-    need. Raise `election_timeout`.
+    """A node heartbeat's round trip took more than half the election timeout.
+
+    Expect spurious elections until `election_timeout` is raised.
     """
 
     node_id: NodeId
@@ -104,20 +106,21 @@ class SlowRoundTrip:
 
     def __str__(self) -> str:
         return (
-            f"election timeout too short: a pulse with node {self.node_id} took {self.milliseconds}"
-            f" ms there and back, of {self.election_timeout} ms; raise election_timeout on all"
-            " nodes"
+            f"election timeout too short: a heartbeat round trip to node {self.node_id} took"
+            f" {self.milliseconds} ms, and the timeout is {self.election_timeout} ms; raise"
+            " election_timeout on all nodes"
         )
 
 
 @attrs.frozen
 class SettingDiffers:
-    """A peer has another value of a setting that should be the same on all nodes. This is so for a
-    while if the setting is changed by restarting the nodes one after the other. Calls go on.
+    """A setting that should be equal on all nodes has a different value on a peer.
+
+    This is expected during a rolling restart that changes the setting. Calls keep working.
     """
 
     setting: str
-    """The field of `MultiRaftConfig`, or of the `group_config` of the node."""
+    """The name of the field in `MultiRaftConfig` or in the node's `group_config`."""
     node_id: NodeId
     """This node."""
     value: float
@@ -127,95 +130,95 @@ class SettingDiffers:
     def __str__(self) -> str:
         return (
             f"{self.setting} is {self.value} on node {self.node_id} and {self.its_value} on node"
-            f" {self.peer}: {_MEANWHILE[self.setting]}; give all nodes the same value"
+            f" {self.peer}: {_MISMATCH_EFFECTS[self.setting]}; give all nodes the same value"
         )
 
 
-_MEANWHILE: Final = {
-    "heartbeat_interval": "the nodes send pulses at the shorter interval",
-    "election_timeout": "the node with the shorter one elects new leaders earlier",
-    "lease_reads": "few reads are answered by a lease until a majority promises leases",
-    "lease_drift_percent": "each leader goes by its own",
-    "entry_bytes_max": "larger commands than the lower one are refused",
+_MISMATCH_EFFECTS: Final = {
+    "heartbeat_interval": "the nodes send heartbeats at the shorter interval",
+    "election_timeout": "the node with the shorter timeout starts elections earlier",
+    "lease_reads": "few reads can use a lease until a majority enables leases",
+    "lease_drift_percent": "each leader uses its own value",
+    "entry_bytes_max": "commands above the lower limit are rejected",
 }
-"""What a difference means as long as it lasts."""
+"""The effect of each mismatch."""
 
 
 @attrs.frozen
 class EventLoopBlocked:
-    """Something ran on the event loop of this process for so long that pulses were late. Announced
-    at most once a minute for each `code`.
+    """This process's event loop was blocked long enough to delay node heartbeats.
+
+    Emitted at most once a minute for each `code`.
     """
 
     seconds: float
     code: str | None = None
-    """The code that ran, if it was code of a group's state machine."""
+    """The state machine method that blocked the loop, if it was one."""
     group_id: GroupId | None = None
     """The group of that state machine."""
 
     def __str__(self) -> str:
         if self.code is None:
             return (
-                f"something in this process held up the event loop for {self.seconds:.1f} s: look"
-                " for a blocking call or a long computation outside of a thread, and whether the"
-                " machine had time for this process"
+                f"the event loop was blocked for {self.seconds:.1f} s: look for a blocking call or"
+                " a long computation outside a worker thread, and check whether the host is"
+                " overloaded"
             )
         return (
-            f"{self.code} of group {self.group_id} held up the event loop for {self.seconds:.1f} s,"
-            " and all groups of this node with it: make it quicker, or set `blocking = True` on"
-            " its class"
+            f"{self.code} of group {self.group_id} blocked the event loop for {self.seconds:.1f}"
+            " s, stalling all groups on this node: make it faster, or set `blocking = True` on its"
+            " class"
         )
 
 
 @attrs.frozen
 class CallsDelayed:
-    """Calls of a replicated object, or commands of sessions, are waiting, and none was answered for
-    three election timeouts. Or such calls are answered again.
+    """Calls to a replicated object or session commands have been pending for three election
+    timeouts without any completing. Emitted again when they recover.
     """
 
     group_id: GroupId
     waiting: int
-    """How many calls on this node were turned away and repeat their request by themselves; 0: calls
-    are answered again.
-    """
+    """The number of local calls that were rejected and are being retried; 0 on recovery."""
     reason: str
-    """Why the last of these calls was turned away."""
+    """Why the most recent attempt was rejected."""
 
     def __str__(self) -> str:
         if not self.waiting:
-            return f"group {self.group_id}: calls are answered again"
+            return f"group {self.group_id}: calls are completing again"
         return (
-            f"group {self.group_id}: {self.waiting} calls wait for an answer, and ask again by"
-            f" themselves: {self.reason}"
+            f"group {self.group_id}: {self.waiting} calls are pending and being retried:"
+            f" {self.reason}"
         )
 
 
 @attrs.frozen
 class MachineStuck:
-    """The state machine of a leader on this node hangs, and that of another node does not.
-    Leadership is transferred to that node. See `GroupStatus.delay`.
+    """The state machine of a local leader is hung, so leadership is being transferred to a node
+    whose state machine is further ahead. See `GroupStatus.delay`.
     """
 
     group_id: GroupId
     seconds: float
-    """For how long the state machine has done nothing, although work waits for it."""
+    """How long the state machine has had pending work without making progress."""
     successor: NodeId
 
     def __str__(self) -> str:
         return (
-            f"group {self.group_id}: the state machine on this node hangs, for {self.seconds:.1f} s"
-            f" by now; node {self.successor} is to lead, whose machine is ahead"
+            f"group {self.group_id}: the state machine on this node has been hung for"
+            f" {self.seconds:.1f} s; transferring leadership to node {self.successor}, whose state"
+            " machine is further ahead"
         )
 
 
 @attrs.frozen
 class SnapshotSaved:
-    """A snapshot of a group is on this node's disk: taken here, or received from the leader."""
+    """A snapshot, taken locally or received from the leader, was saved to this node's disk."""
 
     group_id: GroupId
     at: EntryId
     size: int
-    """The size of its file in bytes."""
+    """The file size in bytes."""
     received: bool
 
     def __str__(self) -> str:
@@ -227,13 +230,14 @@ class SnapshotSaved:
 
 @attrs.frozen
 class SnapshotFailed:
-    """A snapshot could not be taken, sent or received. The node tries again later, and keeps the
-    log until then.
+    """Taking, sending or receiving a snapshot failed.
+
+    The node retries later and does not compact the log in the meantime.
     """
 
     group_id: GroupId
     what: str
-    """``taking``, ``sending to node 3``, ``receiving from node 1``."""
+    """The operation: ``taking``, ``sending to node 3`` or ``receiving from node 1``."""
     error: BaseException = attrs.field(repr=repr_of)
 
     def __str__(self) -> str:
@@ -242,59 +246,59 @@ class SnapshotFailed:
 
 @attrs.frozen
 class ReplicaDiffers:
-    """The state of one replica differs from that of a majority, whose states agree. Announced on
-    the leader's node and on the node of the replica.
+    """A replica's state diverged from the state that a majority agrees on.
+
+    Emitted on the leader's node and on the diverged replica's node.
     """
 
     group_id: GroupId
     node_id: NodeId
-    """The node of the replica that differs."""
+    """The node of the diverged replica."""
     attributes: tuple[str, ...]
-    """The parts that differ: attributes of a `Replicated` object, or the names in
+    """The parts that differ: attributes of a `Replicated` object, or names from
     `StateMachine.digest`.
     """
     agreed: Index
-    """The last index at which the replica is known to have agreed; 0: none."""
+    """The last index at which the replica is known to have matched, or 0."""
     differed: Index
-    """The index at which the replica was found to differ. The difference arose after `agreed`, and
-    at this index at the latest.
-    """
+    """The index at which the divergence was detected. It arose in ``(agreed, differed]``."""
 
     def __str__(self) -> str:
         return (
-            f"group {self.group_id}: the replica of node {self.node_id} differs from the majority"
-            f" in {_listed(self.attributes)}, since an index from {self.agreed + 1} to"
+            f"group {self.group_id}: the replica on node {self.node_id} diverged from the majority"
+            f" in {_listed(self.attributes)}, between indexes {self.agreed + 1} and"
             f" {self.differed}: {_CAUSES}"
         )
 
 
 @attrs.frozen
 class ReplicaHealed:
-    """A replica on this node that differed from a majority has taken the majority's state."""
+    """A diverged local replica was repaired with a snapshot of the majority's state."""
 
     group_id: GroupId
     at: EntryId
-    """The last entry of the snapshot from which the replica continues."""
+    """The last entry included in that snapshot."""
 
     def __str__(self) -> str:
         return (
-            f"group {self.group_id}: this replica has taken the majority's state, as of {self.at},"
-            " and answers again"
+            f"group {self.group_id}: this replica was repaired with the majority's state at"
+            f" {self.at} and is serving again"
         )
 
 
 @attrs.frozen
 class ReplicaMismatch:
-    """A replica on this node and that of another node take nothing from each other, because they
-    cannot belong together: the group was begun twice with other members, or begun anew on one of
-    the nodes, or a term is damaged. Told at most once a minute.
+    """A local replica and a peer's replica are incompatible and ignore each other's messages.
+
+    Either the group was bootstrapped twice with different members, it was re-created on one of the
+    nodes, or a term is corrupt. Emitted at most once a minute.
     """
 
     group_id: GroupId
     node_id: NodeId
     """The other node."""
     text: str
-    """What does not fit, and the way out."""
+    """A description of the mismatch and how to fix it."""
 
     def __str__(self) -> str:
         return f"group {self.group_id}: {self.text}"
@@ -302,7 +306,8 @@ class ReplicaMismatch:
 
 @attrs.frozen
 class ReplicasDisagree:
-    """Replicas of a group differ, and no majority agrees: the state machine is not deterministic.
+    """Replicas diverged and no majority agrees, so the state machine is not deterministic.
+
     No replica is stopped.
     """
 
@@ -310,22 +315,23 @@ class ReplicasDisagree:
     attributes: tuple[str, ...]
     """As in `ReplicaDiffers`."""
     agreed: Index
-    """The last index at which all replicas are known to have agreed; 0: none."""
+    """The last index at which all replicas are known to have matched, or 0."""
     differed: Index
-    """The index at which the replicas were found to differ."""
+    """The index at which the divergence was detected."""
 
     def __str__(self) -> str:
         return (
-            f"group {self.group_id}: the state machine is not deterministic: replicas differ in"
-            f" {_listed(self.attributes)}, since an index from {self.agreed + 1} to"
-            f" {self.differed}, and no majority agrees: {_CAUSES}"
+            f"group {self.group_id}: the state machine is not deterministic: replicas diverged in"
+            f" {_listed(self.attributes)}, between indexes {self.agreed + 1} and {self.differed},"
+            f" and no majority agrees: {_CAUSES}"
         )
 
 
 @attrs.frozen
 class DigestFailed:
-    """The state of a replica on this node could not be compared with that of the others. Announced
-    at most once a minute.
+    """Computing a local replica's state digest failed, so it cannot be checked for divergence.
+
+    Emitted at most once a minute.
     """
 
     group_id: GroupId
@@ -333,52 +339,54 @@ class DigestFailed:
 
     def __str__(self) -> str:
         text = (
-            f"group {self.group_id}: the state could not be digested, and is not compared with that"
-            " of the other replicas"
+            f"group {self.group_id}: computing the state digest failed, so this replica is not"
+            " checked for divergence"
         )
         return f"{text}: {explain(self.error)}"
 
 
 @attrs.frozen
 class CertificateExpires:
-    """A certificate that this node uses expires soon, or has expired. Announced 30, 7 and 1 days
-    before, at the end, and when the node starts.
+    """A certificate that this node uses is about to expire or has expired.
+
+    Emitted 30, 7 and 1 days before expiry, at expiry, and at startup within that period.
     """
 
     path: str
-    """The file that has it."""
+    """The file that contains the certificate."""
     subject: str
-    """What the certificate is for, or the name of the authority."""
+    """The certificate's subject, or the name of the certificate authority."""
     expires_at: float
-    """Seconds since 1970."""
+    """The expiry time, as a Unix timestamp."""
     days: int
-    """30, 7 or 1: no more days than that are left. 0: it has expired."""
+    """The threshold that was crossed: at most 30, 7 or 1 days remain. 0 means expired."""
 
     def __str__(self) -> str:
         end = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(self.expires_at))
         days = "a day" if self.days == 1 else f"{self.days} days"
-        when = f"expires within {days}, on" if self.days else "has expired on"
+        when = f"expires within {days}, on" if self.days else "expired on"
         return (
-            f"the certificate of {self.subject} in {self.path} {when} {end}: replace the file by a"
-            " renewed one, which needs no restart"
+            f"the certificate of {self.subject} in {self.path} {when} {end}: replace the file with"
+            " a renewed certificate; no restart is needed"
         )
 
 
 @attrs.frozen
 class CertificatesRefused:
-    """The files of this node's certificates have changed, and cannot be used. The node goes on with
-    those that it had.
+    """This node's certificate files changed but are unusable. The node keeps using the previously
+    loaded certificates.
     """
 
     reason: str
 
     def __str__(self) -> str:
-        return f"the new certificates are not used, and the old ones stay: {self.reason}"
+        return f"the new certificates were rejected, and the old ones remain in use: {self.reason}"
 
 
 _CAUSES: Final = (
-    "look for a command that goes by more than its arguments and the state (clock, random(), the"
-    " order of a set), a query that writes, and attributes that are set from outside"
+    "look for a command that depends on more than its arguments and the state (the clock,"
+    " random(), set order), a query that modifies the state, or an attribute assigned outside a"
+    " command"
 )
 
 
@@ -408,45 +416,43 @@ Event: TypeAlias = (
     | CertificateExpires
     | CertificatesRefused
 )
-"""What an `Instrument` hears of."""
+"""Any event that an `Instrument` can receive."""
 
 
 @attrs.define
 class Counters:
-    """Counters of one node, which only ever rise. They are cheap to increase, and users may read
-    and export them through `MultiRaftManager.counters`.
-    """
+    """A node's monotonically increasing counters, available as `MultiRaftManager.counters`."""
 
     proposals: int = 0
     """Calls of `propose` that reached a group."""
     forwards: int = 0
-    """How many requests were passed on to another node."""
+    """Requests forwarded to another node."""
     turns: int = 0
-    """Turns of the drivers of all groups."""
+    """Driver steps, summed over all groups."""
     messages_in: int = 0
     messages_out: int = 0
     messages_unknown_group: int = 0
-    """Messages for a group, or for an incarnation of a group, that this node does not run. They are
-    dropped, and create nothing.
+    """Messages dropped because this node does not run their group, or that incarnation of it. Such
+    messages never create a group.
     """
     messages_no_room: int = 0
-    """Messages that were dropped because an inbox was full."""
+    """Messages dropped because an inbox was full."""
     messages_not_understood: int = 0
-    """Pieces of snapshots that could not be decoded."""
+    """Snapshot chunks that could not be decoded."""
     messages_duplicate: int = 0
-    """Forwards that arrived a second time and were ignored."""
+    """Duplicate forwarded requests that were ignored."""
     pulses_in: int = 0
     pulses_out: int = 0
     elections: int = 0
-    """Terms in which a replica of this node became the leader."""
+    """Elections won by replicas on this node."""
     groups_failed: int = 0
     groups_touched: int = 0
-    """Groups found on the disk that were started because a message or a caller needed them."""
+    """Groups started on this node."""
     entries_loaded: int = 0
-    """Entries that were read back from the disk because they were no longer in memory."""
+    """Log entries read from disk because they had been evicted from memory."""
     snapshots_taken: int = 0
     snapshots_sent: int = 0
-    """Snapshots that the other side has received completely."""
+    """Snapshots that a peer received completely."""
     snapshots_received: int = 0
     snapshot_bytes_out: int = 0
     snapshot_bytes_in: int = 0
@@ -456,11 +462,11 @@ class Counters:
 
 _log = logging.getLogger("trioraft.node")
 
-# What an operator must act on is a warning or an error.
+# Events that need an operator's attention are warnings or errors. All others are INFO.
 _LEVELS: Final[dict[type[Event], int]] = {
     GroupFailed: logging.ERROR,
     PeerLiveness: logging.WARNING,
-    PeerRefused: logging.DEBUG,  # the transport warns of it, and names the address
+    PeerRefused: logging.DEBUG,  # the transport logs its own warning, with the address
     DiskSpaceChanged: logging.WARNING,
     SlowRoundTrip: logging.WARNING,
     SettingDiffers: logging.WARNING,
@@ -479,16 +485,14 @@ _LEVELS: Final[dict[type[Event], int]] = {
 
 
 def level_of(event: Event) -> int:
-    """Return the level at which an event is logged: what an operator must act on is a warning or an
-    error.
-    """
+    """Return an event's log level: WARNING or ERROR if an operator needs to act."""
     if isinstance(event, PeerLiveness) and event.live:
         return logging.INFO
     return _LEVELS.get(type(event), logging.INFO)
 
 
-# How many records a minute there are of one subject, where more than one belong together: a change
-# and the change back.
+# Records allowed per minute and subject (default 1). These events come in sets, such as a failure
+# and the recovery from it.
 _TIMES: Final[dict[type[Event], int]] = {
     RoleChanged: 10,
     PeerLiveness: 2,
@@ -498,7 +502,10 @@ _TIMES: Final[dict[type[Event], int]] = {
 
 
 def _subject_of(event: Event) -> object:
-    """Return what an event is about: its cause, if that can concern thousands of groups at once."""
+    """Return the key for rate-limiting an event.
+
+    If one cause can affect thousands of groups at once, the key is the cause and not the group.
+    """
     match event:
         case SnapshotFailed(what=what, error=error):
             return what, type(error)
@@ -509,28 +516,28 @@ def _subject_of(event: Event) -> object:
         case CertificateExpires(path=path, subject=subject):
             return path, subject
         case ReplicaMismatch(group_id=group_id, text=text):
-            # The first clause names the node and what is wrong. The rest may change with each
+            # The first clause names the node and the problem. The rest can change with each
             # election.
             return group_id, text.partition(" and ")[0]
     return getattr(event, "group_id", getattr(event, "node_id", None))
 
 
 REPEAT_INTERVAL: Final = 60.0
-"""The shortest time between two records about one subject, in seconds."""
+"""The rate-limiting window for one subject, in seconds."""
 
 SUBJECTS_MAX: Final = 256
-"""How many subjects are remembered one by one. All further subjects share one place."""
+"""The number of subjects tracked individually. Any further subjects share one rate limit."""
 
 
 class Instrument:
-    """Derive from this class and pass an object of it to `open_manager(instruments=[...])`.
+    """Base class for event hooks. Pass instances to `open_manager(instruments=[...])`.
 
-    Its methods are called synchronously on the event loop: they must be quick and never block. An
-    exception that they raise is logged and ignored.
+    Methods are called synchronously on the event loop, so they must be fast and must not block.
+    Exceptions that they raise are logged and ignored.
     """
 
     def on_event(self, event: Event) -> None:
-        """Something happened on this node."""
+        """Handle an event that occurred on this node."""
 
 
 class Announcer:
@@ -542,35 +549,31 @@ class Announcer:
         instruments: Sequence[Instrument] = (),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """
-        Args:
-            clock: returns seconds; may be called in any thread.
-        """
+        """Create an announcer. `clock` returns seconds and must be thread-safe."""
         self.counters = counters
         self._instruments = list(instruments)
         self._others = Repeats(clock)
-        # NB: each class has its own, so that a change in thousands of groups hides nothing else.
+        # NB: one limiter per class, so that a burst from thousands of groups cannot suppress events
+        # of other classes.
         self._events = {each: Repeats(clock) for each in get_args(Event)}
 
     def add(self, instrument: Instrument) -> None:
-        """Call an instrument as well, from now on."""
+        """Register another instrument."""
         self._instruments.append(instrument)
 
     def announce(self, event: Event) -> None:
         """Log an event and call all instruments."""
-        # NB: most changes of leaders are not logged. The level is that of the class: `Repeats` must
-        # hear of the latest state, even if the log leaves it out.
+        # NB: check the level of the class, not of this event. `Repeats` must see the latest state
+        # even if that record is filtered out. Role changes are usually skipped here.
         if _log.isEnabledFor(_LEVELS.get(type(event), logging.INFO)):
             self._log(event, self._events[type(event)])
-        self._tell(event)
+        self._notify(event)
 
     def announce_rarely(self, event: Event) -> None:
-        """Announce an event, unless one of the same class and subject was announced within the last
-        minute.
-        """
-        # NB: `log_latest` leaves these out. The instruments would miss what it logs.
+        """Announce an event, at most once a minute for each class and subject."""
+        # NB: `log_latest` does not replay these, because instruments would miss the replay.
         if self._log(event, self._others):
-            self._tell(event)
+            self._notify(event)
 
     def _log(self, event: Event, repeats: Repeats) -> bool:
         return repeats.log(
@@ -588,18 +591,18 @@ class Announcer:
             exc_info=event.error if isinstance(event, GroupFailed) else None,
         )
 
-    def _tell(self, event: Event) -> None:
+    def _notify(self, event: Event) -> None:
         for instrument in self._instruments:
             try:
                 instrument.on_event(event)
-            except Exception as error:  # noqa: BLE001  # a broken observer must not break what it observes
+            except Exception as error:  # noqa: BLE001  # must not break the node
                 self.counters.instrument_errors += 1
                 name = type(event).__name__
                 self.log_failure(f"instrument {name}", f"an instrument failed on {name}", error)
 
     async def log_latest(self) -> None:
-        """Let the log tell the latest state, also of what changed too often to be logged each time.
-        Runs until cancelled.
+        """Periodically log the latest suppressed events, so that the log ends with the current
+        state. Runs until cancelled.
         """
         while True:
             await trio.sleep(REPEAT_INTERVAL / 4)
@@ -611,8 +614,8 @@ class Announcer:
         self._others.log(_log, logging.WARNING, subject, text, *arguments)
 
     def log_failure(self, subject: str, text: str, error: BaseException) -> None:
-        """Log an exception that users' code raised, with its traceback, at most once a minute for
-        each subject. May be called in any thread.
+        """Log an exception from user code with its traceback, at most once a minute for each
+        subject. Thread-safe.
         """
         self._others.log(_log, logging.ERROR, subject, "%s", text, exc_info=error)
 
@@ -621,16 +624,17 @@ class Announcer:
 class _Subject:
     name: object
     since: float
-    """When its minute began."""
+    """The start of the current window."""
     written: int = 0
-    left_out: int = 0
+    suppressed: int = 0
     log_latest: Callable[[], object] | None = None
-    """Writes the latest record that was left out."""
+    """Logs the most recent suppressed record."""
 
 
 class Repeats:
-    """Lets what repeats itself into the log once a minute for each subject. The next record says
-    how many were left out. May be used in any thread.
+    """A thread-safe, per-subject rate limiter for log records.
+
+    The first record of a new window reports how many were suppressed before it.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -648,64 +652,63 @@ class Repeats:
         times: int = 1,
         **more: Any,
     ) -> bool:
-        """Write a record, unless enough were written about `subject` within the last minute. Return
-        whether it was written.
+        """Log a record unless `subject` has reached its limit. Return whether it was logged.
 
         Args:
-            subject: what the record is about, such as the kind of a failure and the peer.
-            times: how many records a minute are written.
-            more: for `logging.Logger.log`.
+            subject: the rate-limiting key, such as the kind of failure and the peer.
+            times: the number of records allowed per minute.
+            more: passed to `logging.Logger.log`.
         """
         with self._lock:
             about = self._find(subject)
-            left_out = about.left_out
+            suppressed = about.suppressed
             is_written = about.written < times
             if is_written:
                 about.written += 1
-                about.left_out, about.log_latest = 0, None
+                about.suppressed, about.log_latest = 0, None
             else:
-                about.left_out += 1
+                about.suppressed += 1
         if not is_written:
-            # NB: the text is made now, because the arguments may hold the frames of an error.
+            # NB: format now, because the arguments may keep an exception's frames alive.
             record = logger, level, about.name, "%s", text % arguments
             about.log_latest = partial(self.log, *record, extra=more.get("extra"))
             return False
-        if left_out:
+        if suppressed:
             text += " (%d more like it since the last record)"
-            arguments = *arguments, left_out
+            arguments = *arguments, suppressed
         try:
             logger.log(level, text, *arguments, **more)
         except KeyboardInterrupt:
-            raise  # meant for the whole program
-        except BaseException:  # noqa: ASYNC103, BLE001  # a method of the error's class raises
-            text, more["exc_info"] = f"{text} (its traceback cannot be made)", None
+            raise  # addressed to the whole program
+        except BaseException:  # noqa: ASYNC103, BLE001  # formatting the exception raised
+            text, more["exc_info"] = f"{text} (its traceback could not be formatted)", None
             logger.log(level, text, *arguments, **more)
         return True
 
     def log_latest(self) -> None:
-        """Write the latest record about each subject, if it was left out and the minute is over."""
+        """Log the most recent suppressed record of each subject whose window has ended."""
         for about in list(self._subjects.values()):
             if about.log_latest is not None and self._is_over(about):
-                about.left_out -= 1
+                about.suppressed -= 1
                 about.log_latest()
 
     def _is_over(self, about: _Subject) -> bool:
         return self._clock() - about.since >= REPEAT_INTERVAL
 
     def _find(self, name: object) -> _Subject:
-        """Return what is known of a subject in its present minute."""
+        """Return a subject's state for the current window."""
         subjects = self._subjects
         if name not in subjects and len(subjects) >= SUBJECTS_MAX:
-            oldest = next(iter(subjects.values()))  # a new minute moves a subject to the end
+            oldest = next(iter(subjects.values()))  # a new window moves a subject to the end
             if self._is_over(oldest):
                 del subjects[oldest.name]
             else:
                 name = None
         about = subjects.get(name)
         if about is None or self._is_over(about):
-            left_out = 0 if about is None else about.left_out
+            suppressed = 0 if about is None else about.suppressed
             subjects.pop(name, None)
-            about = subjects[name] = _Subject(name, self._clock(), left_out=left_out)
+            about = subjects[name] = _Subject(name, self._clock(), suppressed=suppressed)
         return about
 
 
@@ -713,8 +716,8 @@ T = TypeVar("T")
 
 
 class Observable(Generic[T]):
-    """Holds one value; `wait_value` returns once the value passes a test. Meant for state that
-    changes rarely, such as leader or role. This is the `AsyncValue` of trio-util, with types.
+    """A typed wrapper of trio-util's `AsyncValue`, for state that changes rarely, such as the
+    leader or the role.
     """
 
     def __init__(self, value: T) -> None:
@@ -729,5 +732,5 @@ class Observable(Generic[T]):
         self._inner.value = value
 
     async def wait_value(self, test: Callable[[T], bool]) -> T:
-        """Wait until the value passes `test`, and return that value. Always a checkpoint."""
+        """Wait until the value satisfies `test`, and return it. Always a checkpoint."""
         return cast(T, await self._inner.wait_value(test))

@@ -1,16 +1,15 @@
-"""The two doors to the answers: the node's own HTTP server (`open_http`), and an ASGI application
-for a server that the program has anyway (`http_app`).
+"""Serves the monitoring routes: a built-in HTTP server (`open_http`) and an ASGI application
+(`http_app`).
 
-In the node's own server, `h11` speaks the protocol, and this file moves the bytes:
+The built-in server uses `h11` for the protocol:
 
-- One task serves one connection, with requests one after the other. A request has no body.
-- Each connection has one cancel scope, whose deadline moves from step to step. A client that is too
-  slow is left without an answer.
-- If there are too many connections, the one that has waited longest for its next request makes
-  room. So slow and idle clients do not keep health checks out.
-- Without a token, only requests to an IP address or to ``localhost`` are answered. Otherwise a web
-  page from elsewhere could read the reports through the browser of someone on this machine, by a
-  name that it has made to lead here.
+- One task serves each connection, one request at a time. Requests must not have a body.
+- Each connection has one cancel scope, whose deadline is reset for each phase of a request. A
+  client that is too slow is disconnected without a response.
+- At the connection limit, the connection that has waited longest for its next request is evicted,
+  so that slow or idle clients cannot lock out health checks.
+- Without a token, the ``Host`` header must be an IP address or ``localhost``. This stops a foreign
+  web page from reading the reports through a local browser by DNS rebinding.
 """
 
 from __future__ import annotations
@@ -48,13 +47,13 @@ AsgiApp: TypeAlias = Callable[[_Message, _Receive, _Send], Awaitable[None]]
 CONNECTIONS_MAX: Final = 128
 HEAD_BYTES_MAX: Final = 16 << 10
 IDLE_SECONDS: Final = 60.0
-"""From one request to the next."""
+"""The timeout between requests."""
 RECEIVE_SECONDS: Final = 10.0
-"""From the first byte of a request to its last."""
+"""The timeout from the first byte of a request to its last."""
 SEND_SECONDS: Final = 10.0
-"""For one answer, or one piece of a stream."""
+"""The timeout for sending one response, or one chunk of a stream."""
 GRACE_SECONDS: Final = 1.0
-"""For answers that are under way when the server stops."""
+"""The time allowed at shutdown for responses in flight."""
 
 
 @asynccontextmanager
@@ -67,31 +66,30 @@ async def open_http(
     insecure: bool = False,
     pages: Mapping[NodeId, str] | None = None,
 ) -> AsyncIterator[str]:
-    """Serve the page, health checks, metrics and reports of a node while the block runs. The block
-    gets the URL of the page.
+    """Serve a node's status page, health checks, metrics and reports until the block exits.
 
-    Needs `h11`: ``pip install 'trioraft[http]'``.
+    Yields the URL of the status page. Requires `h11`: ``pip install 'trioraft[http]'``.
 
     Args:
-        address: ``host:port``; ``*:port`` for all addresses of the machine; port 0: any free one.
-        token: what clients have to send, as a bearer token, or as the password of any user name,
-            for which browsers ask. At least 16 characters. Health checks need none.
-        ssl_context: serves HTTPS. It may demand certificates of the clients.
-        insecure: allow everyone who can reach an address beyond loopback to read the reports.
-        pages: the URLs of the pages of other nodes, which this page then links.
+        address: ``host:port``, or ``*:port`` for all interfaces. Port 0 picks a free port.
+        token: a secret of at least 16 characters. Clients send it as a bearer token or as the Basic
+            authentication password with any user name. Health checks do not need it.
+        ssl_context: enables HTTPS. It may require client certificates.
+        insecure: allow unauthenticated access on a non-loopback address.
+        pages: the URLs of other nodes' status pages, to link to.
 
     Raises:
-        ConfigError: an argument is not valid; or the address is beyond loopback, and there is
-            neither a token nor a context that demands certificates.
+        ConfigError: an argument is invalid, or a non-loopback address is used without a token,
+            required client certificates or `insecure`.
         TransportError: the address cannot be bound (kind ``bind``).
         ImportError: `h11` is not installed.
 
-    An exception of the block is raised as it is, never in an exception group.
+    An exception raised in the block propagates unchanged, not wrapped in an exception group.
 
-    *Cancellation:* the server has stopped.
+    *Cancellation:* stops the server.
     """
     try:
-        import h11  # noqa: F401  # here, so that a program without it learns that at once
+        import h11  # noqa: F401  # fail early if it is missing
     except ImportError as error:
         raise ImportError("open_http needs h11: pip install 'trioraft[http]'") from error
     check_flag("insecure", insecure)
@@ -99,8 +97,8 @@ async def open_http(
     has_certificates = ssl_context is not None and ssl_context.verify_mode == ssl.CERT_REQUIRED
     if not (bound.is_loopback or insecure or token is not None or has_certificates):
         raise ConfigError(
-            f"{address} is no loopback address, and the reports tell much about a system: pass a"
-            " token, pass an ssl_context that demands certificates, or say insecure=True"
+            f"{address} is not a loopback address, and the reports reveal details of the cluster:"
+            " pass a token, an ssl_context that requires client certificates, or insecure=True"
         )
     site = Site(manager, token=token, pages=pages)
     host = None if bound.host == "*" else bound.host
@@ -111,7 +109,7 @@ async def open_http(
     for listener in listeners:
         close_in_children(listener)
     is_open = token is not None or insecure or has_certificates
-    server = _Server(site, ssl_context, answers_any_host=is_open)
+    server = _Server(site, ssl_context, allows_any_host=is_open)
     body_error: BaseException | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.accept, listeners, nursery)
@@ -119,7 +117,7 @@ async def open_http(
         try:
             shown = "localhost" if host is None else str(Address(host, port)).rpartition(":")[0]
             yield f"{'https' if ssl_context else 'http'}://{shown}:{port}/"
-        except BaseException as error:  # noqa: BLE001, ASYNC103  # re-raised below, where no nursery wraps it in a group
+        except BaseException as error:  # noqa: BLE001, ASYNC103  # re-raised below
             body_error = error
         server.stop()
         nursery.cancel_scope.deadline = trio.current_time() + GRACE_SECONDS
@@ -133,24 +131,24 @@ class _Connection:
     protocol: h11.Connection
     scope: trio.CancelScope = attrs.Factory(trio.CancelScope)
     is_waiting: bool = True
-    """It waits for a request, or for the rest of one."""
+    """Whether the connection is waiting for a request, or for the rest of one."""
     is_streaming: bool = False
     head: bytes = b""
-    """That of the answer which is under way, until it is sent."""
+    """The current response's headers, buffered until the first body bytes are sent."""
 
     def allow(self, seconds: float) -> None:
-        """Give up the connection if the next step takes longer."""
+        """Drop the connection if the next phase takes longer than `seconds`."""
         self.scope.deadline = trio.current_time() + seconds
 
 
 class _Server:
     def __init__(
-        self, site: Site, ssl_context: ssl.SSLContext | None, *, answers_any_host: bool
+        self, site: Site, ssl_context: ssl.SSLContext | None, *, allows_any_host: bool
     ) -> None:
         self._site, self._ssl_context = site, ssl_context
-        self._answers_any_host = answers_any_host
+        self._allows_any_host = allows_any_host
         self._connections: dict[_Connection, None] = {}
-        """Those that wait for a request stand in the order in which they began to wait."""
+        """An ordered set. Waiting connections are ordered by when they started to wait."""
         self._accepting = trio.CancelScope()
 
     async def accept(self, listeners: list[trio.SocketListener], connections: trio.Nursery) -> None:
@@ -158,9 +156,7 @@ class _Server:
             await trio.serve_listeners(self._serve, listeners, handler_nursery=connections)
 
     def stop(self) -> None:
-        """Take no more connections, and end those that are idle, and streams. Answers that are
-        being sent go on.
-        """
+        """Stop accepting, and close idle connections and streams. Let other responses finish."""
         self._accepting.cancel()
         for connection in self._connections:
             if connection.is_waiting or connection.is_streaming:
@@ -179,19 +175,19 @@ class _Server:
         )
         try:
             with connection.scope:
-                if self._make_room():
+                if self._make_slot():
                     self._connections[connection] = None
                     await self._serve_requests(connection)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # the client has left
-        except Exception:  # noqa: BLE001  # one connection must not end the others; the log has it
+            pass  # the client disconnected
+        except Exception:  # noqa: BLE001  # one connection must not take down the others
             _log.exception("a request failed")
         finally:
             self._connections.pop(connection, None)
             await trio.aclose_forcefully(stream)
 
-    def _make_room(self) -> bool:
-        """Return whether there is room for another connection, made if need be."""
+    def _make_slot(self) -> bool:
+        """Return whether another connection fits, evicting a waiting one if necessary."""
         if self._accepting.cancel_called:
             return False
         if len(self._connections) < CONNECTIONS_MAX:
@@ -220,7 +216,7 @@ class _Server:
                 return
             if request is None:
                 return
-            response = self._answer(request)
+            response = self._handle(request)
             connection.is_waiting, connection.is_streaming = False, response.stream is not None
             await self._respond(connection, request, response)
             if protocol.states != {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
@@ -231,47 +227,47 @@ class _Server:
             self._connections[connection] = None
 
     async def _receive(self, connection: _Connection) -> Request | None:
-        """Read a request; None: the client sends no more.
+        """Read a request. Return None if the client closed the connection.
 
         Raises:
-            h11.RemoteProtocolError: it sent no valid request, or one with a body.
+            h11.RemoteProtocolError: the request is malformed or has a body.
         """
         import h11
 
         head: h11.Request | None = None
-        while True:  # noqa: ASYNC913  # a request that is here already needs no wait
+        while True:  # noqa: ASYNC913  # a buffered request needs no checkpoint
             event = connection.protocol.next_event()
             if event is h11.NEED_DATA:
                 data = await connection.stream.receive_some(HEAD_BYTES_MAX)
-                # The first bytes of a request bring this deadline; later ones do not move it.
+                # The first bytes of a request set this deadline. Later bytes do not extend it.
                 deadline = trio.current_time() + RECEIVE_SECONDS
                 connection.scope.deadline = min(connection.scope.deadline, deadline)
                 connection.protocol.receive_data(bytes(data))
             elif isinstance(event, h11.Request):
                 head = event
             elif isinstance(event, h11.Data):
-                raise h11.RemoteProtocolError("a request here has no body", 413)
+                raise h11.RemoteProtocolError("requests must not have a body", 413)
             elif isinstance(event, h11.EndOfMessage) and head is not None:
                 return _read(head)
             else:
                 return None
 
-    def _answer(self, request: Request) -> Response:
+    def _handle(self, request: Request) -> Response:
         is_plain = _is_plain_host(request.headers.get("host", ""))
-        if not (self._answers_any_host or is_plain or request.path.startswith("/health/")):
-            text = b"without a token, ask for an IP address or localhost, and not for a name\n"
+        if not (self._allows_any_host or is_plain or request.path.startswith("/health/")):
+            text = b"without a token, the Host header must be an IP address or localhost\n"
             return Response(403, text)
         try:
             return self._site.answer(request)
-        except Exception:  # noqa: BLE001  # as above
-            _log.exception("the answer to %s failed", request.path[:100])
-            return Response(500, b"the answer failed: the log says why\n")
+        except Exception:  # noqa: BLE001  # one request must not take down the server
+            _log.exception("the request for %s failed", request.path[:100])
+            return Response(500, b"internal error: see the node's log\n")
 
     async def _respond(self, connection: _Connection, request: Request, response: Response) -> None:
         await _respond(request, response, trio.sleep_forever, partial(self._send, connection))
 
     async def _send(self, connection: _Connection, message: _Message) -> None:
-        """Send a message of ASGI. The head of an answer leaves with the first bytes behind it."""
+        """Send an ASGI message. Response headers go out together with the first body bytes."""
         import h11
 
         protocol = connection.protocol
@@ -287,7 +283,7 @@ class _Server:
         connection.head = b""
         connection.allow(SEND_SECONDS)
         await connection.stream.send_all(data)
-        connection.scope.deadline = math.inf  # a stream may be quiet for long
+        connection.scope.deadline = math.inf  # a stream may be idle for a long time
 
 
 def _read(head: h11.Request) -> Request:
@@ -299,8 +295,8 @@ def _read(head: h11.Request) -> Request:
 
 
 async def _linger(connection: _Connection) -> None:
-    """Read what a refused client still sends, for a moment. Otherwise the system would reset the
-    connection before the client has read why.
+    """Briefly drain a rejected client's input. Otherwise the kernel would reset the connection
+    before the client has read the error response.
     """
     connection.allow(GRACE_SECONDS)
     if isinstance(connection.stream, trio.SocketStream):
@@ -310,8 +306,9 @@ async def _linger(connection: _Connection) -> None:
 
 
 def _is_plain_host(host: str) -> bool:
-    """Whether a ``Host`` header names an IP address or this machine, and no name of the web. No
-    browser leaves it out.
+    """Return whether a ``Host`` header is an IP address, ``localhost`` or empty.
+
+    An empty header is safe, because browsers always send one.
     """
     try:
         name = urlsplit(f"//{host}").hostname
@@ -320,7 +317,7 @@ def _is_plain_host(host: str) -> bool:
         return False
 
 
-# --- in another server ----------------------------------------------------------------------------
+# --- ASGI -----------------------------------------------------------------------------------------
 
 
 def http_app(
@@ -329,24 +326,23 @@ def http_app(
     token: str | None = None,
     pages: Mapping[NodeId, str] | None = None,
 ) -> AsgiApp:
-    """Return an ASGI application with the page, health checks, metrics and reports of a node, as
-    `open_http` serves them.
+    """Return an ASGI application with the same routes as `open_http`.
 
-    Mount it in Starlette or FastAPI, and serve that by hypercorn's Trio worker, in the Trio program
-    of the node. Servers on asyncio, such as uvicorn, cannot run it: open the node's own server
-    (`open_http`) beside them. Who may connect, and whether by TLS, is up to that server.
+    Mount it in Starlette or FastAPI, and serve it with hypercorn's Trio worker in the node's Trio
+    run. Access control and TLS are then up to that server. asyncio servers such as uvicorn cannot
+    run it; use `open_http` alongside them.
 
     Args:
         token: as for `open_http`.
         pages: as for `open_http`.
 
     Raises:
-        ConfigError: the token is too short, or an address is no URL.
+        ConfigError: the token is invalid, or a value in `pages` is not an HTTP(S) URL.
     """
-    site, home = Site(manager, token=token, pages=pages), LoopGuard()
+    site, guard = Site(manager, token=token, pages=pages), LoopGuard()
 
     async def app(scope: _Message, receive: _Receive, send: _Send) -> None:
-        home.check("http_app")
+        guard.check("http_app")
         if scope["type"] == "lifespan":
             while (message := await receive())["type"] != "lifespan.shutdown":
                 await send({"type": f"{message['type']}.complete"})
@@ -361,14 +357,14 @@ def http_app(
 
 
 def _read_scope(scope: _Message) -> Request:
-    # NB: some servers put the prefix of a mounted application into the path, and others do not.
+    # NB: some servers include the mount prefix in the path, and others do not.
     path = scope["path"].removeprefix(scope.get("root_path", ""))
     headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
     return Request(scope["method"], path, scope["query_string"].decode("latin-1"), headers)
 
 
 async def _respond(request: Request, response: Response, receive: _Receive, send: _Send) -> None:
-    """Send an answer by messages of ASGI. The node's own server understands them, too."""
+    """Send a response as ASGI messages. The built-in server uses this too."""
     headers = [(name.encode(), value.encode()) for name, value in response.headers]
     message = {"type": "http.response.start", "status": response.status, "headers": headers}
     if response.stream is None or request.method == "HEAD":
@@ -382,7 +378,8 @@ async def _respond(request: Request, response: Response, receive: _Receive, send
             pass
         scope.cancel()
 
-    # NB: a stream takes its place before anything waits, or too many could begin at once.
+    # NB: claim the stream's slot before any checkpoint, or concurrent requests could exceed the
+    # limit.
     with response.stream:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(wait_left, nursery.cancel_scope)

@@ -1,21 +1,19 @@
-"""The answers to requests, whichever door they come through.
+"""The monitoring routes, independent of the server that exposes them.
 
 =====================  =============================================================================
-``/``                  the page
-``/health/live``       200; 503 if only a new start of the process can help
-``/health/ready``      200; 503 while this node cannot answer requests
-``/status``            the report of this node (`node_report`)
-``/groups``            its groups, page by page: ``?after=7&count=100``, ``?troubled=1``
-``/groups/7``          its replica of one group
-``/metrics``           for Prometheus
-``/events``            what happens, as server-sent events; with ``?status=1`` also the report,
-                       once a second
+``/``                  the status page
+``/health/live``       200, or 503 if the process must be restarted
+``/health/ready``      200, or 503 while this node cannot serve requests
+``/status``            the node's report (`node_report`)
+``/groups``            its groups, paginated: ``?after=7&count=100``, ``?troubled=1``
+``/groups/7``          details of one local replica
+``/metrics``           Prometheus metrics
+``/events``            server-sent events; ``?status=1`` adds the report once a second
 =====================  =============================================================================
 
-Everything but an `EventStream` is answered at once, without waiting.
+All routes except ``/events`` respond synchronously.
 
-The parts, in this order: requests and responses, `Site`, which answers; streams of events; the
-report as metrics.
+In file order: requests and responses, the `Site` that routes them, event streams, and metrics.
 """
 
 from __future__ import annotations
@@ -52,12 +50,12 @@ if TYPE_CHECKING:
     from prometheus_client import Metric
 
 STREAMS_MAX: Final = 64
-"""So many readers may follow the events at once."""
+"""The maximum number of concurrent event streams."""
 
 REPORT_INTERVAL: Final = 1.0
-"""Seconds from one report to the next."""
+"""Seconds between reports."""
 _INTERVAL_AFTER_EVENT: Final = 0.2
-"""The same, if something has happened since."""
+"""Seconds between reports if an event has occurred since the last one."""
 
 _TOKEN_LENGTH_MIN: Final = 16
 
@@ -84,18 +82,18 @@ _FILES: Final = {
 
 @attrs.frozen
 class Request:
-    """What a door has read of a request."""
+    """A parsed HTTP request."""
 
     method: str
     path: str
     query: str = ""
     headers: Mapping[str, str] = attrs.Factory(dict)
-    """By name, in lower case."""
+    """Keyed by lower-case name."""
 
 
 @attrs.frozen
 class Response:
-    """An answer, to be sent as a whole; or the beginning of a stream."""
+    """A complete HTTP response, or the start of a streaming one."""
 
     status: int
     body: bytes = b""
@@ -125,16 +123,16 @@ def _check_arguments(token: Any, pages: Mapping[NodeId, Any]) -> None:
         and len(token) >= _TOKEN_LENGTH_MIN
     ):
         raise ConfigError(
-            f"a token is printable ASCII text of at least {_TOKEN_LENGTH_MIN} characters: make one"
-            " with secrets.token_urlsafe()"
+            f"a token must be printable ASCII of at least {_TOKEN_LENGTH_MIN} characters: generate"
+            " one with secrets.token_urlsafe()"
         )
     for url in pages.values():
         if not isinstance(url, str) or urlsplit(url).scheme not in ("http", "https"):
-            raise ConfigError(f"the page of a node is a URL (https://...), not {repr_of(url)}")
+            raise ConfigError(f"a node's page must be a URL (https://...), not {repr_of(url)}")
 
 
 class Site:
-    """Answers requests about one node."""
+    """Handles monitoring requests for one node."""
 
     def __init__(
         self,
@@ -143,13 +141,14 @@ class Site:
         token: str | None = None,
         pages: Mapping[NodeId, str] | None = None,
     ) -> None:
-        """
+        """Load the page's files and validate the arguments.
+
         Args:
-            token: what clients have to send, except for health checks. None: nothing.
-            pages: the addresses of the same page of other nodes.
+            token: the secret required for all routes except health checks, or None.
+            pages: the URLs of other nodes' status pages.
 
         Raises:
-            ConfigError: the token is too short, or an address is no URL.
+            ConfigError: the token is invalid, or a value in `pages` is not an HTTP(S) URL.
         """
         _check_arguments(token, pages or {})
         self.manager: Final = manager
@@ -165,33 +164,31 @@ class Site:
         self._version = -1
 
     def answer(self, request: Request) -> Response:
-        """Answer a request."""
+        """Authenticate and route a request."""
         if request.method not in ("GET", "HEAD"):
-            return _text(405, "this only answers GET", ("allow", "GET, HEAD"))
+            return _text(405, "only GET and HEAD are allowed", ("allow", "GET, HEAD"))
         if request.path.startswith("/health/"):
             return self._health(request.path)
         if not self._is_allowed(request.headers.get("authorization", "")):
-            # A browser asks for a name and a password then, and sends them with each request.
+            # This makes a browser prompt for credentials and send them with each request.
             challenge = ("www-authenticate", 'Basic realm="trioraft", charset="UTF-8"')
             return _text(401, "the token is missing or wrong", challenge)
         if request.path in self._files:
             return self._files[request.path]
-        answers: dict[str, Callable[[Request], Response]] = {
+        routes: dict[str, Callable[[Request], Response]] = {
             "/status": self._status,
             "/groups": self._groups,
             "/metrics": self._metrics,
             "/events": self._events,
         }
-        if request.path in answers:
-            return answers[request.path](request)
+        if request.path in routes:
+            return routes[request.path](request)
         if request.path.startswith("/groups/"):
             return self._group(request.path.removeprefix("/groups/"))
-        return _text(404, "there is no such page")
+        return _text(404, "not found")
 
     def _is_allowed(self, authorization: str) -> bool:
-        """Whether a client has sent the token: as a bearer token, or as the password of any user
-        name.
-        """
+        """Return whether the header holds the token, as a bearer token or a Basic password."""
         if self._token is None:
             return True
         scheme, _, given = authorization.partition(" ")
@@ -205,27 +202,25 @@ class Site:
             return False
         return hmac.compare_digest(sent, self._token.encode())
 
-    # --- answers ----------------------------------------------------------------------------------
+    # --- routes -----------------------------------------------------------------------------------
 
     def _health(self, path: str) -> Response:
-        # NB: that there is an answer at all proves that the event loop runs.
+        # NB: any response at all proves that the event loop is running.
         checks = {"/health/live": why_not_live, "/health/ready": why_not_ready}
         if path not in checks:
-            return _text(404, "there are /health/live and /health/ready")
+            return _text(404, "not found: use /health/live or /health/ready")
         reason = checks[path](self.manager)
         return _text(200, "yes") if reason is None else _text(503, reason)
 
     def next_report_at(self, last: float, version: int) -> float:
-        """Return when the report is due that follows one of the time `last`. It is due sooner if
-        something has happened since `version`.
+        """Return when the next report is due, given the time and event-history version of the last
+        one. New events shorten the interval.
         """
         has_news = chronicle_of(self.manager).version != version
         return last + (_INTERVAL_AFTER_EVENT if has_news else REPORT_INTERVAL)
 
     def report(self) -> bytes:
-        """Return the report of the node, as JSON. It is made anew once a second, or sooner if
-        something has happened.
-        """
+        """Return the node's report as JSON, cached until `next_report_at`."""
         now, version = trio.current_time(), chronicle_of(self.manager).version
         if now >= self.next_report_at(self._reported_at, self._version):
             report = node_report(self.manager)
@@ -245,7 +240,7 @@ class Site:
         except ImportError:
             return _text(501, "metrics need prometheus-client: pip install 'trioraft[metrics]'")
         self.report()
-        # NB: never the registry of the process, which belongs to the application.
+        # NB: the global registry belongs to the application, so use a private one.
         registry = CollectorRegistry(auto_describe=False)
         registry.register(_Metrics(self._report))
         encode, content_type = choose_encoder(request.headers.get("accept", ""))
@@ -253,17 +248,17 @@ class Site:
 
     def _groups(self, request: Request) -> Response:
         query = _parse(request.query)
-        after = _whole(query["after"]) if "after" in query else -1
-        count = _whole(query.get("count", str(ROWS_MAX)))
+        after = _parse_int(query["after"]) if "after" in query else -1
+        count = _parse_int(query.get("count", str(ROWS_MAX)))
         if after is None or count is None or not 1 <= count <= ROWS_MAX:
-            return _text(400, f"after is the id of a group, and count a number up to {ROWS_MAX}")
+            return _text(400, f"after must be a group id, and count a number from 1 to {ROWS_MAX}")
         is_troubled = query.get("troubled") == "1"
         return _json(group_rows(self.manager, troubled=is_troubled, after=after, count=count))
 
     def _group(self, text: str) -> Response:
-        group_id = _whole(text)
+        group_id = _parse_int(text)
         if group_id is None:
-            return _text(400, "the id of a group is a whole number")
+            return _text(400, "a group id must be a non-negative integer")
         try:
             return _json(group_report(self.manager, group_id))
         except GroupNotFoundError as error:
@@ -271,7 +266,7 @@ class Site:
 
     def _events(self, request: Request) -> Response:
         if self.streams >= STREAMS_MAX:
-            return _text(503, f"{STREAMS_MAX} readers follow the events already: ask again later")
+            return _text(503, f"the limit of {STREAMS_MAX} event streams is reached: retry later")
         query = _parse(request.query)
         last = request.headers.get("last-event-id") or query.get("last_event_id", "")
         stream = EventStream(self, last, with_report=query.get("status") == "1")
@@ -285,7 +280,7 @@ def _parse(query: str) -> dict[str, str]:
         return {}
 
 
-def _whole(text: str) -> int | None:
+def _parse_int(text: str) -> int | None:
     return int(text) if text.isascii() and text.isdecimal() and len(text) < 20 else None
 
 
@@ -293,26 +288,28 @@ def _whole(text: str) -> int | None:
 
 
 class EventStream:
-    """What one reader of ``/events`` gets. The reader has a place in the node's `Chronicle`, and no
-    queue: if it is slow, it misses the oldest events, and sees that by their numbers.
+    """One client's ``/events`` stream.
 
-    The id of an event is ``INCARNATION-NUMBER``. A reader that comes back with the last id that it
-    has seen goes on behind that event.
+    The client has a cursor into the node's `Chronicle` instead of a queue. A slow client misses the
+    oldest events and sees a gap in the event numbers.
+
+    Event ids have the form ``INCARNATION-NUMBER``. A client that reconnects with its last id
+    resumes after that event.
     """
 
     LATEST: Final = 30
-    """So many events does a new reader get at the beginning."""
+    """The number of past events sent to a new client."""
     MISSED_MAX: Final = 200
-    """So many does one get that comes back."""
-    _SILENCE_MAX: Final = 15.0
-    """Seconds after which a quiet stream shows that it is still there."""
+    """The maximum number of missed events sent to a reconnecting client."""
+    _KEEP_ALIVE_SECONDS: Final = 15.0
+    """Seconds of inactivity before a keep-alive comment is sent."""
 
     def __init__(self, site: Site, last_id: str, *, with_report: bool) -> None:
         self._site, self._with_report = site, with_report
         self._chronicle = chronicle_of(site.manager)
         self._incarnation = site.manager.identity.incarnation
         incarnation, _, text = last_id.partition("-")
-        last, seen, number = self._chronicle.last, 0, _whole(text)
+        last, seen, number = self._chronicle.last, 0, _parse_int(text)
         if number is not None and incarnation == str(self._incarnation):
             seen = min(number, last)
         self._seen = max(seen, last - (self.LATEST if number is None else self.MISSED_MAX))
@@ -327,14 +324,14 @@ class EventStream:
         self._site.streams -= 1
 
     async def next_piece(self) -> bytes:
-        """Wait for the next piece of the stream.
+        """Wait for the next chunk of the stream.
 
-        *Cancellation:* nothing is skipped.
+        *Cancellation:* no event is skipped.
         """
         await trio.lowlevel.checkpoint()
         while True:
             now, version = trio.current_time(), self._chronicle.version
-            # A browser comes back after `retry` milliseconds.
+            # Browsers reconnect after `retry` milliseconds.
             pieces = [] if self._silent_until else [b"retry: 1000\n\n"]
             pieces += map(self._encode, self._chronicle.after(self._seen))
             self._seen = self._chronicle.last
@@ -347,7 +344,7 @@ class EventStream:
             if not pieces and now >= self._silent_until:
                 pieces.append(b": still here\n\n")
             if pieces:
-                self._silent_until = now + self._SILENCE_MAX
+                self._silent_until = now + self._KEEP_ALIVE_SECONDS
                 return b"".join(pieces)
             with trio.move_on_at(due):
                 await self._chronicle.wait(version)
@@ -359,75 +356,77 @@ class EventStream:
 
 # --- metrics --------------------------------------------------------------------------------------
 
-# The number of series depends on the number of nodes, and not on the number of groups. Names and
-# units follow the conventions of Prometheus. `docs/monitoring.md` says what each metric means, and
-# which alerts are worth having.
+# The number of series depends on the number of nodes, not on the number of groups. Names and units
+# follow Prometheus conventions. `docs/monitoring.md` describes the metrics and suggests alerts.
 
 COUNTERS: Final = {
-    "proposals": ("proposals", "Commands that clients proposed to groups which this node leads"),
-    "forwards": ("forwards", "Requests that this node passed on to the leader of a group"),
-    "turns": ("turns", "Turns of the drivers of all groups"),
-    "messages_in": ("messages_received", "Messages of groups that came in"),
-    "messages_out": ("messages_sent", "Messages of groups that went out"),
+    "proposals": ("proposals", "Commands proposed to groups that this node leads"),
+    "forwards": ("forwards", "Requests forwarded to a group's leader"),
+    "turns": ("turns", "Driver steps, summed over all groups"),
+    "messages_in": ("messages_received", "Group messages received"),
+    "messages_out": ("messages_sent", "Group messages sent"),
     "messages_unknown_group": (
         "messages_unknown_group",
-        "Messages for groups that do not run here",
+        "Messages dropped because their group does not run on this node",
     ),
-    "messages_no_room": ("messages_no_room", "Messages that were dropped because a queue was full"),
+    "messages_no_room": ("messages_no_room", "Messages dropped because a queue was full"),
     "messages_not_understood": (
         "messages_not_understood",
-        "Pieces of snapshots that could not be decoded",
+        "Snapshot chunks that could not be decoded",
     ),
-    "messages_duplicate": ("messages_duplicate", "Requests that arrived a second time"),
-    "pulses_in": ("pulses_received", "Pulses of other nodes that came in"),
-    "pulses_out": ("pulses_sent", "Pulses that went out"),
-    "elections": ("elections_won", "Terms in which this node became the leader of a group"),
+    "messages_duplicate": ("messages_duplicate", "Duplicate forwarded requests"),
+    "pulses_in": ("pulses_received", "Node heartbeats received"),
+    "pulses_out": ("pulses_sent", "Node heartbeats sent"),
+    "elections": ("elections_won", "Elections won by replicas on this node"),
     "groups_failed": ("groups_failed", "Groups that stopped on this node because of an error"),
-    "groups_touched": ("groups_opened", "Groups that were started on this node"),
-    "entries_loaded": ("entries_loaded", "Entries that were read back from the disk"),
-    "snapshots_taken": ("snapshots_taken", "Snapshots that were taken here"),
-    "snapshots_sent": ("snapshots_sent", "Snapshots that another node has received completely"),
-    "snapshots_received": ("snapshots_received", "Snapshots that this node has received"),
-    "snapshot_bytes_out": ("snapshot_sent_bytes", "Bytes of snapshots that went out"),
-    "snapshot_bytes_in": ("snapshot_received_bytes", "Bytes of snapshots that came in"),
-    "instrument_errors": ("instrument_errors", "Exceptions that instruments of the program raised"),
+    "groups_touched": ("groups_opened", "Groups started on this node"),
+    "entries_loaded": ("entries_loaded", "Log entries read from disk"),
+    "snapshots_taken": ("snapshots_taken", "Snapshots taken on this node"),
+    "snapshots_sent": ("snapshots_sent", "Snapshots that a peer received completely"),
+    "snapshots_received": ("snapshots_received", "Snapshots received"),
+    "snapshot_bytes_out": ("snapshot_sent_bytes", "Snapshot bytes sent"),
+    "snapshot_bytes_in": ("snapshot_received_bytes", "Snapshot bytes received"),
+    "instrument_errors": (
+        "instrument_errors",
+        "Exceptions raised by the application's instruments",
+    ),
 }
-"""Fields of `Counters`, each with the name of its metric and what it counts."""
+"""Maps each field of `Counters` to its metric name and help text."""
 
 
 GAUGES: Final = {
-    "problems": ("severity", "What is wrong as this node knows it, as on its page"),
-    "groups_troubled": ("trouble", "Groups in trouble, by its kind"),
+    "problems": ("severity", "Current problems, as listed on this node's status page"),
+    "groups_troubled": ("trouble", "Groups with a problem, by kind"),
     "groups_open": ("", "Groups that are open on this node"),
-    "groups_without_leader": ("", "Groups that run on this node and know no leader"),
-    "groups_led": ("leader", "Groups of this node that each node leads"),
-    "peer_up": ("peer", "1: this node and the other one hear each other, and the other disk works"),
+    "groups_without_leader": ("", "Groups running on this node with no known leader"),
+    "groups_led": ("leader", "Groups on this node, by leader"),
+    "peer_up": ("peer", "1 if heartbeats flow in both directions and the peer's disk works"),
     "peer_round_trip_seconds": (
         "peer",
-        "Round trip of the last pulse, up to one interval between pulses included",
+        "Round-trip time of the last heartbeat, including up to one heartbeat interval",
     ),
     "peer_behind_entries": (
         "peer",
-        "Committed entries that the other node lacks, at the most of some busy groups",
+        "Maximum committed entries that the peer lacks, over a sample of busy groups",
     ),
-    "disk_works": ("", "1: the log takes writes"),
+    "disk_works": ("", "1 if the log accepts writes"),
     "disk_write_wait_seconds": (
         "",
-        "For how long the disk has been working on the oldest unfinished write",
+        "Age of the oldest unfinished disk write",
     ),
-    "log_memory_bytes": ("", "Memory that entries of all groups take"),
+    "log_memory_bytes": ("", "Memory used by the log entries of all groups"),
     "write_median_seconds": (
         "stage",
-        "Median time until a write was durable here, on a majority, and then applied (sampled)",
+        "Median sampled write latency, by stage: local disk, majority, state machine",
     ),
-    "snapshots_moving": ("", "Snapshots on their way now"),
+    "snapshots_moving": ("", "Snapshot transfers in progress"),
 }
-"""Each with its label, if it has one, and what it shows."""
+"""Maps each gauge's name to its label (or "") and help text."""
 
 
 @attrs.frozen(eq=False)
 class _Metrics:
-    """The report of a node as metrics of Prometheus."""
+    """A Prometheus collector for a node's report."""
 
     report: dict[str, Any]
 
@@ -463,7 +462,7 @@ class _Metrics:
         }
         yield core.InfoMetricFamily(
             "trioraft_node",
-            "The node that these metrics are from",
+            "Identity of this node",
             {"node": str(node["id"]), "cluster": node["cluster"], "store": node["store"]},
         )
         for name, (label, text) in GAUGES.items():

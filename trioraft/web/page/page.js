@@ -1,15 +1,15 @@
-// The page shows what one node reports. One stream brings everything: the report once a second, and
-// what happens. All text goes in as text, never as HTML.
+// Renders one node's status. A single event stream delivers events and, once a second, the report.
+// All strings are inserted as text, never as HTML.
 
 const SILENCE_MS = 3000; // the report comes once a second
 const CHART_POINTS = 120;
 const EVENTS_SHOWN = 10;
-const BEHIND_SHOWN = 100; // entries; fewer are on their way
+const BEHIND_SHOWN = 100; // entries; a smaller lag is normal for entries in flight
 
 const get = (id) => document.getElementById(id);
 
-/** Set a text only if it has changed: a screen reader would read it again. */
-function say(element, text) {
+/** Set text only if it changed, so that screen readers do not repeat it. */
+function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
@@ -20,7 +20,7 @@ function make(tag, attributes = {}, ...children) {
   return element;
 }
 
-/** Show one row for each item. Rows of items that stay are kept, and so is the focus in them. */
+/** Show one row for each item. Existing rows are reused, which preserves focus. */
 function showRows(list, items, keyOf, update, tag = "li") {
   const rows = new Map([...list.children].map((row) => [row.dataset.key, row]));
   const wanted = items.map((item) => {
@@ -33,18 +33,18 @@ function showRows(list, items, keyOf, update, tag = "li") {
   if (!isSame) list.replaceChildren(...wanted);
 }
 
-/** Fill a row with parts, each with a class, once. Later calls change their texts. */
+/** Create a row's spans on the first call. Later calls only update their text. */
 function fill(row, parts) {
   if (!row.children.length) {
     row.append(...Object.keys(parts).map((name) => make("span", { class: name })));
   }
-  Object.values(parts).forEach((text, i) => say(row.children[i], text));
+  Object.values(parts).forEach((text, i) => setText(row.children[i], text));
 }
 
 const number = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const count = (value, what) => `${number.format(value)} ${what}${value === 1 ? "" : "s"}`;
 
-/** The texts of errors and events begin in lower case, and have no full stop. */
+/** Capitalize and punctuate an error or event message. */
 function sentence(text) {
   const trimmed = text.trim();
   return trimmed.charAt(0).toUpperCase() + trimmed.slice(1) + (/[.?)]$/.test(trimmed) ? "" : ".");
@@ -72,7 +72,7 @@ let before = null;
 
 function showReport(report) {
   const { node, headline, problems } = report;
-  say(get("where"), `${node.cluster}, seen from node ${node.id}`);
+  setText(get("where"), `${node.cluster}, seen from node ${node.id}`);
   showHeadline(headline.title, headline.text, report.is_well ? "well" : headline.severity);
   get("also").hidden = problems.length < 2;
   showRows(get("problems"), problems.slice(1), (problem) => problem.kind + problem.title, (row, problem) => {
@@ -87,8 +87,8 @@ function showReport(report) {
 
 function showHeadline(title, text, severity) {
   get("headline").dataset.severity = severity;
-  say(get("title"), title);
-  say(get("text"), text);
+  setText(get("title"), title);
+  setText(get("text"), text);
   const mark = { well: "✓", warning: "▲", failure: "■" }[severity] ?? "";
   document.title = `${mark} ${title} – trioraft`;
 }
@@ -97,9 +97,9 @@ function showNodes(nodes) {
   const led = nodes.reduce((sum, node) => sum + node.leads, 0);
   showRows(get("node-rows"), nodes, (node) => node.node, (row, node) => {
     row.dataset.severity = node.is_live ? "well" : "warning";
-    const up = node.is_this ? "up, and shows this page" : "up";
-    const state = node.is_live ? up : node.silence === null ? "silent" : `silent for ${duration(node.silence)}`;
-    const trip = node.is_live && node.round_trip ? `, answers within ${duration(node.round_trip)}` : "";
+    const up = node.is_this ? "up (this node)" : "up";
+    const state = node.is_live ? up : node.silence === null ? "unreachable" : `unreachable for ${duration(node.silence)}`;
+    const trip = node.is_live && node.round_trip ? `, round trip ${duration(node.round_trip)}` : "";
     if (!row.children.length) {
       fill(row, { name: "", "quiet number": "", "quiet state": "", share: "" });
       const [name, , , share] = row.children;
@@ -107,9 +107,9 @@ function showNodes(nodes) {
       share.append(make("span"));
     }
     const [, leads, how, share] = row.children;
-    say(leads, `leads ${count(node.leads, "group")}`);
+    setText(leads, `leads ${count(node.leads, "group")}`);
     const lag = node.behind >= BEHIND_SHOWN ? `, ${number.format(node.behind)} entries behind` : "";
-    say(how, `${state}${trip}${lag}`);
+    setText(how, `${state}${trip}${lag}`);
     share.firstChild.style.setProperty("--share", `${led ? (100 * node.leads) / led : 0}%`);
   });
 }
@@ -117,9 +117,9 @@ function showNodes(nodes) {
 function showGroups({ groups, troubled }) {
   const sum = Object.values(groups.troubled).reduce((one, other) => one + other, 0);
   const open = `${count(groups.open, "group")} ${groups.open === 1 ? "is" : "are"} open on this node.`;
-  const rest = sum > troubled.length ? ` Here are ${troubled.length} of them.` : "";
-  say(get("groups-text"), sum ? `${count(sum, "group")} of ${number.format(groups.open)} in trouble.${rest}` : open);
-  const causes = new Map(); // one cause often concerns many groups
+  const rest = sum > troubled.length ? ` Showing ${troubled.length}.` : "";
+  setText(get("groups-text"), sum ? `${count(sum, "group")} of ${number.format(groups.open)} with problems.${rest}` : open);
+  const causes = new Map(); // one cause often affects many groups
   for (const { group, trouble } of troubled) {
     if (trouble) causes.set(trouble.text, [...(causes.get(trouble.text) ?? []), { group, trouble }]);
   }
@@ -140,16 +140,16 @@ function showWrites({ counters, time, latency }) {
   if (before && time > before.time) {
     rates.push(Math.max(0, counters.proposals - before.proposals) / (time - before.time));
     if (rates.length > CHART_POINTS) rates.shift();
-    const lately = rates.slice(-5);
-    say(get("rate"), number.format(lately.reduce((one, other) => one + other, 0) / lately.length));
+    const recent = rates.slice(-5);
+    setText(get("rate"), number.format(recent.reduce((one, other) => one + other, 0) / recent.length));
     drawChart();
   }
   if (!before || time > before.time) before = { time, proposals: counters.proposals };
   get("stages").hidden = !latency.samples;
   for (const row of latency.samples ? get("stages").tBodies[0].rows : []) {
     const { median, longest } = latency[row.dataset.stage];
-    say(row.cells[1], duration(median));
-    say(row.cells[2], duration(longest));
+    setText(row.cells[1], duration(median));
+    setText(row.cells[2], duration(longest));
   }
 }
 
@@ -163,18 +163,18 @@ function drawChart() {
 }
 
 function showDisk({ disk, snapshots }) {
-  const states = { works: "works", full: "full", slow: "does not finish a write", failed: "has failed" };
+  const states = { works: "healthy", full: "full", slow: "stalled", failed: "failed" };
   showPairs(get("disk-rows"), [
-    ["The disk", states[disk.state]],
-    ["Writes wait", disk.write_waits === null ? "for ever" : disk.write_waits < 0.1 ? "no" : duration(disk.write_waits)],
-    ["Written by", disk.sync_method],
+    ["Disk", states[disk.state]],
+    ["Write delay", disk.write_waits === null ? "unbounded" : disk.write_waits < 0.1 ? "none" : duration(disk.write_waits)],
+    ["Sync method", disk.sync_method],
     ["Log in memory", size(disk.log_memory)],
-    ["Snapshots on the move", snapshots.length ? number.format(snapshots.length) : "none"],
+    ["Snapshot transfers", snapshots.length ? number.format(snapshots.length) : "none"],
   ]);
   showRows(get("snapshots"), snapshots, (move) => `${move.group} ${move.node} ${move.is_sent}`, (row, move) => {
     row.dataset.severity = "info";
-    const way = move.is_sent ? "to" : "from";
-    fill(row, { name: `Group ${move.group}`, text: `, ${way} node ${move.node}: ${size(move.done)} of ${size(move.size)}` });
+    const direction = move.is_sent ? "to" : "from";
+    fill(row, { name: `Group ${move.group}`, text: `, ${direction} node ${move.node}: ${size(move.done)} of ${size(move.size)}` });
   });
 }
 
@@ -182,14 +182,14 @@ function showPairs(list, pairs) {
   if (list.children.length !== 2 * pairs.length) {
     list.replaceChildren(...pairs.flatMap(() => [make("dt"), make("dd")]));
   }
-  pairs.flat().forEach((text, i) => say(list.children[i], text));
+  pairs.flat().forEach((text, i) => setText(list.children[i], text));
 }
 
-// --- what happens --------------------------------------------------------------------------------
+// --- events --------------------------------------------------------------------------------------
 
 const events = [];
 
-/** Keep an event. New leaders often come in crowds: the latest one stands for all of them. */
+/** Record an event. A burst of role changes is collapsed into the latest one. */
 function keep(event) {
   const newest = events[0];
   if (event.kind === "RoleChanged" && newest?.kind === event.kind && event.time < newest.time + 10) {
@@ -205,31 +205,31 @@ function showEvents() {
   showRows(get("event-rows"), events, (event) => event.id, (row, event) => {
     row.dataset.severity = { warning: "warning", error: "failure" }[event.level] ?? "info";
     if (!row.children.length) row.append(make("span"), make("time"));
-    say(row.firstChild, sentence(event.text + (event.more ? ` (and ${event.more} more)` : "")));
+    setText(row.firstChild, sentence(event.text + (event.more ? ` (and ${event.more} more)` : "")));
     row.lastChild.dateTime = new Date(event.time * 1000).toISOString();
     const ago = Date.now() / 1000 - event.time;
-    say(row.lastChild, ago < 2 ? "now" : `${duration(ago)} ago`);
+    setText(row.lastChild, ago < 2 ? "now" : `${duration(ago)} ago`);
   });
 }
 
-// --- a question about a group --------------------------------------------------------------------
+// --- group lookup --------------------------------------------------------------------------------
 
 get("find").addEventListener("submit", async (submitted) => {
   submitted.preventDefault();
   const found = get("found");
   try {
-    const answer = await fetch(`groups/${get("group").value}`);
-    say(found, answer.ok ? describeGroup(await answer.json()) : sentence(await answer.text()));
+    const response = await fetch(`groups/${get("group").value}`);
+    setText(found, response.ok ? describeGroup(await response.json()) : sentence(await response.text()));
   } catch {
-    say(found, "The node does not answer.");
+    setText(found, "The node is not responding.");
   }
 });
 
 function describeGroup({ group, role, leader, voters, trouble }) {
   if (trouble) return `Group ${group}: ${sentence(trouble.text)}`;
-  if (!role) return `Group ${group} is on this node's disk, and opens when it is needed.`;
+  if (!role) return `Group ${group} is on this node's disk and will be opened on demand.`;
   const led = leader === null ? "" : ` Node ${leader} leads.`;
-  return `Group ${group} commits and answers.${led} Its voters are nodes ${voters.join(", ")}.`;
+  return `Group ${group} is healthy.${led} Its voters are nodes ${voters.join(", ")}.`;
 }
 
 // --- the stream ----------------------------------------------------------------------------------
@@ -244,33 +244,33 @@ function connect() {
   source = new EventSource(`events?status=1${since}`);
   heardAt = Date.now();
   source.addEventListener("status", (message) => {
-    hear();
+    markLive();
     showReport(JSON.parse(message.data));
     showEvents();
   });
   source.addEventListener("message", (message) => {
-    hear();
+    markLive();
     lastId = message.lastEventId;
     keep({ ...JSON.parse(message.data), id: lastId });
   });
 }
 
-function hear() {
+function markLive() {
   heardAt = Date.now();
   delete document.body.dataset.stale;
   get("connection").dataset.state = "live";
-  say(get("connection"), "Live");
+  setText(get("connection"), "Live");
 }
 
-// NB: a process that hangs keeps its connections open, and no error tells of that.
+// NB: a hung process keeps its connections open, so only a timeout detects it.
 setInterval(() => {
   const silence = Date.now() - heardAt;
   if (silence < SILENCE_MS && source.readyState !== EventSource.CLOSED) return;
   if (!("stale" in document.body.dataset)) {
     document.body.dataset.stale = "";
     get("connection").dataset.state = "lost";
-    say(get("connection"), "Connection lost");
-    showHeadline("This node does not answer", "What is below was true when it last did. This page tries again by itself.", "failure");
+    setText(get("connection"), "Connection lost");
+    showHeadline("This node is not responding", "The data below is from its last report. The page reconnects automatically.", "failure");
   }
   connect();
 }, 1000);
