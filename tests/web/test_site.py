@@ -104,7 +104,8 @@ async def test_metrics_follow_the_conventions_and_are_documented(
     assert "trioraft_proposals_total 1.0" in text
     assert 'trioraft_peer_up{peer="' in text
     metrics = set(re.findall(r"^# TYPE (\S+)", text, re.MULTILINE))
-    documented = set(re.findall(r"`(trioraft_\w+)", DOCS.read_text()))
+    section = DOCS.read_text().partition("\n## Metrics\n")[2].partition("\n## ")[0]
+    documented = set(re.findall(r"`(trioraft_\w+)", section))
     assert metrics - {name for name in metrics if name.endswith("_created")} <= documented
     assert documented <= metrics | {"trioraft_write_median_seconds"}  # there were no samples
     assert set(COUNTERS) == {field.name for field in attrs.fields(trioraft.Counters)}
