@@ -1,10 +1,11 @@
-"""How the documentation is built: ``nox -s docs``."""
+"""Sphinx configuration, for ``nox -s docs``."""
 
 from __future__ import annotations
 
 import functools
 import importlib.metadata
 import inspect
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -27,7 +28,6 @@ extensions = [
     "sphinxcontrib_trio",
 ]
 
-myst_enable_extensions = ["colon_fence", "deflist", "attrs_inline"]
 # Headings down to this level can be linked to, as on the page of the repository.
 myst_heading_anchors = 3
 
@@ -52,7 +52,10 @@ maximum_signature_line_length = 100
 nitpick_ignore_regex = [
     (r"py:.*", r"(?!trioraft\b).*"),
     (r"py:.*", r"trioraft\.(?:\w+\.)*_\w+(?:\..*)?"),
-    (r"py:.*", r"trioraft\.(core|wire|observe|storage|transport|group|manager|web)\..*"),
+    (
+        r"py:.*",
+        r"trioraft\.(core|wire|observe|storage|transport|group|manager|web|sessions|replicated)\..*",
+    ),
 ]
 
 html_theme = "furo"
@@ -63,12 +66,22 @@ exclude_patterns = ["_build"]
 
 def setup(app: Sphinx) -> None:
     app.connect("builder-inited", show_calls)
+    app.connect("source-read", adapt_page)
+
+
+def adapt_page(app: Sphinx, name: str, source: list[str]) -> None:
+    """Add what only Sphinx needs, so that the pages stay plain Markdown for code hosts."""
+    if name == "changelog":
+        source[0] = (app.srcdir.parent / "CHANGELOG.md").read_text()
+    elif name == "index":
+        for section in source[0].partition("\n## Contents\n")[2].split("\n### ")[1:]:
+            caption, pages = section.partition("\n")[0], re.findall(r"\]\((\w+)\.\w+\)", section)
+            lines = ["```{toctree}", ":hidden:", f":caption: {caption}", "", *pages, "```"]
+            source[0] += "\n" + "\n".join(lines) + "\n"
 
 
 def show_calls(app: Sphinx) -> None:
-    """Show commands and queries of the ready-made objects as what they are for callers: methods
-    whose result is awaited.
-    """
+    """Document the commands and queries of built-in types as callers see them: as async methods."""
     classes = [one for one in vars(trioraft.objects).values() if isinstance(one, type)]
     for owner in {base for one in classes for base in one.__mro__}:
         for name, member in list(vars(owner).items()):

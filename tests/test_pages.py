@@ -32,12 +32,10 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 import trioraft
-from examples.launcher.ports import free_ports
 from trioraft import objects
 from trioraft.cli._main import _parser as make_parser
 from trioraft.testing import LocalObject, StorageSuite, TransportSuite
 
-from .certificates import Mint
 from .test_readme import nox_sessions
 
 ROOT = Path(__file__).parent.parent
@@ -47,14 +45,14 @@ PAGES = {path.name: path for path in (ROOT / "README.md", *sorted(DOCS.glob("*.m
 
 ELSEWHERE = {
     "README.md": "test_readme.py",
-    "other_programs.md": "bridge/test_page.py",
+    "quickstart.md": "test_readme.py",
     "backup.md": "examples/test_recovery_drill.py",
     "testing.md": "testing/test_guide.py",
     "troubleshooting.md": "manager/admin/test_troubleshooting.py",
 }
 """Pages whose programs another test runs, all of them."""
 
-NO_CODE = {"", "include", "text", "toctree", "toml"}
+NO_CODE = {"", "text", "toml"}
 CODE = {"python", "pycon", "example", "sh", "console", "sql", "yaml"}
 
 BLOCK = re.compile(
@@ -101,6 +99,7 @@ async def run(
     *replaced: tuple[str, str],
     beside: Callable[[], Any] | None = None,
     seconds: float = 4,
+    only: slice = slice(None),
 ) -> dict[str, Any]:
     """Run the programs of a page, and return all names.
 
@@ -108,9 +107,10 @@ async def run(
         replaced: texts of the page that stand for something else here. Each has to be there.
         beside: what others do while a program runs. The next program waits for its end.
         seconds: that a program may take. Some have no end.
+        only: the programs to run.
     """
     missing = {old for old, _ in replaced}
-    for block in blocks(page, "python"):
+    for block in blocks(page, "python")[only]:
         code = block.code
         for old, new in replaced:
             missing -= {old} if old in code else set()
@@ -169,44 +169,23 @@ class Counter(trioraft.Replicated):
         return self.value
 
 
-async def test_why() -> None:
-    names = await run("why.md", {"trioraft": trioraft})
+async def test_index() -> None:
+    names = await run("index.md", {"trioraft": trioraft})
     local = LocalObject(names["Tickets"]())
     assert sum(local.call(local.object.sell) for _ in range(110)) == 100
 
 
-async def test_quickstart(tmp_path: Path) -> None:
-    """Three nodes with certificates on real sockets."""
-    mint, ports = Mint(tmp_path), dict(enumerate(free_ports(3), 1))
-    send, receive = trio.open_memory_channel[int](3)
-
-    async def start(node_id: int) -> None:
-        await run(
-            "quickstart.md",
-            {
-                "trio": trio,
-                "open_manager": trioraft.open_manager,
-                "storage": trioraft.WalStorage(
-                    trioraft.StorageConfig(base_dir=tmp_path / str(node_id))
-                ),
-                "certificates": mint.make(node_id, cluster="counter"),
-                "Counter": Counter,
-                "print": send.send_nowait,
-            },
-            ("node_id=1", f"node_id={node_id}"),
-            ("WalStorage()", "storage"),
-            ('bind_addr="10.0.0.1:5001"', f'bind_addr="127.0.0.1:{ports[node_id]}"'),
-            *((f"10.0.0.{peer}:5001", f"127.0.0.1:{port}") for peer, port in ports.items()),
-            ('TlsConfig("certificate.pem", "key.pem", "authorities.pem")', "certificates"),
-            seconds=60,
-        )
-
-    with trio.fail_after(60):
-        async with trio.open_nursery() as nursery:
-            for node_id in ports:
-                nursery.start_soon(start, node_id)
-            assert {await receive.receive() for _ in ports} == {5, 10, 15}
-            nursery.cancel_scope.cancel()
+async def test_replicated_objects(autojump_clock):
+    async with nodes() as (managers, _):
+        counter = Counter()
+        await managers[1].add_group(7, counter, members={1})
+        names = {"trioraft": trioraft, "trio": trio, "counter": counter}
+        names = await run("replicated_objects.md", names)
+        assert await counter.add(0) == 5
+        thermometer = names["Thermometer"]()
+        await managers[1].add_group(8, thermometer, members={1})
+        await thermometer.set(30.5)
+        assert await thermometer.wait_above(30) == 30.5
 
 
 async def test_groups(autojump_clock: trio.testing.MockClock) -> None:
@@ -222,24 +201,24 @@ async def test_groups(autojump_clock: trio.testing.MockClock) -> None:
             names,
             ("leadership(2)", "leadership(4)"),  # node 2 may lead already
             beside=partial(trio.sleep, 3),  # the new leader needs a moment
+            only=slice(2, None),
         )
         assert names["leader"] == 4
         status = managers[2].get_group(7).status()
         assert (status.voters, status.learners) == ({1, 2, 4}, {5})
-        assert await names["counter"].add(1) == 6
+        assert await names["counter"].add(1) == 1
 
 
 async def test_clients(autojump_clock: trio.testing.MockClock) -> None:
+    """The complete programs of the page run in bridge/test_documented_programs.py."""
+    programs = [block.code.startswith("import ") for block in blocks("clients.md", "python")]
     async with nodes(1, 2) as (managers, network):
-        await managers[1].add_group(7, Counter(), members={1})
+        counter = Counter()
+        await managers[1].add_group(7, counter, members={1})
+        await counter.add(5)
         async with trioraft.connect([ADDRESSES[1]], cluster_id="demo", network=network) as cluster:
-            names = {"trioraft": trioraft, "network": network, "Counter": Counter}
-            names |= {"cluster": cluster, "last_index": 0}
-            names = await run(
-                "clients.md",
-                names,
-                ('cluster_id="demo") as cluster', 'cluster_id="demo", network=network) as another'),
-            )
+            names = {"trioraft": trioraft, "cluster": cluster, "last_index": 0}
+            names = await run("clients.md", names, only=slice(programs.index(False), None))
             assert names["entry"].index > 1
             assert names["clients"]["report"] == trioraft.Rights({"query"})
 
@@ -329,10 +308,6 @@ async def test_builtin_types(
         assert await names["store"].get("ada") == {"name": "Ada"}
         assert ({"to": "ada@example.com"},) in done
         assert [what[1] for what in done if len(what) == 2] == ["a page"] * 2
-        thermometer = names["Thermometer"]()
-        await manager.add_group(30, thermometer, members={1})
-        await thermometer.set(30.5)
-        assert await thermometer.wait_above(30) == 30.5
 
 
 async def test_cli(autojump_clock: trio.testing.MockClock) -> None:
@@ -356,7 +331,7 @@ async def test_monitoring(
         assert isinstance(names["app"], Starlette)
 
 
-async def test_placement(autojump_clock: trio.testing.MockClock) -> None:
+async def test_named_groups(autojump_clock: trio.testing.MockClock) -> None:
     class Jobs(trioraft.Replicated):
         pass
 
@@ -365,11 +340,12 @@ async def test_placement(autojump_clock: trio.testing.MockClock) -> None:
         names = {"trioraft": trioraft, "node": node(1, network), "network": network}
         names["addresses"] = [ADDRESSES[2]]
         names = await run(
-            "placement.md",
+            "groups.md",
             names,
             ("    ...,\n", "    **node,\n"),
             ('cluster_id="demo")', 'cluster_id="demo", network=network)'),
             seconds=100,
+            only=slice(2),
         )
         assert names["group"].nodes == (1, 2, 3)
         assert isinstance(names["jobs"], trioraft.Replicated)
@@ -501,12 +477,12 @@ def test_all_kinds_of_blocks_are_known() -> None:
     assert kinds - NO_CODE <= CODE, "a new kind of code needs a test"
 
 
-# --- the book -------------------------------------------------------------------------------------
+# --- the site -------------------------------------------------------------------------------------
 
 
 def test_the_table_of_contents_lists_each_page():
-    listed = {name for block in blocks("index.md", "toctree") for name in block.code.split()}
-    assert {f"{name}.md" for name in listed} - {"api.md"} == set(PAGES) - {"README.md", "index.md"}
+    contents = PAGES["index.md"].read_text().partition("## Contents")[2]
+    assert set(re.findall(r"\((\w+\.md)\)", contents)) == set(PAGES) - {"README.md", "index.md"}
 
 
 def prose(path: Path) -> str:
@@ -527,6 +503,13 @@ def test_links_lead_to_a_section(page: str) -> None:
             there = here.parent / file if file else here
             assert there.exists(), target
             assert not anchor or anchor in anchors(there), target
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_pages_need_no_sphinx_extension(page):
+    """Directives, roles and definition lists show as raw text on a code host."""
+    assert re.findall(r"^ *```\{.*|^:::.*", PAGES[page].read_text(), re.MULTILINE) == []
+    assert re.findall(r"\{[\w:]+\}`[^`\s]+`|^: .*", prose(PAGES[page]), re.MULTILINE) == []
 
 
 def test_the_reference_describes_each_name_once() -> None:

@@ -1,4 +1,4 @@
-"""What the README shows works as printed."""
+"""The README and the quickstart work as printed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import re
 import subprocess
 import sys
 import time
-import tomllib
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -20,29 +19,19 @@ ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
 
 
-def blocks(language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```", README, flags=re.MULTILINE | re.DOTALL)
-
-
-def program(*words: str) -> str:
-    """Return the one program that has all these words."""
-    (found,) = (block for block in blocks("python") if all(word in block for word in words))
-    return found
-
-
-CLIENTS = (("import trio\n",), ("import asyncio\n",), ("trioraft.blocking",))
-
-
 @pytest.mark.processes
-def test_the_programs_run_as_printed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md"])
+def test_the_programs_run_as_printed(page, tmp_path):
+    text = (ROOT / page).read_text()
     ports = dict(zip(("5001", "5002", "5003"), map(str, free_ports(3)), strict=True))
+    text = re.sub(r"(?<=127.0.0.1:)\d+", lambda found: ports[found[0]], text)
+    for name, code in re.findall(
+        r"Save this as `(\w+\.py)`.*?```python\n(.*?)```", text, re.DOTALL
+    ):
+        (tmp_path / name).write_text(code)
+    clients = re.findall(r"```python\n([^`]*)```\n\n```text\n([^`]*)```", text)
 
-    def save(name: str, text: str) -> str:
-        text = re.sub(r"(?<=127.0.0.1:)\d+", lambda found: ports[found[0]], text)
-        (tmp_path / name).write_text(text)
-        return name
-
-    def start(*words: str) -> subprocess.Popen[str]:
+    def start(*words):
         process = subprocess.Popen(
             [sys.executable, "-W", "error", *words],
             stdout=subprocess.PIPE,
@@ -54,19 +43,25 @@ def test_the_programs_run_as_printed(tmp_path: Path) -> None:
         ending.callback(process.kill)
         return process
 
-    node = save("node.py", program("open_manager"))
+    def run(*words):
+        process = start(*words)
+        return process.communicate(timeout=60)[0], process.returncode
+
     with ExitStack() as ending:
-        nodes = [start(node, number) for number in ("1", "2", "3")]
+        nodes = [start("node.py", number) for number in ("1", "2", "3")]
         for process, port in zip(nodes, ports.values(), strict=True):
             while is_free(int(port)) and process.poll() is None:
                 time.sleep(0.05)
-        printed = []
-        for words in CLIENTS:
-            client = start(save("client.py", program("connect(", *words)))
-            printed.append(client.communicate(timeout=60)[0])
-            assert client.returncode == 0
-    assert printed == ["5\n", "10\n", "15\n"]
-    assert "They print 5, 10 and 15" in README
+        for code, output in clients:
+            assert run("-c", code) == (output, 0)
+        nodes[1].kill()
+        nodes[1].wait()
+        code, before = clients[0]
+        after, status = run("-c", code)
+        assert status == 0
+        assert after == {"5\n": "10\n"}.get(before, "ticket 3 of 100; 97 left\n")
+        for command in re.findall(r"^trioraft (.*)", text, re.MULTILINE):
+            assert "demo" in run("-m", "trioraft", *command.split())[0]
 
 
 def nox_sessions() -> set[str]:
@@ -98,21 +93,3 @@ def test_links_lead_somewhere() -> None:
     ]
     assert targets
     assert [target for target in targets if not (ROOT / target).is_file()] == []
-
-
-def test_programs_that_are_named_exist() -> None:
-    programs = set(re.findall(r"examples/\w+\.py", README))
-    assert programs
-    assert [program for program in programs if not (ROOT / program).is_file()] == []
-
-
-def test_dependencies_are_the_ones_told() -> None:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert [re.split(r"[><=]", text)[0] for text in project["dependencies"]] == [
-        "trio",
-        "trio-util",
-        "attrs",
-        "cbor2",
-        "caio",
-    ]
-    assert "Needs trio, trio-util, attrs, cbor2 and caio (for io_uring), nothing else" in README

@@ -1,7 +1,8 @@
 """Multi-Raft for Python, built on Trio.
 
 One process hosts any number of independent Raft groups, which share one listener, one sender per
-peer, one write-ahead log and one clock. Start with `open_manager`.
+peer and one write-ahead log. `open_manager` runs a node, `connect` opens a client, and `Replicated`
+is the base class of replicated objects.
 """
 
 from . import blocking as blocking

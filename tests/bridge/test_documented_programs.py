@@ -1,4 +1,4 @@
-"""The programs of `docs/other_programs.md` run as printed, against a node."""
+"""The complete programs of `docs/clients.md` run as printed, against a node."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ import trioraft.blocking
 from trioraft import MemoryStorage, RpcServerConfig, TcpTransport
 
 ROOT = Path(__file__).parent.parent.parent
-PAGE = (ROOT / "docs" / "other_programs.md").read_text()
-FIRST, *PROGRAMS = re.findall(r"^```python\n(.*?)^```", PAGE, flags=re.MULTILINE | re.DOTALL)
+PAGE = (ROOT / "docs" / "clients.md").read_text()
+FIRST, *PROGRAMS = re.findall(r"^```python\n(import .*?)^```", PAGE, flags=re.MULTILINE | re.DOTALL)
 
 
 @pytest.fixture
@@ -52,6 +52,6 @@ def test_programs_run_as_printed(
     assert names.get("total", 5) == 5
 
 
-def test_there_is_a_program_for_each_way() -> None:
+def test_there_is_a_program_for_each_kind_of_use() -> None:
     ways = ["trioraft.connect", "blocking.connect", "trioraft.open_manager", "blocking.open_man"]
     assert [way for way in ways if not any(f"{way}" in program for program in PROGRAMS)] == []
