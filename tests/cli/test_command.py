@@ -171,7 +171,7 @@ def test_a_damaged_group_is_shown_as_refused(tmp_path: Path) -> None:
     assert re.search(r"^  g1 +REFUSED", ran.out, re.MULTILINE)
     document = run("inspect", directory, "--json").document
     assert document["groups"][0]["state"] == "damaged"
-    assert document["groups"][0]["failure"].startswith(f"{log}: damaged at offset 1024: ")
+    assert document["groups"][0]["failure"].startswith(f"{log}: corrupt at offset 1024: ")
     assert [(each["path"], each["offset"]) for each in document["findings"]] == [(str(log), 1024)]
 
 

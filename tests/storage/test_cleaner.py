@@ -526,7 +526,7 @@ async def test_rot_in_what_is_to_be_moved_is_left_where_it_is(
         following = await fill_and_forget(two, following, files=1)
         trouble = cleaning(storage).trouble
         assert trouble is not None
-        assert trouble.startswith(f"{first}: damaged at offset")
+        assert trouble.startswith(f"{first}: corrupt at offset")
         assert cleaning(storage).bytes_carried > 0, "the others' entries are moved all the same"
         await fill_and_forget(two, following, files=2)
         await trio.sleep(2 * RETRY_SECONDS_MAX)

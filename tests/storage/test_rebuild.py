@@ -351,7 +351,7 @@ async def test_a_damaged_snapshot_is_noticed_before_anything_is_removed() -> Non
     data = bytearray(disk.contents(path))
     data[80] ^= 1
     disk.overwrite(path, bytes(data))
-    with pytest.raises(StorageError, match="the snapshot of g1: damaged at offset"):
+    with pytest.raises(StorageError, match="the snapshot of g1: corrupt at offset"):
         await recover(disk)
     async with opened(disk) as storage:
         found = storage.recovered[1]

@@ -533,7 +533,7 @@ class TestBadFiles:
             await feed(end, OFFER, *cut(bytes(damaged), OFFER))
             await settle()
             assert end.answers[-1][0] == "REFUSED"
-            assert "damaged at offset" in end.replies[-1].text
+            assert "corrupt at offset" in end.replies[-1].text
             assert (end.files.whole, end.installs) == ({}, [])
             assert_nothing_left(end)
             (failure,) = end.log.failures

@@ -272,7 +272,7 @@ class TestTogether:
                 "sending to node 2",
                 "receiving from node 1",
             ]
-            assert "damaged at offset" in str(leader.log.failures[0].error)
+            assert "corrupt at offset" in str(leader.log.failures[0].error)
             assert follower.files.whole == {}
 
     async def test_a_full_disk_is_waited_for(self, autojump_clock: trio.testing.MockClock) -> None:

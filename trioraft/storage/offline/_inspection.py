@@ -337,7 +337,7 @@ class Look:
     def add(self, error: StorageError, group_id: GroupId | None = None) -> None:
         """Report an error as a finding."""
         path, offset = place_of(error)
-        prefix = f"{path}: " if offset is None else f"{path}: damaged at offset {offset}: "
+        prefix = f"{path}: " if offset is None else f"{path}: corrupt at offset {offset}: "
         self.find(path, offset, str(error).removeprefix(prefix), group_id)
 
     def miss(self, path: str, text: str, group_id: GroupId) -> None:
