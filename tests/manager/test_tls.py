@@ -412,4 +412,4 @@ def test_the_end_of_a_certificate_is_announced(tmp_path: Path) -> None:
     assert told == [(60, 30), (83, 7), (89, 1), (90, 0)]
     assert texts[1].startswith("the certificate of node 1 of cluster 'test' in ")
     assert "expires within 7 days, on 2" in texts[1]
-    assert "has expired on 2" in texts[3]
+    assert "expired on 2" in texts[3]
