@@ -42,15 +42,15 @@ from .cluster import Journal, running_cluster
         (GroupFailed(7, ValueError("x")), "group 7 has stopped on this node: ValueError: x"),
         (PeerLiveness(2, True), "node 2 is live"),
         (PeerLiveness(2, False), "node 2 is no longer live"),
-        (PeerRefused(2, "wrong-store: y"), "node 2 is refused: wrong-store: y"),
+        (PeerRefused(2, "wrong-store: y"), "node 2 was rejected: wrong-store: y"),
         (
             MachineStuck(7, 2.04, 3),
             (
-                "group 7: the state machine on this node hangs, for 2.0 s by now; node 3 is to"
-                " lead, whose machine is ahead"
+                "group 7: the state machine on this node has been hung for 2.0 s; transferring"
+                " leadership to node 3, whose state machine is further ahead"
             ),
         ),
-        (DiskSpaceChanged(False), "the disk is full: this node takes no part until there is space"),
+        (DiskSpaceChanged(False), "the disk is full: this node is suspended until space is freed"),
         (DiskSpaceChanged(True), "the disk has space again"),
     ],
 )
@@ -218,7 +218,7 @@ async def test_a_machine_that_holds_up_the_event_loop_is_named_and_not_the_timeo
             assert [(event.code, event.group_id) for event in blocked] == [
                 ("Slow.apply()", 1)
             ] * 3, "once a minute on each node"
-            assert "Slow.apply() of group 1 held up the event loop for 0.9 s" in caplog.text
+            assert "Slow.apply() of group 1 blocked the event loop for 0.9 s" in caplog.text
             assert not [event for event in events if isinstance(event, SlowRoundTrip)]
 
 
@@ -234,7 +234,7 @@ async def test_what_else_holds_up_the_event_loop_is_told_as_that(
             (event,) = node.events.of(EventLoopBlocked)
             assert (event.code, event.group_id) == (None, None)
             assert 0.5 <= event.seconds <= 0.6
-            assert "something in this process held up the event loop for 0." in caplog.text
+            assert "the event loop was blocked for 0." in caplog.text
 
 
 async def test_a_pulse_with_a_peer_whose_loop_stood_still_says_nothing_of_the_way(
