@@ -122,14 +122,14 @@ async def test_a_node_that_is_being_added_holds_the_level_back():
         group = cluster.nodes[1].group()
         await group.read_barrier()
         # The last old member is upgraded between the request and the step that takes it.
-        level_of = group.driver._host.level_of
+        level_of = group.driver.host.level_of
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: group.change_membership(voters=[1, 2], learners=[3]))
             original = group.inbox.put_request
 
             def put_then_upgrade(_inbox, request):
                 is_put = original(request)
-                group.driver._host.level_of = lambda node: 1 if node == 2 else level_of(node)
+                group.driver.host.level_of = lambda node: 1 if node == 2 else level_of(node)
                 group.driver.requests.levels.propose()
                 return is_put
 

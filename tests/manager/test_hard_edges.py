@@ -81,7 +81,7 @@ async def test_callers_of_a_turn_whose_write_fails_are_answered_once_with_their_
             def fail(*_: Any) -> None:
                 raise trioraft.StorageError("io", "wal", "broken on purpose")
 
-            group.driver._log.write = fail  # type: ignore[method-assign]  # replaced on purpose
+            group.driver.log.write = fail  # type: ignore[method-assign]  # replaced on purpose
             caller = Caller()
             group.hand_over(RequestKind.COMMAND, b"\x01", caller)
             await eventually(lambda: group.failure is not None)

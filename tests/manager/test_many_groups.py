@@ -56,7 +56,7 @@ def is_spread(cluster: Cluster) -> bool:
 
 def traffic_of(node: SimNode) -> tuple[int, int, int]:
     """Messages and frames that a node has sent, and syncs of its log."""
-    transport = node.group(1).driver._host._transport  # type: ignore[attr-defined]  # the real one
+    transport = node.group(1).driver.host._transport  # type: ignore[attr-defined]  # the real one
     peers = transport.statistics().peers.values()
     return (
         sum(peer.messages_sent for peer in peers),

@@ -165,7 +165,7 @@ async def test_what_another_node_leads_by_now_stays_there(
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, (other, _) = await leader_and_others(cluster)
-            assert await hand_over({other.group(): None}) == []
+            assert await hand_over({other.group().driver: None}) == []
             await trio.sleep(3)
             assert leader.group().is_leader
 

@@ -20,7 +20,7 @@ Behind `Driver` stands what is decided when a group starts: what its machine beg
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import wraps
 from time import perf_counter
 from typing import Any, Final
@@ -30,15 +30,18 @@ import trio
 from .._errors import (
     REPLACE_REPLICA,
     ConfigError,
+    EntryTooLargeError,
     GroupStoppedError,
     NotLeaderError,
     OutcomeUnknownError,
     StorageError,
+    WireError,
     explain,
 )
 from .._machine import StateMachine
 from .._types import NEVER, NOTHING, EntryId, GroupKey, Index, Member, Millis, NodeId
 from ..core import (
+    Committed,
     Compaction,
     Durable,
     EntriesLoaded,
@@ -51,6 +54,8 @@ from ..core import (
     LoadEntries,
     Message,
     Mismatch,
+    PeerDown,
+    PeerUp,
     Raft,
     Read,
     Relief,
@@ -63,17 +68,19 @@ from ..core import (
 from ..observe import GroupFailed, MachineStuck, ReplicaMismatch, RoleChanged
 from ..sessions import Proposals, Token
 from ..storage import GroupRecord, LogStorage, SnapshotReader
-from ..wire import RECORD_HEADER_SIZE, seal
+from ..wire import RECORD_HEADER_SIZE, Comparison, RequestKind, SnapshotPiece, SnapshotReply, seal
 from ._applier import Applier, codec_of
 from ._backlog import ROOM_MIN, Backlog
 from ._context import Host, Shared
 from ._divergence import Agreement, Healing
 from ._inbox import Inbox
-from ._leadership import Leadership, Patience
+from ._leadership import Leadership, OutcomeResolver, Patience
+from ._problems import Trouble, explain as explain_problem, find_trouble
 from ._requests import Requests
 from ._retries import Retries
 from ._scheduler import Turn
 from ._state_check import StateCheck
+from ._status import GroupStatus, describe
 from .snapshots._receiving import SnapshotReceiver
 from .snapshots._sending import SnapshotSender
 from .snapshots._taking import SnapshotTaker
@@ -114,7 +121,7 @@ class Driver:
     # NB: a node holds very many of these. With so many attributes, a dict takes 1.2 KiB more.
     __slots__ = (
         *("_agreement", "_begun", "_configuration", "_deadline", "_due_at", "_due_bytes"),
-        *("_due_index", "_ended", "_groups", "_host", "_is_holding", "_is_running", "_log"),
+        *("_due_index", "_ended", "_groups", "host", "id", "_is_holding", "_is_running", "log"),
         *("_memory_high", "_memory_low", "_next_look", "_nursery", "_receiver", "_retries"),
         *("_sender", "_taken", "_turn", "accepted", "applier", "apply", "backlog", "codec"),
         *("core", "failure", "inbox", "key", "leadership", "machine", "next_sequence"),
@@ -133,10 +140,11 @@ class Driver:
     ) -> None:
         key = record.key
         self.key: Final = key
+        self.id: Final = key.group_id
         self.machine: Final = machine
         self.failure: Exception | None = None
         """Why this replica stopped by itself; None while it runs, and after an orderly stop."""
-        self._log, self._host = log, host
+        self.log, self.host = log, host
         self.inbox: Final = Inbox(config.inbox_events_max, config.inbox_bytes_max, self._wake)
         self.codec: Final = codec_of(machine)
         self.proposals: Final = Proposals()
@@ -208,9 +216,9 @@ class Driver:
     @property
     def _shared(self) -> Shared:
         # NB: not kept, because each part takes what it needs of it.
-        core, applier, host = self.core, self.applier, self._host
+        core, applier, host = self.core, self.applier, self.host
         return Shared(
-            self.key, self.machine, core.config, core, applier, self._log, self.inbox, host, self
+            self.key, self.machine, core.config, core, applier, self.log, self.inbox, host, self
         )
 
     @property
@@ -237,6 +245,142 @@ class Driver:
             self._receiver = SnapshotReceiver(self._shared)
         return self._receiver
 
+    # --- state ------------------------------------------------------------------------------------
+
+    @property
+    def config(self) -> GroupConfig:
+        return self.core.config
+
+    @property
+    def is_leader(self) -> bool:
+        return self.core.role is Role.LEADER
+
+    @property
+    def leader(self) -> NodeId | None:
+        """The known leader, or None if there is none or it is unreachable."""
+        return self.leadership.believed
+
+    @property
+    def outcomes(self) -> OutcomeResolver:
+        """Determines the outcome of entries for which the result was lost."""
+        return OutcomeResolver(self.core, self.applier)
+
+    @property
+    def agreement_if_created(self) -> Agreement | None:
+        return self._agreement
+
+    @property
+    def retries_if_created(self) -> Retries | None:
+        return self._retries
+
+    def status(self) -> GroupStatus:
+        return describe(self, self.explain())
+
+    def explain(self) -> str | None:
+        """Return why the group is unavailable, or None if it is available."""
+        problem = self.find_problem()
+        return None if problem is None or problem.is_bearable else self.describe_problem(problem)
+
+    def find_problem(self) -> Trouble | None:
+        """Return the most severe problem that this replica knows of. Cheap enough to poll."""
+        return find_trouble(self, self.host.now())
+
+    def describe_problem(self, problem: Trouble) -> str:
+        """Return one sentence that describes a problem and its remedy."""
+        return explain_problem(self, problem, self.host.now())
+
+    def members(self) -> Collection[NodeId]:
+        """Return the node ids in this replica's latest configuration."""
+        return self.core.configuration.members()
+
+    def successors(self) -> list[NodeId]:
+        """Return the live, caught-up voters that could take over. Empty on a follower."""
+        return self.core.ready_voters(self.host.now())
+
+    def lags(self) -> dict[NodeId, int]:
+        """Return how many committed entries each member lacks. Empty unless this is the leader."""
+        core = self.core.status()
+        return {node_id: max(0, core.commit_index - match) for node_id, match in core.match.items()}
+
+    def progress(self) -> tuple[Index, Index, Index]:
+        """Return this replica's persisted index, commit index and applied index."""
+        log = self.core.log
+        return log.persisted_index, log.commit_index, self.applier.applied_index
+
+    def leader_supports(self, level: int) -> bool:
+        """Return whether the node that `submit` would forward to supports a feature level."""
+        leader = self.leadership.leader
+        return leader is not None and (self.host.level_of(leader) or 0) >= level
+
+    async def code_versions(self) -> dict[NodeId, int | None]:
+        """Return the newest class version that each member's code supports, or None if unknown."""
+        return await self.host.code_versions(self.id)
+
+    # --- input ------------------------------------------------------------------------------------
+
+    def encode(self, command: Any) -> bytes:
+        """Encode a command with the state machine's codec and check its size."""
+        payload = self.codec.encode(command)
+        if type(payload) is not bytes:
+            raise WireError(
+                f"the codec of group {self.id} made {type(payload).__name__} of a command: it must"
+                " make bytes"
+            )
+        if len(payload) > self.core.config.entry_bytes_max:
+            raise EntryTooLargeError(
+                f"the command has {len(payload)} bytes; entry_bytes_max of group {self.id} on node"
+                f" {self.host.node_id} is {self.config.entry_bytes_max}: split it"
+            )
+        return payload
+
+    def submit(
+        self, kind: RequestKind, payload: bytes, token: Token, *, forwarded: bool = False
+    ) -> None:
+        """Submit a request to the leader. `token` receives the result or the error.
+
+        Args:
+            forwarded: reject the request if this replica is not the leader, instead of forwarding.
+        """
+        self.requests.hand_over(kind, payload, token, forwarded=forwarded)
+
+    def receive_heartbeat(self, line: Message, now: Millis | None = None) -> None:
+        """Handle this group's part of a node heartbeat.
+
+        Args:
+            now: the current time if the message may be handled inline, or None to queue it.
+        """
+        # Node heartbeats repeat a commit index until it is acknowledged.
+        if type(line) is Committed and line.index <= self.core.commit_index:
+            return
+        if now is None or not self.take_at_once(line, now):
+            self.inbox.put_line(line)
+
+    async def receive_snapshot(self, piece: SnapshotPiece) -> None:
+        """Handle one chunk of a snapshot. The node reads the next chunk after this returns."""
+        await self.receiver.receive(piece)
+
+    def receive_snapshot_reply(self, reply: SnapshotReply) -> None:
+        self.sender.replied(reply)
+
+    def receive_comparison(self, message: Comparison) -> None:
+        """Handle a message of the divergence check (`Agreement`)."""
+        self.agreement.hear(message)
+
+    def peer_connected(self) -> None:
+        """Handle a new connection to a watched peer.
+
+        Callers may be waiting to forward to it, or it may have announced a higher feature level.
+        """
+        levels = self.requests.levels
+        may_rise = levels is not None and levels.may_rise
+        if self.leadership.waiting or self.leadership.next_retry != NEVER or may_rise:
+            self.inbox.wake()
+
+    def peer_changed(self, event: PeerDown | PeerUp) -> None:
+        """Handle a watched peer going down or coming back."""
+        if self.core.is_concerned(event):
+            self.inbox.put_peer(event)
+
     # --- the tasks --------------------------------------------------------------------------------
 
     def start(self, groups: trio.Nursery) -> None:
@@ -244,7 +388,7 @@ class Driver:
         takes time in tasks under the nursery `groups`.
         """
         self._groups, self._is_running = groups, True
-        self._host.watch(self.key.group_id, self.core.watched())
+        self.host.watch(self.id, self.core.watched())
         self.inbox.wake()
 
     def start_soon(self, work: Callable[..., Awaitable[None]], *arguments: Any) -> None:
@@ -260,9 +404,7 @@ class Driver:
         self._begun += ((work, arguments),)
         if self._ended is None:
             self._ended = trio.Event()
-            self._groups.start_soon(
-                self._run, self._ended, name=f"trioraft group {self.key.group_id}"
-            )
+            self._groups.start_soon(self._run, self._ended, name=f"trioraft group {self.id}")
 
     async def _run(self, ended: trio.Event) -> None:
         """Hold the nursery open while there are tasks. If one of them fails, the replica stops."""
@@ -294,7 +436,7 @@ class Driver:
             await self._ended.wait()
 
     def _wake(self) -> None:
-        self._host.engine.wake(self.turn)
+        self.host.engine.wake(self.turn)
 
     # --- what the log tells (`WriteListener`) -----------------------------------------------------
 
@@ -308,7 +450,7 @@ class Driver:
         """Note that all writes up to `sequence` are durable (`WriteListener`). That needs no turn
         if nothing follows from it but messages, or if the replica is steady.
         """
-        core, engine = self.core, self._host.engine
+        core, engine = self.core, self.host.engine
         has_time = core.is_steady or perf_counter() < engine.end
         if not has_time or not self._is_running:
             self.inbox.persisted(sequence)
@@ -354,14 +496,14 @@ class Driver:
             self._set_deadline(deadline)
         elif has_turn and self.core.is_steady and self.core.role is Role.LEADER:
             self._due_at = 0  # the turn does it
-            self._set_deadline(now + self._host.timing.heartbeat_interval)
+            self._set_deadline(now + self.host.timing.heartbeat_interval)
         else:
             self._deadline = NEVER
             self.inbox.deadline_passed()
 
     def _set_deadline(self, deadline: Millis) -> None:
         self._deadline = deadline
-        self._host.set_deadline(self.key.group_id, deadline)
+        self.host.set_deadline(self.id, deadline)
 
     def _find_deadline(self) -> Millis:
         return min(
@@ -410,7 +552,7 @@ class Driver:
     def _take_turn(self, now: Millis) -> None:
         """Take a turn, which may fail."""
         core, applier = self.core, self.applier
-        self._host.counters.turns += 1
+        self.host.counters.turns += 1
         wakes_parts = self.inbox.wakes_parts
         events = self.inbox.take()
         behind = core.log.last_index - applier.applied_index
@@ -448,7 +590,7 @@ class Driver:
         elif self._deadline > now + self._next_look:
             self._set_deadline(now + self._next_look)
         if core.has_commit_to_tell:
-            self._host.due_at_pulse.add(self.key.group_id)
+            self.host.due_at_pulse.add(self.id)
         if not self._memory_low < log.memory_bytes < self._memory_high:
             self._tell_memory()
         if (
@@ -463,11 +605,11 @@ class Driver:
         memory = self.core.log.memory_bytes
         step = max(MEMORY_STEP, memory // 8)
         self._memory_low, self._memory_high = memory - step, memory + step
-        self._host.set_log_memory(self.key.group_id, memory)
+        self.host.set_log_memory(self.id, memory)
 
     def _work(self, now: Millis) -> None:
         """Give each part its share of a turn."""
-        host, core, applier, taker = self._host, self.core, self.applier, self.taker
+        host, core, applier, taker = self.host, self.core, self.applier, self.taker
         if (
             taker.has_work
             or applier.applied_index >= taker.due_index
@@ -496,7 +638,7 @@ class Driver:
         if not core.has_place and core.is_removed and (self.proposals or applier.waiting):
             # No leader sends its log to this replica now. An entry that is not committed here may
             # be committed elsewhere.
-            reason = f"node {host.node_id} was removed from group {self.key.group_id} meanwhile"
+            reason = f"node {host.node_id} was removed from group {self.id} meanwhile"
             self.proposals.abandon_from(core.commit_index + 1, reason)
             applier.abandon_from(core.commit_index + 1, NotLeaderError(None, reason))
         self._next_look = (
@@ -506,7 +648,7 @@ class Driver:
         )
         if core.configuration is not self._configuration:
             self._configuration = core.configuration
-            host.watch(self.key.group_id, core.watched())
+            host.watch(self.id, core.watched())
         self.patience.look(now)
         if self.leadership.next_retry != NEVER:
             self.retries.look(now)
@@ -521,7 +663,7 @@ class Driver:
 
     def can_be_asked(self, leader: NodeId) -> bool:
         """Whether a request can be sent to the leader: it was heard lately and is connected."""
-        host = self._host
+        host = self.host
         return leader == host.node_id or (
             self.core.hears_leader(host.now()) and host.reaches(leader)
         )
@@ -532,7 +674,7 @@ class Driver:
         Raises:
             StorageError: ``missing``: a newer one has taken its place; ``io``.
         """
-        return await self._log.snapshots.open(at)
+        return await self.log.snapshots.open(at)
 
     # --- the end ----------------------------------------------------------------------------------
 
@@ -543,8 +685,8 @@ class Driver:
 
     def _fail(self, error: Exception) -> None:
         self.failure = error
-        self._host.counters.groups_failed += 1
-        self._host.announcer.announce(GroupFailed(self.key.group_id, error))
+        self.host.counters.groups_failed += 1
+        self.host.announcer.announce(GroupFailed(self.id, error))
 
     def why_members_stopped(self) -> str | None:
         """Return why replicas on other nodes have stopped; None if none is known to have."""
@@ -558,7 +700,7 @@ class Driver:
         )
 
     def stopped_error(self) -> GroupStoppedError:
-        return GroupStoppedError(self.key.group_id, self.failure)
+        return GroupStoppedError(self.id, self.failure)
 
     def close(self) -> None:
         """Stop the replica: answer all callers, refuse later ones, and cancel the tasks. From here
@@ -570,8 +712,8 @@ class Driver:
         if self._nursery is not None:
             self._nursery.cancel_scope.cancel()
         self.leadership.stop()
-        self._host.group_stopped(self.key)
-        reason = f"group {self.key.group_id} has stopped on node {self._host.node_id}"
+        self.host.group_stopped(self.key)
+        reason = f"group {self.id} has stopped on node {self.host.node_id}"
         if self.failure is not None:
             reason = f"{reason}: {explain(self.failure)}"
         self._fail_requests(OutcomeUnknownError(reason))
@@ -611,9 +753,9 @@ class Driver:
         token.fail(error)
 
     def send(self, messages: Sequence[Message]) -> None:
-        if self._host.older_nodes and (levels := self.requests.levels) is not None:
+        if self.host.older_nodes and (levels := self.requests.levels) is not None:
             messages = [each for each in messages if not levels.is_barred(each.target.node_id)]
-        self._host.send(self.key, messages)
+        self.host.send(self.key, messages)
 
     def restore(self, at: EntryId) -> None:
         self.applier.restore(at)
@@ -629,26 +771,26 @@ class Driver:
         for entry in entries:
             if not entry.record:
                 seal(self.key, entry)
-        self._log.write(sequence, hard_state, entries, install, me)
+        self.log.write(sequence, hard_state, entries, install, me)
 
     def compact(self, compaction: Compaction) -> None:
-        self._log.compact(compaction)
+        self.log.compact(compaction)
 
     def load(self, load: LoadEntries) -> tuple[Entry, ...] | None:
-        entries = self._log.read_at_once(load)
+        entries = self.log.read_at_once(load)
         if entries is None:
             self.start_soon(self._load, load)
         else:
-            self._host.counters.entries_loaded += len(entries)
+            self.host.counters.entries_loaded += len(entries)
         return entries
 
     async def _load(self, load: LoadEntries) -> None:
         try:
-            entries = await self._log.read(load)
+            entries = await self.log.read(load)
         except Exception as error:  # noqa: BLE001  # the log, or no thread could be started
             self.inbox.storage_failed(error)
         else:
-            self._host.counters.entries_loaded += len(entries)
+            self.host.counters.entries_loaded += len(entries)
             self.inbox.put_completion(EntriesLoaded(load, entries))
 
     def send_snapshot(self, request: SendSnapshot) -> None:
@@ -660,16 +802,16 @@ class Driver:
             self.taker.saved(message.at)
 
     def machine_stuck(self, relief: Relief) -> None:
-        seconds = (self._host.now() - relief.since) / 1000
-        self._host.announcer.announce(MachineStuck(self.key.group_id, seconds, relief.target))
+        seconds = (self.host.now() - relief.since) / 1000
+        self.host.announcer.announce(MachineStuck(self.id, seconds, relief.target))
 
     def mismatched(self, mismatch: Mismatch) -> None:
-        event = ReplicaMismatch(self.key.group_id, mismatch.node_id, mismatch.text)
-        self._host.announcer.announce_rarely(event)
+        event = ReplicaMismatch(self.id, mismatch.node_id, mismatch.text)
+        self.host.announcer.announce_rarely(event)
 
     def role_changed(self, change: RoleChange) -> None:
-        host = self._host
-        host.watch(self.key.group_id, self.core.watched())
+        host = self.host
+        host.watch(self.id, self.core.watched())
         if change.role is Role.LEADER:
             host.counters.elections += 1
         self.leadership.changed(change)
@@ -677,9 +819,7 @@ class Driver:
             self.agreement.has_work = True
         if change.leader is not None and self._retries is not None:
             self._retries.leader_changed()
-        host.announcer.announce(
-            RoleChanged(self.key.group_id, change.role, change.term, change.leader)
-        )
+        host.announcer.announce(RoleChanged(self.id, change.role, change.term, change.leader))
 
 
 def _first(errors: Exception) -> Exception:

@@ -109,7 +109,7 @@ def find_trouble(driver: Driver, now: Millis) -> Trouble | None:
 
 
 def _find_bearable(driver: Driver, now: Millis) -> Trouble | None:
-    core, agreement = driver.core, driver._agreement
+    core, agreement = driver.core, driver.agreement_if_created
     if agreement is not None and (agreement.astray or agreement.disagreement is not None):
         return Trouble.MEMBER_DIFFERS
     if any(core.mismatch_with(node_id, now) is not None for node_id in core.mismatches):
@@ -164,7 +164,7 @@ def _why_too_old(driver: Driver) -> str | None:
 
 def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
     """Say in one sentence what is wrong, and what to do about it."""
-    core, agreement = driver.core, driver._agreement
+    core, agreement = driver.core, driver.agreement_if_created
     text: str | None = None
     match trouble:
         case Trouble.STOPPED:

@@ -241,7 +241,7 @@ class StateCheck:
 
         If the state has outgrown its size class, it moves to the next one and stays due.
         """
-        encoder, queries = _Encoder(self._driver._host.apply_threads.patience), _Queries()
+        encoder, queries = _Encoder(self._driver.host.apply_threads.patience), _Queries()
         try:
             position, view, queries = await self._between_commands(self._begin)
             (found,) = await encoder.hash([view], SIZE_CLASSES[self.size_class].bytes_max)

@@ -149,7 +149,11 @@ class GroupStatus:
 def describe(driver: Driver, explanation: str | None) -> GroupStatus:
     """Make the status of a replica from what its parts say."""
     key, core, taker = driver.key, driver.core.status(), driver.taker
-    backlog, agreement, retries = driver.backlog, driver._agreement, driver._retries
+    backlog, agreement, retries = (
+        driver.backlog,
+        driver.agreement_if_created,
+        driver.retries_if_created,
+    )
     configuration = core.configuration
     return GroupStatus(
         group_id=key.group_id,

@@ -45,7 +45,7 @@ from .._errors import (
     text_of,
 )
 from .._types import Index, NodeId, Term
-from ..group import RaftGroup
+from ..group import Driver
 from ..observe import Announcer
 from ..sessions import Token, describe_error, rebuild_error
 from ..wire import Forward, ForwardOutcome, ForwardReply, RequestKind, decode_value, encode_value
@@ -142,7 +142,7 @@ class Result:
 
 
 def unknown_outcome(
-    group: RaftGroup,
+    group: Driver,
     kind: RequestKind,
     reason: str,
     index: Index | None = None,
@@ -153,10 +153,10 @@ def unknown_outcome(
     """Return the error for a caller whose answer was lost."""
     if kind in _ADVICE:
         return OutcomeUnknownError(reason, request_id=request_id, advice=_ADVICE[kind])
-    return group.fates.unknown(reason, index, term, request_id=request_id)
+    return group.outcomes.unknown(reason, index, term, request_id=request_id)
 
 
-def decode_outcome(group: RaftGroup, kind: RequestKind, reply: ForwardReply) -> Result | Exception:
+def decode_outcome(group: Driver, kind: RequestKind, reply: ForwardReply) -> Result | Exception:
     """Return the result, or the error that the leader's node would have raised."""
     outcome = ForwardOutcome(reply.outcome)
     body = decode_value(reply.body)
@@ -200,7 +200,7 @@ def decode_outcome(group: RaftGroup, kind: RequestKind, reply: ForwardReply) -> 
 
 @attrs.define
 class _Pending:
-    group: RaftGroup
+    group: Driver
     kind: RequestKind
     token: Token
     expires: float
@@ -222,7 +222,7 @@ class Forwards:
     def add(
         self,
         peer: NodeId,
-        group: RaftGroup,
+        group: Driver,
         kind: RequestKind,
         payload: bytes,
         token: Token,

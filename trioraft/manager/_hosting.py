@@ -32,7 +32,7 @@ from .._errors import ConfigError, GroupStoppedError, RaftError, StorageError, c
 from .._machine import StateMachine
 from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import GroupConfig
-from ..group import Driver, Host, RaftGroup, Trouble, check_limit, defines
+from ..group import Driver, Host, LocalGroup, RaftGroup, Trouble, check_limit, defines
 from ..objects import ReplicatedDatabase, place_database
 from ..observe import GroupFailed
 from ..replicated import check_replicated, join_group
@@ -71,9 +71,11 @@ class Hosting:
         self._classes = classes_of(given.placement)
         self.config: Final = given.group_config
         """The configuration of groups that are opened without one of their own."""
-        self.running: Final[dict[GroupId, RaftGroup]] = {}
-        self.opened: Final[dict[GroupId, RaftGroup]] = {}
+        self.running: Final[dict[GroupId, Driver]] = {}
+        self.opened: Final[dict[GroupId, Driver]] = {}
         """All groups opened in this process, including those that stopped by themselves."""
+        self.handles: Final[dict[GroupId, RaftGroup]] = {}
+        """The user-facing handle of each group in `opened`."""
         self.reserved: Final[Counter[GroupId]] = Counter()
         """Groups that are being opened or removed at this moment. No message starts them."""
         self.openings: Final = Openings(ring)
@@ -105,7 +107,7 @@ class Hosting:
             self._nursery = None
             self.openings.close()
             for group in list(self.running.values()):
-                group.driver.close()
+                group.close()
 
     @property
     def is_stopping(self) -> bool:
@@ -221,14 +223,14 @@ class Hosting:
         replica that is no member and for one that has stopped in order.
         """
         group = self.opened.get(group_id)
-        trouble = Trouble.STOPPED if group is None else group.find_trouble()
+        trouble = Trouble.STOPPED if group is None else group.find_problem()
         if trouble is Trouble.STOPPED and self.failure_of(group_id) is None:
             return None
         return None if trouble is Trouble.NO_MEMBER else trouble
 
     # --- touched ----------------------------------------------------------------------------------
 
-    def find(self, key: GroupKey) -> RaftGroup | None:
+    def find(self, key: GroupKey) -> Driver | None:
         """Return the group that a message is for. A group that is on the disk and does not run yet
         is started. None: this node has no such group that could run.
         """
@@ -237,7 +239,7 @@ class Hosting:
             group = self._touch(key)
         return group if group is not None and group.key == key else None
 
-    def _touch(self, key: GroupKey) -> RaftGroup | None:
+    def _touch(self, key: GroupKey) -> Driver | None:
         group_id = key.group_id
         if (
             self.is_stopping
@@ -261,7 +263,7 @@ class Hosting:
             self._report(group_id, error)
             return None
 
-    def open(self, found: RecoveredGroup) -> RaftGroup:
+    def open(self, found: RecoveredGroup) -> Driver:
         """Open a group that is on the disk, with a machine of the factory.
 
         Raises:
@@ -317,7 +319,7 @@ class Hosting:
                 log = self._storage.get_log_storage(group_id)
                 await check_limit(found.record.key, found.durable, log, config)
 
-    async def _check_log(self, group: RaftGroup) -> None:
+    async def _check_log(self, group: Driver) -> None:
         try:
             await self.check_log(group.id, self.config)
         except RaftError as error:
@@ -382,7 +384,7 @@ class Hosting:
 
     # --- running ----------------------------------------------------------------------------------
 
-    def start(self, found: RecoveredGroup, machine: StateMachine, config: GroupConfig) -> RaftGroup:
+    def start(self, found: RecoveredGroup, machine: StateMachine, config: GroupConfig) -> Driver:
         """Run a group that is on the disk.
 
         Raises:
@@ -393,25 +395,26 @@ class Hosting:
             raise GroupStoppedError(found.group_id)
         log = self._storage.get_log_storage(found.group_id)
         driver = Driver(found.record, found.durable, machine, log, config=config, host=self._host)
-        group = RaftGroup(driver, self._home)
-        join_group(machine, group)
+        handle = RaftGroup(driver, self._home)
+        join_group(machine, LocalGroup(handle, driver, self._home))
         self._versions.add(type(machine))
         self._host.counters.groups_touched += 1
-        self._host.doubt(group.id)  # it has no leader yet
-        self.opened[group.id] = self.running[group.id] = group
-        self._rejected.pop(group.id, None)
-        self.startup.opened(group)
+        self._host.doubt(driver.id)  # it has no leader yet
+        self.opened[driver.id] = self.running[driver.id] = driver
+        self.handles[driver.id] = handle
+        self._rejected.pop(driver.id, None)
+        self.startup.opened(driver)
         self.checker.attach(driver)
         driver.start(self._nursery)
-        return group
+        return driver
 
-    def forget(self, group: RaftGroup | None, group_id: GroupId) -> None:
+    def forget(self, group: Driver | None, group_id: GroupId) -> None:
         """The group was removed from the disk. If another group with its id has been opened since,
         that one stays.
         """
         self._unusable.pop(group_id, None)
         if group is not None and self.opened.get(group_id) is group:
-            del self.opened[group_id]
+            del self.opened[group_id], self.handles[group_id]
         if group_id not in self.opened:
             self._rejected.pop(group_id, None)
             self.startup.removed(group_id)
@@ -591,7 +594,7 @@ _AT_ONCE: Final = 256
 """Groups that are handed over at once."""
 
 
-async def hand_over(moves: Mapping[RaftGroup, NodeId | None]) -> list[GroupId]:
+async def hand_over(moves: Mapping[Driver, NodeId | None]) -> list[GroupId]:
     """Hand the leadership of each group to the node named, or to any node if that is None. Return
     the groups that this node leads no longer. Takes at most an election timeout for each 256
     groups.
@@ -600,12 +603,12 @@ async def hand_over(moves: Mapping[RaftGroup, NodeId | None]) -> list[GroupId]:
     """
     done, items = list[GroupId](), list(moves.items())
     for start in range(0, len(items), _AT_ONCE):
-        waiters = list[tuple[RaftGroup, Waiter]]()
+        waiters = list[tuple[Driver, Waiter]]()
         for group, target in items[start : start + _AT_ONCE]:
             waiter = Waiter()
             # NB: `forwarded` keeps the request from being passed on. If another node leads by now,
             # its leadership is not this node's to hand over.
-            group.hand_over(RequestKind.TRANSFER, encode_value(target), waiter, forwarded=True)
+            group.submit(RequestKind.TRANSFER, encode_value(target), waiter, forwarded=True)
             waiters.append((group, waiter))
         for group, waiter in waiters:
             try:
@@ -616,7 +619,7 @@ async def hand_over(moves: Mapping[RaftGroup, NodeId | None]) -> list[GroupId]:
     return done
 
 
-async def leave_to_others(groups: Iterable[RaftGroup], patience: float) -> None:
+async def leave_to_others(groups: Iterable[Driver], patience: float) -> None:
     """The node stops: hand the groups that it leads to other nodes that are live. Shielded from
     cancellation, for `patience` seconds at most.
     """

@@ -28,7 +28,7 @@ from .._errors import (
 from .._machine import StateMachine
 from .._types import EntryId, GroupId, GroupKey, Member, NodeId
 from ..core import Configuration, GroupConfig
-from ..group import RaftGroup, defines
+from ..group import Driver, RaftGroup, defines
 from ..observe import Counters, SettingDiffers
 from ..sessions import LoopGuard
 from ..storage import GroupRecord, RecoveredGroup
@@ -139,7 +139,7 @@ class MultiRaftManager:
     @property
     def groups(self) -> Mapping[GroupId, RaftGroup]:
         """All groups opened in this process, including those that stopped by themselves."""
-        return MappingProxyType(self._hosting.opened)
+        return MappingProxyType(self._hosting.handles)
 
     @property
     def group_ids(self) -> list[GroupId]:
@@ -167,7 +167,7 @@ class MultiRaftManager:
                 stopping.
             RaftError: the group cannot be opened.
         """
-        group = self._hosting.opened.get(group_id)
+        group = self._hosting.handles.get(group_id)
         if group is not None:
             return group
         found = self._storage.recovered.get(group_id)
@@ -181,7 +181,8 @@ class MultiRaftManager:
                 " open_manager a machine_factory"
             )
             raise GroupNotFoundError(text)
-        return self._hosting.open(found)
+        self._hosting.open(found)
+        return self._hosting.handles[group_id]
 
     def open(self, group_id: GroupId, kind: type[T]) -> T:
         """Return the replicated object of a group on this node, as `Cluster.open` does for a
@@ -320,7 +321,7 @@ class MultiRaftManager:
                 await trio.lowlevel.checkpoint()
                 check_matching(self._storage.recovered[group_id].record, key, voters)
                 if group_id in self._hosting.running:
-                    return group
+                    return self._hosting.handles[group_id]
             # NB: a group that has stopped is refused too. What this process found on the disk at
             # its start is older than what the group has written since.
             raise GroupExistsError(
@@ -389,7 +390,7 @@ class MultiRaftManager:
         check_replica(found, replica)
         with self._hosting.reserve(group_id):
             if group is not None:
-                await group.driver.stop()
+                await group.stop()
             await self._storage.remove_group(key, replica)
             await self._hosting.remove_files(group_id)
         self._hosting.forget(group, group_id)
@@ -683,7 +684,7 @@ class MultiRaftManager:
         if self._hosting.is_stopping:
             raise RaftError(f"node {self.node_id} is stopping")
 
-    def _voters(self, found: RecoveredGroup, group: RaftGroup | None) -> frozenset[NodeId]:
+    def _voters(self, found: RecoveredGroup, group: Driver | None) -> frozenset[NodeId]:
         if group is not None:
             status = group.status()
             return frozenset() if status.is_removed else status.voters | status.outgoing
@@ -775,7 +776,8 @@ class MultiRaftManager:
         if defines(machine, "store_state"):
             # Opening a database may take a while. A second call finds it open.
             await trio.to_thread.run_sync(machine.stored_index)
-        return self._hosting.start(found, machine, config)
+        self._hosting.start(found, machine, config)
+        return self._hosting.handles[group_id]
 
     async def _open_or_create(
         self, key: GroupKey, voters: frozenset[NodeId] | None, class_name: str = ""

@@ -39,7 +39,7 @@ from .._types import GroupId, GroupKey, Millis, NodeId
 from ..core import (
     TrimMemory,
 )
-from ..group import ApplyThreads, ComparisonPace, GroupScheduler, RaftGroup
+from ..group import ApplyThreads, ComparisonPace, Driver, GroupScheduler
 from ..sessions import Token
 from ..wire import (
     Comparison,
@@ -68,7 +68,7 @@ class Node:
     def __init__(
         self,
         given: NodeContext,
-        groups: dict[GroupId, RaftGroup],
+        groups: dict[GroupId, Driver],
         *,
         clock: NodeClock,
         deadlines: DeadlineQueue,

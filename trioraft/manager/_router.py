@@ -21,7 +21,7 @@ from ..core import (
     DELIVERY,
     Unreachable,
 )
-from ..group import GroupScheduler, RaftGroup
+from ..group import Driver, GroupScheduler
 from ..observe import PeerRefused, ReplicaMismatch
 from ..replicated import Replicated, newest_version
 from ..transport import Identity, MultiplexedTransport
@@ -155,7 +155,7 @@ class Router:
         for group_id in self._peers.watchers(peer):
             group = self._groups.get(group_id)
             if group is not None:
-                group.connected()
+                group.peer_connected()
 
     def is_needed(self, peer: NodeId) -> bool:
         return self._peers.is_watched(peer) or self._has_group_with(peer)
@@ -209,7 +209,7 @@ class Router:
             if group is None:
                 self._miss(peer, key)
             elif not (
-                (perf_counter() < end and group.driver.take_at_once(message, now))  # type: ignore[arg-type]  # it is of the core
+                (perf_counter() < end and group.take_at_once(message, now))  # type: ignore[arg-type]  # it is of the core
                 or group.inbox.put_message(message)  # type: ignore[arg-type]  # as above
             ):
                 counters.messages_no_room += 1
@@ -230,9 +230,9 @@ class Router:
         elif (group := self._find(key)) is None:
             self._miss(peer, key)
         elif isinstance(message, SnapshotReply):
-            group.snapshot_replied(message)
+            group.receive_snapshot_reply(message)
         elif isinstance(message, Comparison):
-            group.compared(message)
+            group.receive_comparison(message)
 
     def _miss(self, peer: NodeId, key: GroupKey) -> None:
         """Count a message for a group that is not here. If one side has the group from before it
@@ -282,7 +282,7 @@ class Router:
             self._miss(peer, line.group)
             self._peers.answer_unknown(peer, line)
         else:
-            group.put_line(line_as_message(line, peer, self._node_id), now)
+            group.receive_heartbeat(line_as_message(line, peer, self._node_id), now)
 
     async def snapshot(self, peer: NodeId, data: bytes) -> None:
         try:
@@ -308,7 +308,7 @@ class Router:
         self._transport.send_vote(peer, (Envelope(piece.group, reply),))
 
     def _hand_over(
-        self, peer: NodeId, key: GroupKey, group: RaftGroup | None, request: Forward
+        self, peer: NodeId, key: GroupKey, group: Driver | None, request: Forward
     ) -> None:
         """Give a request that a peer passed on to the group. The first copy of a request is always
         answered, with an error if need be; later copies are counted and dropped.
@@ -339,7 +339,7 @@ class Router:
 
         stopped = self._opened.get(key.group_id) if group is None else None
         if stopped is not None and stopped.key == key and stopped.failure is not None:
-            RemoteToken(request, reply, ()).fail(stopped.driver.stopped_error())
+            RemoteToken(request, reply, ()).fail(stopped.stopped_error())
         elif group is None:
             RemoteToken(request, reply, ()).fail(
                 GroupNotFoundError(f"node {self._node_id} runs no {key}")
@@ -359,7 +359,7 @@ class Router:
             ):
                 return
             with self._continued(peer, request):
-                group.hand_over(request.kind, request.payload, token, forwarded=True)
+                group.submit(request.kind, request.payload, token, forwarded=True)
 
     def _continued(self, peer: NodeId, request: Forward) -> AbstractContextManager[None]:
         """Let the span of a request be the present one, if the peer has sent it before."""

@@ -21,7 +21,7 @@ import trio
 from .._errors import RaftError
 from .._machine import StateMachine
 from .._types import NodeId
-from ..group import RaftGroup
+from ..group import Driver
 from ..replicated import Replicated, newest_version
 from ..sessions import Token, Waiter
 from ..wire import CLASS_BYTES_MAX, NO_GROUP, ClassVersion, Envelope
@@ -82,7 +82,7 @@ class CodeVersions:
         """Return the versions that a node has announced last, by class name."""
         return self._own if node_id == self._node_id else self._announced.get(node_id, (0, {}))[1]
 
-    def announced(self, group: RaftGroup) -> dict[NodeId, int | None]:
+    def announced(self, group: Driver) -> dict[NodeId, int | None]:
         """Return the code version of each member as it was announced last; None if unknown."""
         name = _name_of(type(group.machine))
         found = {each: self.of_node(each).get(name) for each in sorted(group.members())}
@@ -97,7 +97,7 @@ class CodeVersions:
         return [each for each in nodes if self.of_node(each).get(name, in_use) < in_use]
 
     async def ask(
-        self, group: RaftGroup, forward: Callable[[NodeId, Token], None]
+        self, group: Driver, forward: Callable[[NodeId, Token], None]
     ) -> dict[NodeId, int | None]:
         """As `announced`, but ask the members that are live, for an election timeout at most."""
         answers = dict[NodeId, int]()

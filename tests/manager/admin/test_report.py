@@ -23,7 +23,7 @@ from tests.manager.cluster import (
     propose_until_done,
     running_cluster,
 )
-from trioraft.group import Trouble, Waiter
+from trioraft.group import Driver, Trouble, Waiter
 from trioraft.manager import group_report, group_rows, node_report
 from trioraft.manager._hosting import Hosting
 from trioraft.manager.admin._inquiry import Inquiries
@@ -253,8 +253,8 @@ async def test_who_leads_is_counted_without_a_look_at_the_groups(
         def fail(*_: object) -> None:
             raise AssertionError("a group that is well was looked at")
 
-        monkeypatch.setattr(trioraft.RaftGroup, "status", fail)
-        monkeypatch.setattr(trioraft.RaftGroup, "find_trouble", fail)
+        monkeypatch.setattr(Driver, "status", fail)
+        monkeypatch.setattr(Driver, "find_problem", fail)
         await trio.sleep(5)
         assert report_of(first)["is_well"]
         monkeypatch.undo()

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final
 
 from ..._errors import ConfigError, StorageError, check_flag
 from ..._types import NOTHING, EntryId, GroupId
+from ...group import RaftGroup, driver_of
 from ...storage import SnapshotReader
 from ...transport import SendPiece
 from ...wire import encode_value
 
 if TYPE_CHECKING:
-    from ...group import RaftGroup
     from .._manager import MultiRaftManager
 
 PIECE_BYTES: Final = 256 << 10
@@ -101,7 +101,7 @@ async def _take(group: RaftGroup) -> tuple[EntryId, SnapshotReader]:
 async def _open(group: RaftGroup, at: EntryId) -> SnapshotReader | None:
     """Open a snapshot; None if it is gone."""
     try:
-        return await group.driver.open_snapshot(at)
+        return await driver_of(group).open_snapshot(at)
     except StorageError as error:
         if error.kind != "missing":
             raise

@@ -17,7 +17,7 @@ import trio
 
 from ..._machine import StateMachine
 from ..._types import GroupId
-from ...group import SIZE_CLASSES, Driver, Host, RaftGroup, StateCheck, defines, find_warnings
+from ...group import SIZE_CLASSES, Driver, Host, StateCheck, defines, find_warnings
 from ...observe import Event, Instrument, ReplicaHealed
 from ...replicated import Query, Replicated
 
@@ -70,7 +70,7 @@ class _Queue:
 class StateChecker(Instrument):
     """Runs the background checks of all groups of a node."""
 
-    def __init__(self, running: Mapping[GroupId, RaftGroup], host: Host) -> None:
+    def __init__(self, running: Mapping[GroupId, Driver], host: Host) -> None:
         self._running, self._host = running, host
         self._used: dict[Driver, None] = {}
         self._has_uses = trio.Event()
@@ -106,8 +106,8 @@ class StateChecker(Instrument):
     def on_event(self, event: Event) -> None:
         if isinstance(event, ReplicaHealed):
             group = self._running.get(event.group_id)
-            if group is not None and group.driver.state_check is not None:
-                group.driver.state_check.healed()
+            if group is not None and group.state_check is not None:
+                group.state_check.healed()
 
     def _note_use(self, driver: Driver) -> None:
         self._used[driver] = None

@@ -16,7 +16,7 @@ import attrs
 import trio
 
 from ..._types import GroupId, NodeId
-from ...group import Host, RaftGroup, Trouble
+from ...group import Driver, Host, Trouble
 from ...wire import RequestKind
 
 _DELAYS: Final = {Trouble.NO_LEADER: 3.0, Trouble.NOT_COMMITTED: 0.0, Trouble.MEMBER_BEHIND: 0.0}
@@ -30,7 +30,7 @@ _GROUPS_MAX: Final = 32
 class Inquiries:
     """Keeps `Driver.stopped_members` up to date for the groups that are in trouble."""
 
-    def __init__(self, running: Mapping[GroupId, RaftGroup], host: Host) -> None:
+    def __init__(self, running: Mapping[GroupId, Driver], host: Host) -> None:
         self._running, self._host = running, host
         self._asked = set[GroupId]()
         self._renew_at = 0.0
@@ -40,7 +40,7 @@ class Inquiries:
         if (group := self._running.get(group_id)) is None:
             return
         if trouble not in _DELAYS:
-            group.driver.stopped_members = ()
+            group.stopped_members = ()
             return
         host, now = self._host, trio.current_time()
         if now >= self._renew_at:
@@ -60,12 +60,12 @@ class Inquiries:
 class _Question:
     """The `Token` of the request to one member."""
 
-    group: RaftGroup
+    group: Driver
     node_id: NodeId
     begun: float
 
     def succeed(self, result: Any) -> None:
-        driver = self.group.driver
+        driver = self.group
         others = (each for each in driver.stopped_members if each[0] != self.node_id)
         driver.stopped_members = tuple(others)
 
@@ -74,4 +74,4 @@ class _Question:
         # A `GroupStoppedError` of another node arrives as a `NotLeaderError` with its text.
         prefix, text = f"group {self.group.id} has stopped: ", str(error)
         if text.startswith(prefix):
-            self.group.driver.stopped_members += ((self.node_id, text.removeprefix(prefix)),)
+            self.group.stopped_members += ((self.node_id, text.removeprefix(prefix)),)

@@ -342,7 +342,7 @@ class HealthMonitor(Instrument):
                     self.doubt(group.id)
                     for node_id, lag in group.lags().items():
                         self.behind[node_id] = max(lag, self.behind.get(node_id, 0))
-                if groups and (proposal := groups[0].newest_proposal()) is not None:
+                if groups and (proposal := groups[0].proposals.newest()) is not None:
                     await self.stages.follow(proposal, groups[0].progress)
 
     @contextmanager

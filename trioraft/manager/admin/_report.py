@@ -25,7 +25,7 @@ import trio
 
 from ..._errors import GroupNotFoundError, explain, name_nodes
 from ..._types import GroupId, NodeId
-from ...group import RaftGroup, Trouble
+from ...group import Driver, Trouble
 from ...replicated import Replicated
 from .._peers import PeerStatus
 from ._memory import find_shortage
@@ -191,12 +191,10 @@ def _row(manager: MultiRaftManager, group_id: GroupId) -> Report:
     return row
 
 
-def _trouble(
-    manager: MultiRaftManager, group_id: GroupId, group: RaftGroup | None
-) -> Report | None:
+def _trouble(manager: MultiRaftManager, group_id: GroupId, group: Driver | None) -> Report | None:
     if group is not None:
-        trouble = group.find_trouble()
-        text = None if trouble is None else group.describe_trouble(trouble)
+        trouble = group.find_problem()
+        text = None if trouble is None else group.describe_problem(trouble)
     else:
         failure = manager._hosting.failure_of(group_id)
         trouble = None if failure is None else Trouble.STOPPED

@@ -33,7 +33,7 @@ from ..._errors import (
     repr_of,
 )
 from ..._types import GroupId, GroupKey, Index, NodeId
-from ...group import AppliedEntry, RaftGroup, ReadLevel
+from ...group import AppliedEntry, RaftGroup, ReadLevel, driver_of
 from ...replicated import Replicated, calls_of, check_call, library_method
 from ...sessions import OWNERS_LEVEL, check_entry, command_of, encode_open, is_opening, with_owner
 from ...transport import Caller, Reply, SendPiece
@@ -189,7 +189,7 @@ def _object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
         "feature_level": calls_of(machine).level,
         "leader": group.leader,
         "trouble": None if group.leader is not None else group.explain(),
-        "members": {node_id: addresses.get(node_id, "") for node_id in group.members()},
+        "members": {node_id: addresses.get(node_id, "") for node_id in driver_of(group).members()},
         "entry_bytes_max": group.config.entry_bytes_max,
     }
 
@@ -210,7 +210,7 @@ async def _code_versions(manager: MultiRaftManager, group_id: GroupId) -> dict[s
     group = manager.get_group(group_id)
     if not isinstance(group.machine, Replicated):
         return None
-    members = await group.code_versions()
+    members = await driver_of(group).code_versions()
     return {"in_use": group.machine.version_in_use, "members": members}
 
 
@@ -419,7 +419,7 @@ class NodeService:
         except Exception as error:  # noqa: BLE001  # a `machine_factory` is code of users
             reply.fail(error)
         else:
-            group.hand_over(request.kind, payload, reply)
+            driver_of(group).submit(request.kind, payload, reply)
 
     def _find(self, caller: Caller, request: Ask) -> tuple[RaftGroup, bytes]:
         """Return the group that a request may go to, and what it gets."""
@@ -451,7 +451,7 @@ class NodeService:
             announced = partial(self._manager._node.versions.announced, group)
             if (name := check_call(machine, command, announced)) and caller.name is not None:
                 self._check_rights(caller.name, f"{name}()", "operate", key.group_id)
-        if caller.name is not None and group.leader_supports(OWNERS_LEVEL):
+        if caller.name is not None and driver_of(group).leader_supports(OWNERS_LEVEL):
             payload = with_owner(caller.name, payload)
         return group, payload
 

@@ -26,7 +26,7 @@ import trio
 from ..._errors import StorageError
 from ..._types import NEVER, GroupId, Index
 from ...core import Role, age_of
-from ...group import Host, RaftGroup
+from ...group import Driver, Host
 from ...observe import Event, GroupFailed, Instrument, PeerLiveness, RoleChanged
 from ...wire import RequestKind
 
@@ -83,10 +83,10 @@ class Startup(Instrument):
 
     # --- what happens -----------------------------------------------------------------------------
 
-    def opened(self, group: RaftGroup) -> None:
+    def opened(self, group: Driver) -> None:
         self.stopped.discard(group.id)
         if not self._is_over:
-            self._targets[group.id] = _UNKNOWN if group.driver.core.log.last_index else _NEW
+            self._targets[group.id] = _UNKNOWN if group.core.log.last_index else _NEW
             self._moved_at = self._woken_at = self._host.now()
 
     def not_opened(self, group_id: GroupId, error: BaseException) -> None:
@@ -109,11 +109,11 @@ class Startup(Instrument):
             if self._was_replaying(group) and not _is_disk_fault(event.error):
                 self.stopped.add(group.id)
             del self._targets[group.id]
-        elif group.driver.applier.applied_index >= self._targets[group.id]:
+        elif group.applier.applied_index >= self._targets[group.id]:
             del self._targets[group.id]
         elif event.leader is not None:
             self._moved_at = self._host.now()
-            last_index = group.driver.core.log.last_index
+            last_index = group.core.log.last_index
             if self._targets[group.id] == _NEW:
                 if event.role is Role.LEADER and last_index <= 1:  # the group has just begun
                     del self._targets[group.id]
@@ -123,9 +123,9 @@ class Startup(Instrument):
                 self._targets[group.id] = _UNKNOWN  # a former target may have been truncated
                 self._ask_soon(group.id)
 
-    def _was_replaying(self, group: RaftGroup) -> bool:
+    def _was_replaying(self, group: Driver) -> bool:
         """Whether a replica that has just failed had not reached its target."""
-        core, applied = group.driver.core, group.driver.applier.applied_index
+        core, applied = group.core, group.applier.applied_index
         if self._targets[group.id] != _NEW:
             return applied < self._targets[group.id]
         if applied == core.log.last_index:
@@ -150,13 +150,13 @@ class Startup(Instrument):
                     group = self._hosting.running.get(group_id)
                     if group is not None and self._lacks_target(group):
                         token = _Request(self, group, trio.current_time())
-                        group.hand_over(RequestKind.READ_INDEX, b"", token)
+                        group.submit(RequestKind.READ_INDEX, b"", token)
                 await trio.sleep(self._host.timing.heartbeat_interval / 1000)
 
-    def _lacks_target(self, group: RaftGroup) -> bool:
-        return self._targets.get(group.id) == _UNKNOWN and group.driver.core.leader is not None
+    def _lacks_target(self, group: Driver) -> bool:
+        return self._targets.get(group.id) == _UNKNOWN and group.core.leader is not None
 
-    def answered(self, group: RaftGroup, index: Any) -> None:
+    def answered(self, group: Driver, index: Any) -> None:
         """Take the leader's response; anything but an index means that the request failed."""
         if self._hosting.running.get(group.id) is not group or not self._lacks_target(group):
             return
@@ -185,9 +185,9 @@ class Startup(Instrument):
         try:
             for group_id, target in self._targets.items():
                 group = self._hosting.running.get(group_id)
-                if group is None or group.driver.core.is_out:
+                if group is None or group.core.is_out:
                     continue
-                core, applier = group.driver.core, group.driver.applier
+                core, applier = group.core, group.applier
                 if target == _NEW and core.commit_index:
                     self._targets[group_id] = core.commit_index
                 if applier.applied_index >= self._targets[group_id]:
@@ -231,7 +231,7 @@ class _Request:
     """The `Token` of a request for a read index."""
 
     startup: Startup
-    group: RaftGroup
+    group: Driver
     begun: float
 
     def succeed(self, result: Any) -> None:

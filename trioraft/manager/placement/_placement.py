@@ -51,7 +51,7 @@ from ..._errors import (
 from ..._machine import StateMachine
 from ..._types import GroupId, GroupKey, NodeId
 from ...core import Campaign
-from ...group import RaftGroup
+from ...group import RaftGroup, driver_of
 from ...observe import Repeats
 from ...replicated import Call, Replicated, upgrade_to
 from ...sessions import Waiter
@@ -139,7 +139,7 @@ class Placement:
                 if trio.current_time() >= deadline:
                     raise
                 await trio.sleep(self._election_timeout / 2)
-        await group.insist(group.read_barrier)
+        await driver_of(group).retries.read(group.read_barrier)
         while group_id in directory.groups and not directory.groups[group_id]["has_begun"]:
             await group.wait_applied(_applied(group) + 1)
         if group_id not in directory.groups:
@@ -216,7 +216,7 @@ class Placement:
         on any node.
         """
         directory, group = await self._wait_directory()
-        await group.insist(group.read_barrier)
+        await driver_of(group).retries.read(group.read_barrier)
         return directory
 
     @property
@@ -310,7 +310,7 @@ class Placement:
             if await self._introduce(group, facts | {"joins": True}):
                 break
             await trio.sleep(self._election_timeout / 2)
-        await group.insist(group.read_barrier)
+        await driver_of(group).retries.read(group.read_barrier)
 
     async def _introduce(self, group: RaftGroup, facts: dict[str, Any]) -> bool:
         """Register as a node that is no member of the directory yet, and so knows no leader: ask
@@ -451,7 +451,7 @@ class Placement:
         """Whether this node leads a group. A group that waits to be needed is opened: it may have
         no leader anywhere.
         """
-        group = self._hosting.opened.get(group_id)
+        group = self._hosting.handles.get(group_id)
         if group is None and self._hosting.key_of(group_id) is not None:
             try:
                 group = self._manager.get_group(group_id)
@@ -624,7 +624,7 @@ class Placement:
 
 
 def _applied(group: RaftGroup) -> int:
-    return group.progress()[2]
+    return driver_of(group).applier.applied_index
 
 
 def _check_wish(name: object, class_name: object, replicas: object) -> None:

@@ -1,0 +1,125 @@
+"""Internal members that `RaftGroup` exposed in earlier releases.
+
+They forward to `Driver` or `LocalGroup` so that existing programs keep working. The library itself
+does not use them, and the API reference omits them because they are inherited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from typing import TYPE_CHECKING, TypeVar, cast
+
+from .._errors import CommandFailedError, OutcomeUnknownError
+from .._types import Index, Millis, NodeId
+from ..core import Message, PeerDown, PeerUp
+from ..sessions import LoopGuard, Session, Token
+from ..wire import Comparison, RequestKind, SnapshotPiece, SnapshotReply
+from ._driver import Driver
+from ._inbox import Inbox
+from ._leadership import OutcomeResolver
+from ._local_group import LocalGroup
+from ._problems import Trouble
+
+if TYPE_CHECKING:
+    from ._group import RaftGroup
+
+T = TypeVar("T")
+
+
+class DeprecatedGroupMembers:
+    """Base class of `RaftGroup` that holds its deprecated members."""
+
+    _driver: Driver
+    _guard: LoopGuard
+
+    @property
+    def _local(self) -> LocalGroup:
+        return LocalGroup(cast("RaftGroup", self), self._driver, self._guard)
+
+    @property
+    def driver(self) -> Driver:
+        return self._driver
+
+    @property
+    def home(self) -> LoopGuard:
+        return self._guard
+
+    @property
+    def inbox(self) -> Inbox:
+        return self._driver.inbox
+
+    @property
+    def fates(self) -> OutcomeResolver:
+        return self._driver.outcomes
+
+    def time(self) -> float:
+        return self._local.time()
+
+    def log_failure(self, failure: CommandFailedError, error: Exception) -> None:
+        self._local.log_failure(failure, error)
+
+    def begin_session(self) -> Session:
+        return self._local.begin_session()
+
+    async def code_versions(self) -> dict[NodeId, int | None]:
+        return await self._local.code_versions()
+
+    async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        return await self._driver.retries.read(attempt)
+
+    def find_trouble(self) -> Trouble | None:
+        return self._driver.find_problem()
+
+    def describe_trouble(self, trouble: Trouble) -> str:
+        return self._driver.describe_problem(trouble)
+
+    def lags(self) -> dict[NodeId, int]:
+        return self._driver.lags()
+
+    def newest_proposal(self) -> tuple[Index, float] | None:
+        return self._driver.proposals.newest()
+
+    def progress(self) -> tuple[Index, Index, Index]:
+        return self._driver.progress()
+
+    def connected(self) -> None:
+        self._driver.peer_connected()
+
+    def members(self) -> Collection[NodeId]:
+        return self._driver.members()
+
+    def successors(self) -> list[NodeId]:
+        return self._driver.successors()
+
+    def hand_over(
+        self, kind: RequestKind, payload: bytes, token: Token, *, forwarded: bool = False
+    ) -> None:
+        self._driver.submit(kind, payload, token, forwarded=forwarded)
+
+    def leader_supports(self, level: int) -> bool:
+        return self._driver.leader_supports(level)
+
+    def put_line(self, line: Message, now: Millis | None = None) -> None:
+        self._driver.receive_heartbeat(line, now)
+
+    def peer_changed(self, event: PeerDown | PeerUp) -> None:
+        self._driver.peer_changed(event)
+
+    async def receive_snapshot(self, piece: SnapshotPiece) -> None:
+        await self._driver.receive_snapshot(piece)
+
+    def snapshot_replied(self, reply: SnapshotReply) -> None:
+        self._driver.receive_snapshot_reply(reply)
+
+    def compared(self, message: Comparison) -> None:
+        self._driver.receive_comparison(message)
+
+    def unknown_outcome(
+        self,
+        reason: str,
+        index: Index | None = None,
+        term: int | None = None,
+        *,
+        request_id: tuple[int, int] | None = None,
+    ) -> OutcomeUnknownError:
+        return self._driver.outcomes.unknown(reason, index, term, request_id=request_id)

@@ -1,0 +1,75 @@
+"""The interface between a replicated object and its replica on this node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from .._errors import CommandFailedError
+from .._types import GroupId, Index, NodeId
+from ..core import GroupConfig
+from ..sessions import LoopGuard, Session, encode_open
+from ._driver import Driver
+from ._requests import ReadLevel
+
+if TYPE_CHECKING:
+    from ._group import RaftGroup
+
+T = TypeVar("T")
+
+
+class LocalGroup:
+    """Implements `ObjectGroup` for a local replica, as `RemoteGroup` does for a client."""
+
+    __slots__ = ("_driver", "_group", "home")
+
+    def __init__(self, group: RaftGroup, driver: Driver, guard: LoopGuard) -> None:
+        self._group, self._driver = group, driver
+        self.home: Final = guard
+
+    @property
+    def id(self) -> GroupId:
+        return self._driver.id
+
+    @property
+    def config(self) -> GroupConfig:
+        return self._driver.config
+
+    async def read(self, query: Any, *, level: ReadLevel) -> Any:
+        return await self._group.read(query, level=level)
+
+    async def read_barrier(self) -> Index:
+        return await self._group.read_barrier()
+
+    async def wait_applied(self, index: Index) -> Index:
+        return await self._group.wait_applied(index)
+
+    async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Retry the read `attempt` until it succeeds, however long the group has no leader."""
+        return await self._driver.retries.read(attempt)
+
+    def begin_session(self) -> Session:
+        """Return a session that is opened by its first command."""
+        driver = self._driver
+        opening = encode_open(driver.config.sessions_max)
+        return Session(0, 1, encode=driver.encode, retries=driver.retries, opening=opening)
+
+    async def code_versions(self) -> dict[NodeId, int | None]:
+        """Return the newest class version that each member's code supports, or None if unknown."""
+        self.home.check()
+        return await self._driver.code_versions()
+
+    def time(self) -> float:
+        """Return the `ApplyContext.time` that this node would assign to a command now."""
+        host = self._driver.host
+        return (host.now() + host.wall_clock.offset) / 1000
+
+    def log_failure(self, failure: CommandFailedError, error: Exception) -> None:
+        """Log the traceback of a failed command. Thread-safe.
+
+        The command fails the same way on every replica, so only the leader logs it.
+        """
+        if self._driver.is_leader:
+            self._driver.host.announcer.log_failure(
+                f"{failure.method} {failure.class_name}", str(failure), error
+            )
