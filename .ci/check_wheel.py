@@ -21,7 +21,7 @@ import trioraft
 SOURCES = Path(__file__).resolve().parent.parent
 NEED_MORE = ("cli._certificates", "group._tracing", "testing.plugin")
 """Modules that are imported only where their extra is there, or pytest."""
-DEPENDENCIES = {"trio", "trio-util", "attrs", "cbor2", "caio"}
+DEPENDENCIES = {"trio", "trio-util", "attrs", "outcome", "cbor2", "caio"}
 
 
 def check(claim: bool, text: str) -> None:
@@ -88,6 +88,8 @@ def main() -> None:
     check(
         files_in(package) == files_in(SOURCES / "trioraft"), "it has other files than the sources"
     )
+    (plugin,) = importlib.metadata.distribution("trioraft").entry_points.select(group="pytest11")
+    check((package.parent / f"{plugin.module}.py").is_file(), "the pytest plugin is missing")
     check(required() == DEPENDENCIES, f"it depends on {sorted(required())}")
     for module in pkgutil.walk_packages(trioraft.__path__, "trioraft."):
         if not module.name.endswith(("__main__", *NEED_MORE)):

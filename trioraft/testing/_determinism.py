@@ -34,7 +34,7 @@ from ..replicated import Body, Query, Replicated, commands_of, open_answer, pack
 from ..replicated._methods import UPGRADE
 from ..wire import decode_value, encode_value
 from ._tracebacks import show_own_frames
-from .sim._checkers import PropertyViolation
+from ._violation import PropertyViolation
 
 _TIMEOUT: Final = 120.0
 """Seconds for the commands of one process."""

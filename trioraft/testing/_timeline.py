@@ -18,7 +18,7 @@ import attrs
 from .._errors import ConfigError
 from .._paths import absolute_path
 from ._histories import Timed
-from .sim._checkers import PropertyViolation
+from ._violation import PropertyViolation
 
 if TYPE_CHECKING:
     from .cluster._cluster import RaftCluster

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Final, TypeVar
 
 from .._errors import RaftError
-from .sim._checkers import PropertyViolation
+from ._violation import PropertyViolation
 
 T = TypeVar("T")
 

@@ -28,7 +28,7 @@ from ...storage import SimulatedDisk, StorageConfig, WalStorage
 from ...transport import MemoryNetwork, MemoryTransport
 from .._timeline import write_record
 from .._tracebacks import CheckedBlock
-from ..sim._checkers import PropertyViolation
+from .._violation import PropertyViolation
 from ._faults import FaultKind, Faults, Incident
 from ._history import NEVER, History
 from ._verdict import judge

@@ -17,7 +17,7 @@ from ..._errors import OutcomeUnknownError, RaftError, ResultError, explain
 from ..._machine import ApplyContext
 from ..._types import Index, NodeId
 from ...replicated import Body, Call, Query, Replicated, calls_of, logged_bodies
-from ..sim._checkers import PropertyViolation
+from .._violation import PropertyViolation
 
 
 class Moment(NamedTuple):

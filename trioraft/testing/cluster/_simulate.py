@@ -29,7 +29,7 @@ from ...core import GroupConfig
 from ...replicated import Replicated
 from .._timeline import RECORD, page_path
 from .._tracebacks import show_own_frames
-from ..sim._checkers import PropertyViolation
+from .._violation import PropertyViolation
 from ._cluster import RaftCluster, raft_cluster
 from ._faults import FaultKind
 

@@ -38,7 +38,8 @@ from ..._errors import NotLeaderError
 from ..._types import EntryId, Index, Member, Millis, NodeId
 from ...core import Applied, Entry, InstallSnapshot, SendSnapshot, SnapshotSent, SnapshotTaken
 from ...sessions._waiter import IndexWaiters, Proposals
-from ._checkers import PropertyViolation, Who
+from .._violation import PropertyViolation
+from ._checkers import Who
 from ._disk import Result, SimulatedMachine, Snapshot
 
 if TYPE_CHECKING:

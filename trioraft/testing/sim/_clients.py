@@ -32,8 +32,8 @@ from ..._types import NEVER, GroupId, Millis, NodeId
 from ...core import Entry, EntryKind
 from ...sessions._session_table import encode_call, encode_close, encode_open
 from .._histories import Placeable, find_misplaced
+from .._violation import PropertyViolation
 from ._applier import Outcome
-from ._checkers import PropertyViolation
 from ._disk import Command
 
 if TYPE_CHECKING:

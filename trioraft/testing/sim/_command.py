@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from ._checkers import PropertyViolation
+from .._violation import PropertyViolation
 from ._injected_bugs import PLANTS, planted
 from ._schedule import Schedule, Statistics, Trace, describe
 from ._simulator import Simulator

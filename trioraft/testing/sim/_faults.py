@@ -42,7 +42,7 @@ from ...core import (
     Target,
     TransferLeadership,
 )
-from ._checkers import PropertyViolation
+from .._violation import PropertyViolation
 from ._schedule import Weather
 
 if TYPE_CHECKING:

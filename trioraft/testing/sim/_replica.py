@@ -47,8 +47,9 @@ from ...core import (
 )
 from ...group._scheduler import Turn
 from ...manager._peers import PulseMessage
+from .._violation import PropertyViolation
 from ._applier import Question, SimulatedApplier, SimulatedReader, SimulatedSnapshots
-from ._checkers import PropertyViolation, Who
+from ._checkers import Who
 from ._disk import GroupDisk, Write
 from ._faults import Changing
 

@@ -27,8 +27,9 @@ from typing import Any
 
 from ..._types import NEVER, EntryId, GroupId, Millis, NodeId
 from ...core import Campaign, Configuration, Message, Role
+from .._violation import PropertyViolation
 from ._applier import LEVELS
-from ._checkers import PropertyViolation, World
+from ._checkers import World
 from ._client_checkers import Checkers
 from ._clients import Clients, Operation, Reading
 from ._disk import GroupDisk

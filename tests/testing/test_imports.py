@@ -1,0 +1,125 @@
+"""The pytest plugin and `trioraft.testing` import only what is used."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import subprocess
+import sys
+import tomllib
+from importlib.metadata import entry_points
+from pathlib import Path
+
+import pytest
+
+from trioraft import testing
+
+ROOT = Path(__file__).parents[2]
+PLUGIN = "trioraft.testing.plugin"
+
+CONFTEST = """
+import json, pathlib, sys
+
+def pytest_sessionfinish(session):
+    hooks = session.config.hook.pytest_addoption.get_hookimpls()
+    pathlib.Path("report.json").write_text(json.dumps({
+        "modules": [name for name in sys.modules if name.split(".")[0] in ("trioraft", "trio")],
+        "plugins": [h.plugin_name for h in hooks if h.function.__module__ == "_trioraft_pytest"],
+    }))
+"""
+
+USES_FIXTURE = """
+def test_it(raft_cluster):
+    from trioraft import testing
+    assert raft_cluster is testing.raft_cluster
+"""
+
+
+def run_pytest(
+    folder: Path, test: str, *options: str, conftest: str = "", is_installed: bool = True
+) -> dict[str, list[str]]:
+    """Run pytest with the entry point of pyproject.toml, and without other third-party plugins.
+
+    The distribution in `folder` comes first on the path, so it hides an installed trioraft.
+    """
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    entries = project["entry-points"]["pytest11"] if is_installed else {}
+    info = folder / "trioraft-0.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text("Name: trioraft\nVersion: 0\n")
+    lines = ["[pytest11]", *(f"{name} = {module}" for name, module in entries.items())]
+    (info / "entry_points.txt").write_text("\n".join(lines))
+    (folder / "pytest.ini").write_text("[pytest]\nmarkers = trio\n")
+    (folder / "conftest.py").write_text(conftest + CONFTEST)
+    (folder / "test_it.py").write_text(test)
+    blocked = [
+        f"-pno:{each.name}" for each in entry_points(group="pytest11") if each.name != PLUGIN
+    ]
+    run = subprocess.run(
+        [sys.executable, "-m", "pytest", *blocked, *options],
+        cwd=folder,
+        env={**os.environ, "PYTHONPATH": os.pathsep.join([str(folder), str(ROOT)])},
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
+    assert run.returncode == 0, run.stdout + run.stderr
+    return json.loads((folder / "report.json").read_text())
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "options, plugins", [((), [PLUGIN]), (("-p", PLUGIN), [PLUGIN]), (("-p", f"no:{PLUGIN}"), [])]
+)
+def test_an_unrelated_run_imports_neither_trioraft_nor_trio(
+    tmp_path: Path, options: tuple[str, ...], plugins: list[str]
+) -> None:
+    report = run_pytest(tmp_path, "def test_it(): pass", *options)
+    assert report == {"modules": [], "plugins": plugins}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("is_installed", [True, False])
+def test_a_plugin_named_in_conftest_is_registered_once(tmp_path: Path, is_installed: bool) -> None:
+    conftest = f"pytest_plugins = [{PLUGIN!r}]"
+    report = run_pytest(tmp_path, USES_FIXTURE, conftest=conftest, is_installed=is_installed)
+    assert report["plugins"] == [PLUGIN]
+    assert "trioraft.testing.cluster" in report["modules"]
+
+
+@pytest.mark.processes
+def test_user_tests_load_neither_the_simulator_nor_the_suites() -> None:
+    program = """
+import sys, trioraft
+assert "trioraft.testing" not in sys.modules
+from trioraft.testing import LocalObject, PropertyViolation, check, raft_cluster, simulate
+print(*sys.modules)
+"""
+    run = subprocess.run(
+        [sys.executable, "-c", program],
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        text=True,
+        timeout=100,
+        check=True,
+    )
+    loaded = set(run.stdout.split())
+    assert "trioraft.testing.cluster" in loaded
+    unwanted = {f"trioraft.testing.{name}" for name in ("sim", "storage_suite", "transport_suite")}
+    assert not loaded & unwanted
+
+
+def test_lazy_exports_match_those_for_type_checkers() -> None:
+    tree = ast.parse(Path(testing.__file__).read_text())
+    typed = {
+        alias.asname: f".{node.module}"
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ImportFrom) and node.level
+        for alias in node.names
+    }
+    assert typed == testing._MODULE_OF
+    assert set(typed) <= set(dir(testing))
+    assert [name for name in testing.__all__ if not hasattr(testing, name)] == []
+    assert not hasattr(testing, "no_such_name")
