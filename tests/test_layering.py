@@ -1,28 +1,33 @@
-"""The floors of the house: imports go down only. Read from the sources, so
-nothing has to be importable.
+"""Rules for imports and other constructs in the library's source. Each test lists the offenders.
+
+The rules are checked on syntax trees, so no optional dependency has to be installed.
 """
 
 from __future__ import annotations
 
 import ast
+import re
+import sys
+import tomllib
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
-
-import pytest
+from typing import NamedTuple
 
 PACKAGE = Path(__file__).parent.parent / "trioraft"
 
-ROOF = {"__init__", "__main__", "blocking"}
-"""Modules that only show what floors have."""
+TOP = {"__init__", "__main__", "blocking"}
+"""Modules that only re-export or wrap the layers, and so may import any of them."""
 
-GROUND = {"_types", "_errors", "_machine", "_fairness", "_features", "_paths", "_tasks", "_wakeup"}
+BASE = {"_types", "_errors", "_machine", "_fairness", "_features", "_paths", "_tasks", "_wakeup"}
+"""Modules that every layer may import."""
 
 BELOW_GROUPS = {"core", "wire", "observe", "storage", "transport", "sessions"}
 BELOW_NODES = BELOW_GROUPS | {"group", "replicated", "objects", "client"}
 
-# Which floors each floor may import, beside itself and the ground.
-# `docs/architecture.md` draws the same picture.
-FLOORS: dict[str, set[str]] = {
+# The layers that each layer may import, besides itself and the base modules.
+# `docs/architecture.md` shows the same structure.
+LAYERS: dict[str, set[str]] = {
     "core": set(),
     "wire": {"core"},
     "observe": {"core", "wire"},
@@ -40,209 +45,224 @@ FLOORS: dict[str, set[str]] = {
     "cli": BELOW_NODES | {"manager", "web", "testing"},
 }
 
-# A core that reads a clock, opens a file or draws from the global generator cannot be replayed.
+# A core that reads a clock, opens a file or uses global randomness cannot be replayed.
 IMPURE_MODULES = {
     "asyncio", "concurrent", "datetime", "logging", "multiprocessing", "os", "pathlib",
     "secrets", "select", "shutil", "signal", "socket", "ssl", "subprocess",
     "tempfile", "threading", "time", "trio", "trio_util", "uuid",
 }  # fmt: skip
 
-# What would run code that a peer sends, or share a memory layout across versions.
+# These would execute code sent by a peer, or tie a format to a Python version.
 FORBIDDEN_EVERYWHERE = {"pickle", "marshal", "shelve", "dill", "cloudpickle", "asyncio"}
 
-# The library runs on Trio alone. This file lets tasks of asyncio wait for it.
+# The library runs on Trio only. This file lets asyncio tasks call it.
 ASYNCIO_SIDE = "bridge/_remote.py"
 
-SOURCES = sorted(PACKAGE.rglob("*.py"))
+PURE_LAYERS = {"core", "wire"}
+
+GLOBAL_RANDOM = {
+    "choice", "choices", "getrandbits", "randint", "random", "randrange", "sample", "seed",
+    "shuffle", "uniform",
+}  # fmt: skip
+
+DISTRIBUTIONS = {"opentelemetry": "opentelemetry-api", "backports": "backports-zstd"}
+"""Dependencies whose distribution is not named after the module."""
 
 
-def name_of(path: Path) -> str:
-    return str(path.relative_to(PACKAGE))
+class Source(NamedTuple):
+    name: str
+    """The path relative to the package."""
+    layer: str
+    nodes: list[ast.AST]
 
 
-def floor_of(parts: tuple[str, ...]) -> str:
-    """The floor that a dotted path inside the package belongs to; the
-    package itself is the roof.
-    """
-    return parts[0] if parts else "<roof>"
+class Import(NamedTuple):
+    source: Source
+    line: int
+    target: tuple[str, ...]
+    """The parts of the module name, without a leading ``trioraft``."""
+    is_internal: bool
+
+    def __str__(self) -> str:
+        return f"{self.source.name}:{self.line} imports {'.'.join(self.target) or 'trioraft'}"
 
 
-def imports(path: Path) -> Iterator[tuple[int, tuple[str, ...], bool]]:
-    """Yield (line, dotted parts, is it ours) for each import of a file,
-    wherever in the file it stands.
-    """
-    package = path.relative_to(PACKAGE).with_suffix("").parts[:-1]
-    for node in ast.walk(ast.parse(path.read_text())):
+@cache
+def sources() -> list[Source]:
+    return [
+        Source(
+            path.relative_to(PACKAGE).as_posix(),
+            path.relative_to(PACKAGE).with_suffix("").parts[0],
+            [*ast.walk(ast.parse(path.read_text()))],
+        )
+        for path in sorted(PACKAGE.rglob("*.py"))
+    ]
+
+
+@cache
+def imports() -> list[Import]:
+    """All imports of the library, including those inside functions."""
+    return [each for source in sources() for each in imports_of(source)]
+
+
+def imports_of(source: Source) -> Iterator[Import]:
+    package = Path(source.name).parts[:-1]
+    for node in source.nodes:
         if isinstance(node, ast.Import):
             for alias in node.names:
                 parts = tuple(alias.name.split("."))
-                yield (
-                    node.lineno,
-                    parts[1:] if parts[0] == "trioraft" else parts,
-                    parts[0] == "trioraft",
-                )
+                is_internal = parts[0] == "trioraft"
+                yield Import(source, node.lineno, parts[1:] if is_internal else parts, is_internal)
         elif isinstance(node, ast.ImportFrom):
             base = tuple(node.module.split(".")) if node.module else ()
             if node.level:
                 assert node.level - 1 <= len(package), (
-                    f"{name_of(path)}:{node.lineno} reaches out of the package"
+                    f"{source.name}:{node.lineno} imports from outside the package"
                 )
                 base = package[: len(package) - node.level + 1] + base
             elif base[:1] == ("trioraft",):
                 base = base[1:]
             else:
-                yield node.lineno, base, False
+                yield Import(source, node.lineno, base, False)
                 continue
-            if base:
-                yield node.lineno, base, True
-            else:  # `from .. import storage`: the names themselves are the floors
-                yield from ((node.lineno, (alias.name,), True) for alias in node.names)
+            # In `from .. import storage`, the imported names are the layers.
+            for target in [base] if base else [(alias.name,) for alias in node.names]:
+                yield Import(source, node.lineno, target, True)
 
 
-def test_every_module_stands_on_a_known_floor() -> None:
-    found = {path.relative_to(PACKAGE).parts[0] for path in SOURCES}
-    found -= {f"{name}.py" for name in ROOF}
-    assert found - {f"{name}.py" for name in GROUND} <= set(FLOORS), "a new module needs a floor"
+def test_every_module_belongs_to_a_layer() -> None:
+    known = {*TOP, *BASE, *LAYERS}
+    assert [source.name for source in sources() if source.layer not in known] == []
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=name_of)
-def test_imports_go_down_only(path: Path) -> None:
-    parts = path.relative_to(PACKAGE).with_suffix("").parts
-    if parts[0] in ROOF:
-        return  # the roof shows what all floors have
-    here = parts[0]
-    allowed = GROUND if here in GROUND else FLOORS[here] | GROUND | {here}
-    wrong = [
-        f"{name_of(path)}:{line} imports {'.'.join(target) or 'trioraft'}"
-        for line, target, ours in imports(path)
-        if ours and floor_of(target) not in allowed
+def test_a_layer_imports_only_lower_layers() -> None:
+    def allowed(layer: str) -> set[str]:
+        return BASE | LAYERS.get(layer, set()) | {layer}
+
+    offenders = [
+        str(each)
+        for each in imports()
+        if each.is_internal
+        and each.source.layer not in TOP
+        and not (each.target and each.target[0] in allowed(each.source.layer))
     ]
-    assert wrong == []
+    assert offenders == []
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=name_of)
-def test_other_floors_are_entered_by_the_front_door(path: Path) -> None:
-    here = path.relative_to(PACKAGE).with_suffix("").parts[0]
-    if here == "testing":
-        return  # the simulator runs the real parts one by one, private ones included
-    wrong = [
-        f"{name_of(path)}:{line} imports {'.'.join(target)}"
-        for line, target, ours in imports(path)
-        if ours and len(target) > 1 and target[0] != here and target[1].startswith("_")
+def test_no_layer_imports_private_modules_of_another() -> None:
+    offenders = [
+        str(each)
+        for each in imports()
+        if each.is_internal
+        and each.source.layer != "testing"  # the simulator runs private parts directly
+        and len(each.target) > 1
+        and each.target[0] != each.source.layer
+        and each.target[1].startswith("_")
     ]
-    assert wrong == [], "import from the package, not from its private modules"
+    assert offenders == []
 
 
-@pytest.mark.parametrize("floor", ["core", "wire"])
-def test_core_and_wire_touch_nothing_of_the_world(floor: str) -> None:
-    wrong = [
-        f"{name_of(path)}:{line} imports {'.'.join(target)}"
-        for path in SOURCES
-        if path.relative_to(PACKAGE).parts[0] == floor
-        for line, target, ours in imports(path)
-        if not ours and target[0] in IMPURE_MODULES
+def test_core_and_wire_import_no_io_clock_or_threads() -> None:
+    offenders = [
+        str(each)
+        for each in imports()
+        if each.source.layer in PURE_LAYERS
+        and not each.is_internal
+        and each.target[0] in IMPURE_MODULES
     ]
-    assert wrong == []
+    assert offenders == []
 
 
-@pytest.mark.parametrize("floor", ["core", "wire"])
-def test_core_and_wire_open_and_print_nothing(floor: str) -> None:
-    wrong = [
-        f"{name_of(path)}:{node.lineno} calls {node.func.id}"
-        for path in SOURCES
-        if path.relative_to(PACKAGE).parts[0] == floor
-        for node in ast.walk(ast.parse(path.read_text()))
+def test_core_and_wire_call_no_impure_builtins() -> None:
+    offenders = [
+        f"{source.name}:{node.lineno} calls {node.func.id}"
+        for source in sources()
+        if source.layer in PURE_LAYERS
+        for node in source.nodes
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Name)
         and node.func.id in {"open", "print", "input", "eval", "exec", "hash"}
     ]
-    assert wrong == []
+    assert offenders == []
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=name_of)
-def test_randomness_is_injected(path: Path) -> None:
-    """Only the class `random.Random` is used: the module's functions share one hidden generator."""
-    wrong = [
-        f"{name_of(path)}:{node.lineno} uses random.{node.attr}"
-        for node in ast.walk(ast.parse(path.read_text()))
+def test_randomness_is_injected() -> None:
+    """Only `random.Random` is used, because the module's functions share a global generator."""
+    offenders = [
+        f"{source.name}:{node.lineno} uses random.{node.attr}"
+        for source in sources()
+        for node in source.nodes
         if isinstance(node, ast.Attribute)
         and isinstance(node.value, ast.Name)
         and node.value.id == "random"
-        and node.attr
-        in {
-            "random",
-            "randrange",
-            "randint",
-            "choice",
-            "choices",
-            "shuffle",
-            "sample",
-            "uniform",
-            "seed",
-            "getrandbits",
-        }
-        and not _is_local(path, "random", node.lineno)
+        and node.attr in GLOBAL_RANDOM
+        and not is_local(source, "random", node.lineno)
     ]
-    assert wrong == []
+    assert offenders == []
 
 
-def _is_local(path: Path, name: str, line: int) -> bool:
-    """Whether `name` at `line` is an argument or a variable of the function
-    around it, and not the module.
-    """
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.lineno <= line <= (
-            node.end_lineno or line
-        ):
-            arguments = {
-                argument.arg
-                for argument in [*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs]
-            }
-            variables = {
-                inner.id
-                for inner in ast.walk(node)
-                if isinstance(inner, ast.Name) and isinstance(inner.ctx, ast.Store)
-            }
-            if name in arguments | variables:
-                return True
-    return False
+def is_local(source: Source, name: str, line: int) -> bool:
+    """Whether `name` is a parameter or variable of a function that contains `line`."""
+    return any(
+        (isinstance(inner, ast.arg) and inner.arg == name)
+        or (isinstance(inner, ast.Name) and isinstance(inner.ctx, ast.Store) and inner.id == name)
+        for node in source.nodes
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and node.lineno <= line <= (node.end_lineno or line)
+        for inner in ast.walk(node)
+    )
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=name_of)
-def test_nothing_that_runs_received_code(path: Path) -> None:
-    wrong = [
-        f"{name_of(path)}:{line} imports {target[0]}"
-        for line, target, ours in imports(path)
-        if not ours
-        and target[0] in FORBIDDEN_EVERYWHERE
-        and (name_of(path), target[0]) != (ASYNCIO_SIDE, "asyncio")
+def test_nothing_can_execute_received_code() -> None:
+    offenders = [
+        str(each)
+        for each in imports()
+        if not each.is_internal
+        and each.target[0] in FORBIDDEN_EVERYWHERE
+        and (each.source.name, each.target[0]) != (ASYNCIO_SIDE, "asyncio")
     ]
-    assert wrong == []
+    assert offenders == []
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=name_of)
-def test_safety_does_not_rest_on_assert(path: Path) -> None:
-    """`python -O` removes asserts; what guards safety raises `InvariantError`."""
-    if path.relative_to(PACKAGE).parts[0] == "testing":
-        # checkers of the simulator report their own errors; narrowing there guards
-        # nothing that runs in production
-        return
-    wrong = [
-        f"{name_of(path)}:{node.lineno}"
-        for node in ast.walk(ast.parse(path.read_text()))
+def test_safety_does_not_depend_on_assert() -> None:
+    """``python -O`` removes asserts, so safety checks raise `InvariantError`."""
+    offenders = [
+        f"{source.name}:{node.lineno}"
+        for source in sources()
+        if source.layer != "testing"  # does not run in production
+        for node in source.nodes
         if isinstance(node, ast.Assert)
     ]
-    assert wrong == []
+    assert offenders == []
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=name_of)
-def test_no_unbounded_memory_channel(path: Path) -> None:
-    """Everything has a limit: `math.inf` as a buffer size is a memory leak with a schedule."""
-    wrong = [
-        f"{name_of(path)}:{node.lineno}"
-        for node in ast.walk(ast.parse(path.read_text()))
+def test_memory_channels_are_bounded() -> None:
+    offenders = [
+        f"{source.name}:{node.lineno}"
+        for source in sources()
+        for node in source.nodes
         if isinstance(node, ast.Call)
+        and isinstance(node.func, ast.Attribute | ast.Name | ast.Subscript)
         and "open_memory_channel" in ast.unparse(node.func)
-        and "inf" in "".join(ast.unparse(argument) for argument in node.args)
+        and any("inf" in ast.unparse(each) for each in (*node.args, *node.keywords))
     ]
-    assert wrong == []
+    assert offenders == []
+
+
+def test_every_imported_dependency_is_declared() -> None:
+    project = tomllib.loads((PACKAGE.parent / "pyproject.toml").read_text())["project"]
+    requirements = [*project["dependencies"]]
+    for extra, more in project["optional-dependencies"].items():
+        if extra != "examples":
+            requirements += more
+    declared = {re.split(r"[^\w-]", requirement)[0] for requirement in requirements}
+    # `compression` is new in Python 3.14, and `_typeshed` exists only for type checkers.
+    provided = {*sys.stdlib_module_names, "compression", "_typeshed", "_trioraft_pytest"}
+    offenders = [
+        str(each)
+        for each in imports()
+        if not each.is_internal
+        and (module := each.target[0]) not in provided
+        and DISTRIBUTIONS.get(module, module.replace("_", "-")) not in declared
+    ]
+    assert offenders == []
