@@ -1,20 +1,30 @@
-"""Bugs that other Raft systems had or could have had, planted one at a time: which test finds each?
+"""Mutation testing: inject known Raft bugs one at a time, and report the test that finds each.
 
-A mutant replaces one piece of the code. It is applied to a copy of the project, and the tests run
-there until one fails. First come the tests of the floor that was changed, then the simulator, then
-all others. Run it from the root of the project::
+A mutant replaces one piece of the source in a copy of the project. Tests then run in stages until
+one fails:
 
-    python -m tests.tools.mutants                # all of them: about half an hour on two cores
-    python -m tests.tools.mutants votes-twice    # some of them
+1. the test that found the mutant before, from `mutants.json`;
+2. the test files closest to the changed module;
+3. the tests of the changed package;
+4. the simulator's tests;
+5. all other tests that are not slow;
+6. the slow tests.
+
+Run it from the project root::
+
+    python -m tests.tools.mutants                # all mutants
+    python -m tests.tools.mutants votes-twice    # only the named ones
+    python -m tests.tools.mutants --record       # also update mutants.json
     python -m tests.tools.mutants --list
 
-The exit status is 1 if a mutant that touches safety was not found, or more than one in twenty of
-all. `tests/tools/test_mutants.py` sees to it that each mutant still fits the code.
+The exit status is 1 if a safety mutant survives, or more than 5 % of all mutants do.
+`test_mutants.py` checks that each mutant still applies to the source.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
 import shutil
@@ -22,39 +32,48 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
 import attrs
+import pytest
 
 ROOT: Final = Path(__file__).parents[2]
-SECONDS_MAX: Final = 600
-"""A run of tests that takes longer counts as a find: something waits for ever."""
+FOUND_BY: Final = Path(__file__).with_name("mutants.json")
+"""The test that last found each mutant. It only affects the order in which tests run."""
 
-FLOORS: Final = {
+SECONDS_MAX: Final = 7200
+"""Limit for one stage. A mutant that makes a test hang hits the much shorter limit of that test."""
+
+PACKAGE_TESTS: Final = {
     "core": ("tests/core", "tests/conformance"),
     "wire": ("tests/wire", "tests/transport"),
+    "sessions": ("tests/sessions", "tests/group", "tests/manager"),
+    "group": ("tests/group", "tests/manager"),
+    "replicated": ("tests/replicated", "tests/objects"),
 }
-"""The tests to run first, by the folder that was changed. All others: the tests of that name."""
+"""The tests of each package, if they are not just ``tests/<package>``."""
+
+SIMULATOR_TESTS: Final = "tests/testing/sim"
 
 
 @attrs.frozen
 class Mutant:
-    """One bug."""
+    """One injected bug."""
 
     name: str
     schedule: str
-    """What goes wrong by it."""
+    """The failure that the bug causes."""
     path: str
-    """In `trioraft/`."""
+    """Relative to `trioraft/`."""
     old: str
-    """Stands in the file exactly once."""
+    """The text to replace. It must occur exactly once."""
     new: str
     is_safety: bool = True
-    """False: the bug costs time or availability, and no data."""
+    """False if the bug only affects performance or availability."""
 
     def apply(self, text: str) -> str:
         if text.count(self.old) != 1:
@@ -828,59 +847,91 @@ MUTANTS: Final = (
 
 @attrs.frozen
 class Outcome:
-    """What the tests said to a mutant."""
+    """The result of testing one mutant."""
 
     mutant: Mutant
     found_by: str
-    """The first test that failed; empty: none did."""
+    """The first test that failed, or empty if the mutant survived."""
     stage: str
     seconds: float
 
 
-def stages(path: str) -> Iterator[tuple[str, Sequence[str]]]:
-    """Yield the tests to run, one step after the other."""
-    floor = path.split("/", maxsplit=1)[0]
-    first = FLOORS.get(floor, (f"tests/{floor}",))
-    yield "own tests", first
-    yield "simulation", ("tests/testing/sim",)
-    yield "all others", ("tests", *(f"--ignore={each}" for each in (*first, "tests/testing/sim")))
+def stages(mutant: Mutant, found_by: Mapping[str, str]) -> Iterator[tuple[str, Sequence[str]]]:
+    """Yield the name and the pytest arguments of each stage. Together they cover all tests."""
+    if mutant.name in found_by:
+        yield "recorded", (found_by[mutant.name],)
+    package = mutant.path.partition("/")[0]
+    own = PACKAGE_TESTS.get(package, (f"tests/{package}",))
+    own = tuple(folder for folder in own if (ROOT / folder).is_dir())
+    fast = ("-m", "not slow")
+    if nearest := nearest_files(mutant, own, found_by):
+        yield "nearest", (*fast, *nearest)
+    if own:
+        yield "package", (*fast, *own)
+    yield "simulator", (*fast, SIMULATOR_TESTS)
+    # NB: test_mutants.py fails for every mutant, because the text to replace is gone.
+    everything = ("tests", "--ignore=tests/tools/test_mutants.py")
+    yield "all others", (*fast, *everything, *(f"--ignore={x}" for x in (*own, SIMULATOR_TESTS)))
+    yield "slow", ("-m", "slow", *everything)
 
 
-def try_mutant(mutant: Mutant, tree: Path) -> Outcome:
+def nearest_files(mutant: Mutant, folders: Sequence[str], found_by: Mapping[str, str]) -> list[str]:
+    """Return test files that are named after the module, or that found another mutant in it."""
+    name = f"test_{Path(mutant.path).stem.lstrip('_')}.py"
+    files = [
+        str(path.relative_to(ROOT)) for folder in folders for path in (ROOT / folder).rglob(name)
+    ]
+    files += [
+        found_by[other.name].partition("::")[0]
+        for other in MUTANTS
+        if other.path == mutant.path and other.name in found_by
+    ]
+    return [file for file in dict.fromkeys(files) if (ROOT / file).is_file()]
+
+
+def try_mutant(mutant: Mutant, tree: Path, found_by: Mapping[str, str]) -> Outcome:
     """Apply a mutant to a copy of the project, and run tests until one fails."""
-    file, begun = tree / "trioraft" / mutant.path, time.monotonic()
+    file, started = tree / "trioraft" / mutant.path, time.monotonic()
     original = file.read_text()
     file.write_text(mutant.apply(original))
     try:
-        for stage, tests in stages(mutant.path):
-            found = first_failure(tree, tests)
-            if found:
-                return Outcome(mutant, found, stage, time.monotonic() - begun)
+        for stage, arguments in stages(mutant, found_by):
+            if found := first_failure(tree, arguments, may_be_gone=stage == "recorded"):
+                return Outcome(mutant, found, stage, time.monotonic() - started)
     finally:
         file.write_text(original)
-    return Outcome(mutant, "", "", time.monotonic() - begun)
+    return Outcome(mutant, "", "", time.monotonic() - started)
 
 
-def first_failure(tree: Path, tests: Sequence[str]) -> str:
-    """Run tests until one fails, and return its name; empty: all passed."""
-    command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", *tests]
+def first_failure(tree: Path, arguments: Sequence[str], *, may_be_gone: bool = False) -> str:
+    """Run tests until one fails and return its id, or an empty string if all pass.
+
+    Args:
+        may_be_gone: accept that the named test no longer exists.
+
+    Raises:
+        RuntimeError: pytest could not run. That does not count as finding the mutant.
+    """
+    options = ["-x", "-q", "--tb=no", "-p", "no:cacheprovider", "-p", "no:randomly"]
     environment = {**os.environ, "PYTHONPATH": str(tree)}
-    try:
-        run = subprocess.run(
-            command,
-            cwd=tree,
-            env=environment,
-            capture_output=True,
-            text=True,
-            timeout=SECONDS_MAX,
-            check=False,  # a failed test is what is looked for
-        )
-    except subprocess.TimeoutExpired:
-        return f"no end after {SECONDS_MAX} s"
-    if run.returncode == 0:
+    # Without cached bytecode, every run would compile the library and the tests again.
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)
+    run = subprocess.run(
+        [sys.executable, "-m", "pytest", *options, *arguments],
+        cwd=tree,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=SECONDS_MAX,
+        check=False,
+    )
+    if failed := re.search(r"^(?:FAILED|ERROR) (tests/[^\s\[]+)", run.stdout, re.MULTILINE):
+        return failed[1]
+    if run.returncode in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED) or (
+        may_be_gone and run.returncode == pytest.ExitCode.USAGE_ERROR
+    ):
         return ""
-    failed = re.search(r"^(?:FAILED|ERROR) (\S+)", run.stdout, re.MULTILINE)
-    return failed[1] if failed else "the tests could not run"
+    raise RuntimeError(f"pytest exited with status {run.returncode}:\n{run.stdout}{run.stderr}")
 
 
 def copy_project(to: Path) -> Path:
@@ -894,8 +945,8 @@ def copy_project(to: Path) -> Path:
     return to
 
 
-def run_all(mutants: Sequence[Mutant], jobs: int) -> list[Outcome]:
-    """Try mutants, several at a time, and print each outcome as it comes."""
+def run_all(mutants: Sequence[Mutant], jobs: int, found_by: Mapping[str, str]) -> list[Outcome]:
+    """Test mutants in parallel, and print each outcome."""
     outcomes: list[Outcome] = []
     with tempfile.TemporaryDirectory() as folder, ThreadPoolExecutor(jobs) as pool:
         trees: SimpleQueue[Path] = SimpleQueue()
@@ -905,7 +956,7 @@ def run_all(mutants: Sequence[Mutant], jobs: int) -> list[Outcome]:
         def run(mutant: Mutant) -> Outcome:
             tree = trees.get()
             try:
-                return try_mutant(mutant, tree)
+                return try_mutant(mutant, tree, found_by)
             finally:
                 trees.put(tree)
 
@@ -921,6 +972,9 @@ def main() -> int:
     parser.add_argument("names", nargs="*", help="mutants to try; default: all")
     parser.add_argument("--list", action="store_true", help="print the mutants")
     parser.add_argument("--jobs", type=int, default=2, help="how many at a time (default 2)")
+    parser.add_argument(
+        "--record", action="store_true", help=f"write the test that found each to {FOUND_BY.name}"
+    )
     arguments = parser.parse_args()
     if unknown := set(arguments.names) - {mutant.name for mutant in MUTANTS}:
         parser.error(f"no such mutants: {', '.join(sorted(unknown))}")
@@ -929,7 +983,13 @@ def main() -> int:
         for mutant in chosen:
             print(f"{mutant.name:42} {mutant.schedule}")
         return 0
-    missed = [outcome.mutant for outcome in run_all(chosen, arguments.jobs) if not outcome.found_by]
+    found_by = json.loads(FOUND_BY.read_text())
+    outcomes = run_all(chosen, arguments.jobs, found_by)
+    if arguments.record:
+        found_by |= {each.mutant.name: each.found_by for each in outcomes if each.found_by}
+        current = {each.name: found_by[each.name] for each in MUTANTS if each.name in found_by}
+        FOUND_BY.write_text(json.dumps(current, indent=2) + "\n")
+    missed = [outcome.mutant for outcome in outcomes if not outcome.found_by]
     print(f"{len(chosen) - len(missed)} of {len(chosen)} mutants were found")
     return int(any(mutant.is_safety for mutant in missed) or 20 * len(missed) > len(chosen))
 
