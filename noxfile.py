@@ -8,8 +8,10 @@ the program that a session runs.
 from __future__ import annotations
 
 import itertools
+import os
 import re
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +30,9 @@ PROJECT = GROUPS["project"]
 
 # Three workers, also on two cores: tests of whole clusters often wait for processes of their own.
 WORKERS = ("-n", "3")
+
+# This many slow tests take about 90 seconds on two cores.
+SLOW_SAMPLE = 16
 
 # The floors that decode what strangers send and that decide what is committed:
 # there each branch has a test.
@@ -61,6 +66,14 @@ def tests(session: nox.Session) -> None:
     install(session, "test")
     selection = session.posargs or ("-m", "not slow")
     session.run("python", "-m", "pytest", *WORKERS, "--durations=15", *selection)
+
+
+@nox.session
+def slow_sample(session: nox.Session) -> None:
+    """Run a fixed sample of the slow tests."""
+    install(session, "test")
+    selection = ("-m", "slow", f"--sample={SLOW_SAMPLE}", *session.posargs)
+    session.run("python", "-m", "pytest", *WORKERS, "--durations=5", *selection)
 
 
 # Tests that use each of the library's dependencies, those of its extras among them.
@@ -160,19 +173,26 @@ def lint(session: nox.Session) -> None:
     install(session, "lint", project=False)
     session.run("ruff", "check", ".")
     session.run("ruff", "format", "--check", ".")
-    # A second for each file: those without asynchronous code hold nothing that it looks for.
-    asynchronous = (
-        str(path) for path in sorted(Path("trioraft").rglob("*.py")) if "async " in path.read_text()
-    )
-    session.run("flake8-async", *ASYNC_OPTIONS, *asynchronous)
     session.run("codespell")
+    # flake8-async takes seconds per file and uses one CPU, so it runs last, in parallel, and only
+    # on files with async code.
+    paths = sorted(Path("trioraft").rglob("*.py"), key=lambda path: path.stat().st_size)
+    files = [str(path) for path in paths if "async " in path.read_text()]
+    jobs = min(os.cpu_count() or 1, len(files))
+    with ThreadPoolExecutor(jobs) as pool:
+        runs = [
+            pool.submit(session.run, "flake8-async", *ASYNC_OPTIONS, *files[job::jobs], log=False)
+            for job in range(jobs)
+        ]
+    for run in runs:
+        run.result()
 
 
 @nox.session
 def typing(session: nox.Session) -> None:
     """Type-check the library, and a program that uses all of its public API."""
     install(session, "typing")
-    session.run("mypy", "--strict", "trioraft", "tests/typing/public_api.py")
+    session.run("mypy", "--strict", "trioraft", "_trioraft_pytest.py", "tests/typing/public_api.py")
 
 
 @nox.session

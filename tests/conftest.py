@@ -18,6 +18,7 @@ import random
 import signal
 import sys
 import threading
+import zlib
 from collections.abc import Awaitable, Callable, Generator, Iterator
 from pathlib import Path
 from types import FrameType
@@ -62,6 +63,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default=0,
         help="run each test that takes the `seed` fixture with the seeds from 1 to this number",
     )
+    parser.addoption(
+        "--sample",
+        type=int,
+        metavar="N",
+        help="run a fixed sample of N of the selected tests, each from a different file",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -72,6 +79,26 @@ def pytest_configure(config: pytest.Config) -> None:
     # A shell has what it starts with `&` ignore interrupts, and so would each process of a test.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(trylast=True)  # after `-m` and `-k` have deselected tests
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Apply ``--sample``. The choice depends only on test ids, and omits the longest tests."""
+    count: int | None = config.getoption("--sample")
+    if count is None:
+        return
+    by_file: dict[Path, pytest.Item] = {}
+    for item in sorted(items, key=lambda item: (zlib.crc32(item.nodeid.encode()), item.nodeid)):
+        if time_limit(item) <= TIME_LIMIT:
+            by_file.setdefault(item.path, item)
+    chosen = {*[*by_file.values()][:count]}
+    config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
+    items[:] = [item for item in items if item in chosen]
+
+
+def time_limit(item: pytest.Item) -> float:
+    mark = item.get_closest_marker("time_limit")
+    return mark.args[0] if mark else TIME_LIMIT
 
 
 def pytest_collection_finish() -> None:
@@ -131,8 +158,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
         signal, "setitimer"
     ):
         return (yield)
-    mark = item.get_closest_marker("time_limit")
-    alarm = Alarm(mark.args[0] if mark else TIME_LIMIT)
+    alarm = Alarm(time_limit(item))
     if (
         isinstance(item, pytest.Function)
         and inspect.iscoroutinefunction(item.obj)

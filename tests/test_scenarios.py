@@ -233,9 +233,10 @@ def test_each_promise_can_be_refuted(promise: str) -> None:
         assert name in function_names().get(path, ()), f"{promise} rests on {test}, which is gone"
 
 
-def test_the_page_on_reliability_names_tests_that_exist() -> None:
-    page = (TESTS.parent / "docs" / "development.md").read_text(encoding="utf-8")
-    shown = re.findall(r"`(\S+\.py)::(\S+)`", page)
+def test_the_documentation_names_tests_that_exist() -> None:
+    pages = [TESTS.parent / "docs" / name for name in ("guarantees.md", "development.md")]
+    text = "".join(page.read_text(encoding="utf-8") for page in pages)
+    shown = re.findall(r"`(?:tests/)?([^\s`]+\.py)::([^\s`]+)`", text)
     assert len(shown) > 20
     assert [each for each in shown if each[1] not in function_names().get(each[0], ())] == []
 

@@ -25,7 +25,9 @@ def fsck(base: Path) -> Any:
     return json.loads(done.stdout)
 
 
-@pytest.mark.parametrize("kind", ["WalStorage", "FileStorage"])
+@pytest.mark.parametrize(
+    "kind", ["WalStorage", pytest.param("FileStorage", marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("commit", RELEASES)
 def test_a_cluster_continues(
     commit: str, kind: str, release: Callable[[str], Path], tmp_path: Path

@@ -55,7 +55,7 @@ async def work(cluster: RaftCluster[Any], clients: int = 3, rounds: int = 20) ->
             nursery.start_soon(call, number)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, 3))])
 async def test_a_good_program_passes_under_all_faults(seed: int) -> None:
     async with raft_cluster(Jobs, seed=seed) as cluster:
         async with cluster.faults():

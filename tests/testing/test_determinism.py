@@ -257,14 +257,15 @@ class Door(Replicated):
         return self.state
 
 
-def test_a_good_class_passes(capsys: pytest.CaptureFixture[str]) -> None:
-    check(Good)
+@pytest.mark.parametrize("examples", [40, pytest.param(200, marks=pytest.mark.slow)])
+def test_a_good_class_passes(capsys: pytest.CaptureFixture[str], examples: int) -> None:
+    check(Good, examples=examples)
     assert not capsys.readouterr().err
     check(Good, [("drop", {"key": "x", "also": (1, True), "notes": {}})])
     assert "no command has changed 'newest', 'rows': pass `commands`" in capsys.readouterr().err
-    check(Holds)
+    check(Holds, examples=examples)
     with warnings.catch_warnings(action="error"):
-        check(Door)
+        check(Door, examples=examples)
 
 
 def test_a_change_that_an_error_leaves_is_told() -> None:

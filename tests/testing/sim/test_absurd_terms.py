@@ -10,7 +10,7 @@ import pytest
 
 from trioraft._types import NodeId
 from trioraft.core import Message, _replica
-from trioraft.testing.sim._checkers import PropertyViolation
+from trioraft.testing import PropertyViolation
 from trioraft.testing.sim._schedule import Schedule
 from trioraft.testing.sim._simulator import Simulator
 

@@ -20,8 +20,27 @@ def _find(name: str) -> PropertyViolation:
     pytest.fail(f"{name} was not found within {PLANTS[name].within} seeds")
 
 
-@pytest.mark.time_limit(120)
-@pytest.mark.parametrize("name", [name for name, plant in PLANTS.items() if plant.within])
+RARE = {
+    "attachment-kept",
+    "configuration-not-rolled-back",
+    "former-replica-acknowledges",
+    "lease-from-acknowledgement",
+    "promise-forgotten-at-restart",
+    "second-change-while-one-is-pending",
+    "vote-forgotten-at-restart",
+    "waiters-by-index-only",
+}
+"""Bugs that take many seeds to find."""
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.slow] if name in RARE else [])
+        for name, plant in PLANTS.items()
+        if plant.within
+    ],
+)
 def test_a_planted_bug_is_found_and_replays(name: str) -> None:
     violation = _find(name)
     assert violation.seed is not None

@@ -9,15 +9,16 @@ import sys
 
 import pytest
 
-from trioraft.core import _fast_path as _steady
+from trioraft.core import _fast_path
 from trioraft.testing import FAULT_WEIGHTS, Schedule, Simulator, Trace, run_seed
 from trioraft.testing.sim._command import compare_ways, main
 from trioraft.testing.sim._faults import FAULTS
 
 
-def test_seeds_hold_every_property_and_do_enough() -> None:
+@pytest.mark.parametrize("seeds", [10, pytest.param(30, marks=pytest.mark.slow)])
+def test_seeds_hold_every_property_and_do_enough(seeds: int) -> None:
     """Most of them cut logs, and have followers that lag and clients that read."""
-    runs = [run_seed(seed) for seed in range(30)]
+    runs = [run_seed(seed) for seed in range(seeds)]
     for done in runs:
         assert done.faults >= 10
         assert done.operations >= 200
@@ -50,7 +51,7 @@ def _digest(hash_seed: str, seed: int) -> str:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("seed", [2, 11])
+@pytest.mark.parametrize("seed", [2, pytest.param(11, marks=pytest.mark.slow)])
 def test_a_seed_gives_the_same_trace_whatever_the_hash_seed_is(seed: int) -> None:
     assert _digest("1", seed) == _digest("4711", seed)
 
@@ -65,9 +66,10 @@ def test_equal_seeds_give_equal_traces_and_others_other_ones() -> None:
     assert digest(3) != digest(4)
 
 
-def test_the_short_way_through_the_core_comes_to_the_same() -> None:
+@pytest.mark.parametrize("seeds", [4, pytest.param(12, marks=pytest.mark.slow)])
+def test_the_fast_path_and_the_slow_path_are_equivalent(seeds: int) -> None:
     """The same messages, writes and answers at the same time, whichever way each turn takes."""
-    for seed in range(12):
+    for seed in range(seeds):
         compare_ways(seed, operations=60, duration=6000)
 
 
@@ -80,7 +82,7 @@ def test_entries_leave_memory_in_the_same_turn_either_way(seed: int) -> None:
 def test_the_command_tells_where_the_short_way_differs(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(_steady, "count_own_write", lambda *_: None)  # only slower
+    monkeypatch.setattr(_fast_path, "count_own_write", lambda *_: None)  # only slower
     assert main(["--seeds", "3", "--jobs", "1", "--operations", "60", "--compare"]) == 1
     printed = capsys.readouterr().out
     assert "VIOLATED equal ways: the long way leads to" in printed

@@ -10,8 +10,8 @@ import pytest
 
 from trioraft._types import GroupId, NodeId
 from trioraft.core import Configuration, Message
+from trioraft.testing import PropertyViolation
 from trioraft.testing.sim import _simulator
-from trioraft.testing.sim._checkers import PropertyViolation
 from trioraft.testing.sim._schedule import Schedule
 from trioraft.testing.sim._simulator import Simulator
 

@@ -30,6 +30,15 @@ def one_command(*statements: str) -> Program:
     return Program(0, schema, (Commands((tuple(map(Statement, statements)),), 1),))
 
 
+def test_a_few_programs_agree_with_plain_sqlite(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.CRITICAL, "trioraft")  # each failed command is logged
+    counts = Counts(Counter)
+    if failure := next(failures(SEEDS[:6], counts), None):
+        pytest.fail(str(failure.shrunk()), pytrace=False)
+    assert counts["statements"].total() > 200
+
+
+@pytest.mark.slow
 def test_replicas_agree_with_plain_sqlite(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL, "trioraft")  # each failed command is logged
     counts = Counts(Counter)
