@@ -207,7 +207,7 @@ async def test_reads_of_a_client_never_go_back(autojump_clock: object) -> None:
                 now = await tally.count_lately()
                 assert now >= before
                 before = now
-            assert {each.node_id for each in client._connections.values()} == {1, 2, 3}
+            assert {each.node_id for each in client._pool._connections.values()} == {1, 2, 3}
 
 
 async def test_the_errors_say_what_is_wrong(autojump_clock: object) -> None:

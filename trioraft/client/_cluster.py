@@ -7,22 +7,16 @@ to one group is in `_group`.
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
-from itertools import chain
 from typing import Any, Final, TypeVar
 
 import trio
 
 from .._errors import (
     ConfigError,
-    NotLeaderError,
-    OutcomeUnknownError,
-    RaftError,
-    TransportError,
     check_kind,
-    explain,
     repr_of,
 )
 from .._tasks import beside
@@ -30,15 +24,14 @@ from .._types import GroupId, Index
 from ..replicated import Replicated, calls_of, join_group, make_stub
 from ..sessions import LoopGuard
 from ..transport import MemoryNetwork, TcpTransportConfig, TlsConfig, parse_address
-from ._connection import Connection, connect_node
+from ._connection import connect_node
+from ._deprecated import DeprecatedClusterMembers
 from ._group import RemoteGroup, RemoteTail
+from ._pool import ConnectionPool
 
 T = TypeVar("T", bound=Replicated)
 
-_ASKED_AT_ONCE: Final = 8
-"""So many nodes are asked at once who leads a group."""
-
-_GOODBYE_TIMEOUT: Final = 0.5
+_END_SESSIONS_TIMEOUT: Final = 0.5
 """Seconds for which the end of a program waits until its groups have heard of it."""
 
 
@@ -101,13 +94,13 @@ async def connect(
         calls_max=calls_max,
         reach_timeout=min(2.0, config.connect_timeout),
     )
-    async with beside(cluster.run):
-        await cluster.begin()
+    async with beside(cluster._pool.run):
+        await cluster._pool.discover()
         yield cluster
-        await cluster.say_goodbye()
+        await cluster._end_sessions()
 
 
-class Cluster:
+class Cluster(DeprecatedClusterMembers):
     """The way to the replicated objects of a cluster. Made by `connect`. Any number of tasks may
     use it at once.
     """
@@ -121,18 +114,10 @@ class Cluster:
         calls_max: int,
         reach_timeout: float,
     ) -> None:
-        self.patience, self.calls_max = patience, calls_max
-        self.reach_timeout: Final = reach_timeout
-        """Seconds for which one node may take to say who leads a group."""
-        self._addresses, self._dial = addresses, dial
-        self._known: list[str] = []
-        self._connections: dict[str, Connection] = {}
-        self._dialling: dict[str, trio.Lock] = {}
+        self._pool = ConnectionPool(
+            addresses, dial, patience=patience, calls_max=calls_max, reach_timeout=reach_timeout
+        )
         self._objects: dict[tuple[GroupId, type[Replicated]], Replicated] = {}
-        self._nursery: trio.Nursery | None = None
-        self._is_running = trio.Event()
-
-    # --- what users call --------------------------------------------------------------------------
 
     def open(self, group_id: GroupId, kind: type[T]) -> T:
         """Return the object of a group, to call its commands and queries: ``await counter.add(5)``.
@@ -156,7 +141,7 @@ class Cluster:
         found = self._objects.get((group_id, kind))
         if found is None:
             found = self._objects[group_id, kind] = make_stub(kind)
-            join_group(found, RemoteGroup(self, group_id, found))
+            join_group(found, RemoteGroup(self._pool, group_id, found))
         return found  # type: ignore[return-value]  # it was made as `kind`
 
     async def create_group(self, name: str, kind: type[T], *, replicas: int = 3) -> T:
@@ -176,7 +161,7 @@ class Cluster:
         *Cancellation:* the group may exist, or come to exist; calling again returns it.
         """
         name_of_class = getattr(kind, "__name__", kind)
-        found = await self._ask_any("create-group", name, name_of_class, replicas)
+        found = await self._pool.call_any("create-group", name, name_of_class, replicas)
         return self.open(found["id"], kind)
 
     async def find_group(self, name: str, kind: type[T]) -> T:
@@ -188,22 +173,7 @@ class Cluster:
 
         *Cancellation:* nothing is left behind.
         """
-        return self.open((await self._ask_any("find-group", name))["id"], kind)
-
-    async def _ask_any(self, method: str, *arguments: Any) -> Any:
-        """Ask the first node that answers. To ask twice must do no harm."""
-        reasons = dict[str, RaftError]()
-        with trio.move_on_after(self.patience):
-            for address in chain.from_iterable(self.candidates(self._connections)):
-                try:
-                    connection = await self.connection(address)
-                    return await connection.call(method, *arguments)
-                except (TransportError, OutcomeUnknownError) as error:
-                    reasons[address] = error
-            raise _unreachable(reasons)
-        raise NotLeaderError(
-            None, f"the directory of groups has not answered within {self.patience:g} s"
-        )
+        return self.open((await self._pool.call_any("find-group", name))["id"], kind)
 
     def tail(self, group_id: GroupId, *, after: Index = 0) -> RemoteTail:
         """Follow everything that the group applies behind the entry `after`, in order:
@@ -213,92 +183,11 @@ class Cluster:
         keeps the last index that it has seen can go on from there later. If the group is begun anew
         meanwhile, there is a `Reset` to index 0.
         """
-        return RemoteTail(RemoteGroup(self, group_id, None), after)
+        return RemoteTail(RemoteGroup(self._pool, group_id, None), after)
 
-    # --- what groups call -------------------------------------------------------------------------
-
-    def start(self, task: Callable[[], Awaitable[None]]) -> None:
-        """Run a task in the background."""
-        if self._nursery is not None:
-            self._nursery.start_soon(task)
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether the block of `connect` has ended."""
-        return self._nursery is None
-
-    def candidates(self, first: Iterable[str]) -> Iterator[list[str]]:
-        """Yield the addresses of all known nodes, some at a time, and `first` before others."""
-        rest = [each for each in dict.fromkeys([*first, *self._addresses, *self._known]) if each]
-        while rest:
-            yield rest[:_ASKED_AT_ONCE]
-            del rest[:_ASKED_AT_ONCE]
-
-    async def connection(self, address: str) -> Connection:
-        """Return the connection to a node; open it if need be.
-
-        Raises:
-            TransportError, ConfigError: as `connect_node`.
-        """
-        found = self._connections.get(address)
-        if found is not None and not found.has_ended:
-            return found
-        async with self._dialling.setdefault(address, trio.Lock()):
-            found = self._connections.get(address)
-            if found is None or found.has_ended:
-                if self._nursery is None:
-                    raise TransportError("closed", None, "the block of `connect` has ended")
-                found = await self._nursery.start(self._keep, address)
-                self._connections[address] = found
-        return found
-
-    async def _keep(self, address: str, *, task_status: trio.TaskStatus[Connection]) -> None:
-        async with self._dial(address) as connection:
-            task_status.started(connection)
-            await connection.ended.wait()
-
-    # --- what `connect` calls ---------------------------------------------------------------------
-
-    async def run(self) -> None:
-        """Keep the connections until cancelled."""
-        try:
-            async with trio.open_nursery() as self._nursery:
-                self._is_running.set()
-                await trio.sleep_forever()
-        finally:
-            self._nursery = None
-
-    async def begin(self) -> None:
-        """Connect to the first node that answers, and learn the addresses of all."""
-        await self._is_running.wait()
-        reasons: dict[str, RaftError] = {}
-
-        async def reach(address: str) -> None:
-            try:
-                connection = await self.connection(address)
-                self._known = list((await connection.call("nodes")).values())
-            except RaftError as error:
-                reasons[address] = error
-            else:
-                nursery.cancel_scope.cancel()
-
-        async with trio.open_nursery() as nursery:
-            for address in self._addresses:
-                nursery.start_soon(reach, address)
-        if len(reasons) == len(self._addresses):
-            for error in reasons.values():
-                if not isinstance(error, TransportError):
-                    raise error
-            raise _unreachable(reasons)
-
-    async def say_goodbye(self) -> None:
+    async def _end_sessions(self) -> None:
         """Have the groups forget the sessions of this program."""
-        with trio.move_on_after(_GOODBYE_TIMEOUT):
+        with trio.move_on_after(_END_SESSIONS_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for each in self._objects.values():
                     nursery.start_soon(calls_of(each).end_session)
-
-
-def _unreachable(reasons: Mapping[str, RaftError]) -> TransportError:
-    text = "; ".join(explain(error) for error in reasons.values())
-    return TransportError("away", None, f"no node can be reached: {text}")

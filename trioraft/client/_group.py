@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 import attrs
 import trio
@@ -45,9 +45,7 @@ from ..replicated import Call, CallCodec, Replicated, calls_of
 from ..sessions import LoopGuard, Session, Waiter, encode_open
 from ..wire import RequestKind, encode_value
 from ._connection import Connection
-
-if TYPE_CHECKING:
-    from ._cluster import Cluster
+from ._pool import ConnectionPool
 
 T = TypeVar("T")
 logger = logging.getLogger("trioraft.client")
@@ -94,10 +92,10 @@ class Way:
 class RemoteGroup:
     """Implements `ObjectGroup` for one object of a client. Without an object, it finds members."""
 
-    def __init__(self, cluster: Cluster, group_id: GroupId, stub: Replicated | None) -> None:
+    def __init__(self, pool: ConnectionPool, group_id: GroupId, stub: Replicated | None) -> None:
         self.id: Final = group_id
         self.home: Final = LoopGuard()
-        self._cluster, self._stub = cluster, stub
+        self._pool, self._stub = pool, stub
         self._way: Way | None = None
         self._members: dict[NodeId, str] = {}
         self.key: GroupKey | None = None
@@ -131,8 +129,8 @@ class RemoteGroup:
             BusyError: too many calls wait.
             Exception: what `attempt` raises, if another attempt is of no use.
         """
-        cluster = self._cluster
-        if self._calls >= cluster.calls_max:
+        pool = self._pool
+        if self._calls >= pool.calls_max:
             await trio.sleep(_PAUSE_MIN)
             raise BusyError(
                 f"{self._calls} calls of group {self.id} have no answer yet, and calls_max allows"
@@ -148,7 +146,7 @@ class RemoteGroup:
                     return await attempt()
                 except _REFUSALS as error:
                     refusal = error
-                if cluster.has_ended:
+                if pool.has_ended:
                     raise refusal
                 now = trio.current_time()
                 waited = now - begun
@@ -157,7 +155,7 @@ class RemoteGroup:
                     missing_since = now
                 elif now >= missing_since + _TOLD_AFTER:
                     raise refusal
-                if waited >= cluster.patience:
+                if waited >= pool.patience:
                     text = f"group {self.id} has given no answer for {waited:.1f} s: {refusal}"
                     raise NotLeaderError(None, text) from refusal
                 self._tell_delay(waited, refusal)
@@ -282,7 +280,7 @@ class RemoteGroup:
                     self._way = await self._seek()
         elif begun >= self._look_at:
             self._look_at = begun + _LOOK_INTERVAL
-            self._cluster.start(self._look)
+            self._pool.start_soon(self._look)
         return self._way
 
     async def _look(self) -> None:
@@ -297,7 +295,7 @@ class RemoteGroup:
         """Ask the nodes that may have the group, and return the way to its leader."""
         self._look_at = trio.current_time() + _LOOK_INTERVAL
         reasons: dict[str, RaftError] = {}
-        for addresses in self._cluster.candidates(self._members.values()):
+        for addresses in self._pool.candidates(self._members.values()):
             found = await self._ask_nodes(addresses, reasons)
             if found is not None:
                 connection, about = found
@@ -321,7 +319,7 @@ class RemoteGroup:
         async def ask(address: str) -> None:
             nonlocal found, failure
             try:
-                connection = await self._cluster.connection(address)
+                connection = await self._pool.connection(address)
                 about = await connection.call("object", self.id)
             except _REFUSALS as error:
                 reasons[address] = error
@@ -343,7 +341,7 @@ class RemoteGroup:
                 found = connection, about
                 nursery.cancel_scope.cancel()
 
-        with trio.move_on_after(self._cluster.reach_timeout) as scope:
+        with trio.move_on_after(self._pool.reach_timeout) as scope:
             async with trio.open_nursery() as nursery:
                 for address in addresses:
                     nursery.start_soon(ask, address)
@@ -351,7 +349,7 @@ class RemoteGroup:
             raise failure
         if scope.cancelled_caught:
             for address in addresses:
-                text = f"{address} has not answered within {self._cluster.reach_timeout:g} s"
+                text = f"{address} has not answered within {self._pool.reach_timeout:g} s"
                 reasons.setdefault(address, TransportError("timeout", None, text))
         return found
 
@@ -361,9 +359,9 @@ class RemoteGroup:
         """
         address = about["members"].get(about["leader"], "")
         if about["leader"] != connection.node_id and address:
-            with trio.move_on_after(self._cluster.reach_timeout):
+            with trio.move_on_after(self._pool.reach_timeout):
                 try:
-                    leader = await self._cluster.connection(address)
+                    leader = await self._pool.connection(address)
                     about = await leader.call("object", self.id)
                     connection = leader
                 except RaftError as error:
@@ -372,7 +370,8 @@ class RemoteGroup:
         if key != self.key:  # the group was begun anew, and what was known of it is over
             self.key, self._seen, self._seen_before = key, 0, max(self._seen, self._seen_before)
             if self._stub is not None:
-                self._stub._trioraft.version = self._stub._trioraft.level = 0
+                calls = calls_of(self._stub)
+                calls.version = calls.level = 0
         self._check(about)
         self._members = about["members"]
         return Way(
@@ -403,9 +402,9 @@ class RemoteGroup:
         addresses = [address for address in way.members.values() if address]
         if not addresses:
             return way.connection
-        with trio.move_on_after(self._cluster.reach_timeout):
+        with trio.move_on_after(self._pool.reach_timeout):
             try:
-                return await self._cluster.connection(addresses[next(self._turns) % len(addresses)])
+                return await self._pool.connection(addresses[next(self._turns) % len(addresses)])
             except (TransportError, ConfigError):
                 pass  # it is away: the others can answer
         return way.connection

@@ -386,6 +386,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         return database.guard.is_local(error)
 
     def apply(self, command: Call, context: ApplyContext) -> bytes:
+        """:meta private:"""
         database = self._trioraft_database
         try:
             try:
@@ -474,6 +475,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
     # --- queries ----------------------------------------------------------------------------------
 
     def query_stored(self, query: Any) -> tuple[bytes, Index]:
+        """:meta private:"""
         return self._trioraft_query_stored(query, lambda _: None)
 
     def _trioraft_query_stored(
@@ -501,6 +503,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
     # --- the state --------------------------------------------------------------------------------
 
     def stored_index(self) -> Index:
+        """:meta private:"""
         _open(self)
         version = self._trioraft_database.version
         if version > self._trioraft_newest:
@@ -512,6 +515,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         return self._trioraft_database.applied
 
     def store_state(self, index: Index, sessions: Sequence[bytes], *, replace: bool) -> None:
+        """:meta private:"""
         self._trioraft_batch.clear()
         self._trioraft_database.guard.drop_errors()
         try:
@@ -521,12 +525,15 @@ class ReplicatedDatabase(Replicated, is_base=True):
             raise
 
     def stored_sessions(self) -> Iterable[bytes]:
+        """:meta private:"""
         return self._trioraft_database.stored_sessions()
 
     def save(self) -> Iterable[Any]:
+        """:meta private:"""
         return self._trioraft_database.view()
 
     def load(self, records: Iterator[Any]) -> None:
+        """:meta private:"""
         self._trioraft_database.receive(records)
 
     def digest(self) -> Digest | Callable[[], Digest] | None:

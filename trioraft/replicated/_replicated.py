@@ -154,6 +154,7 @@ class Replicated(StateMachine):
     __slots__ = ("_trioraft",)
 
     codec: ClassVar[Codec | None] = CallCodec()
+    """:meta private:"""
 
     # NB: a call asks again until it has an answer. It would begin a long query anew for ever.
     _trioraft_is_patient: ClassVar[bool] = True
@@ -329,6 +330,7 @@ class Replicated(StateMachine):
     # --- the state machine ------------------------------------------------------------------------
 
     def apply(self, command: Call, context: ApplyContext) -> bytes:
+        """:meta private:"""
         if command.name == UPGRADE:
             return _apply_upgrade(self, command, context)
         method = self._trioraft_methods.get(command.name)
@@ -338,6 +340,7 @@ class Replicated(StateMachine):
         return self._trioraft.run(body, command.arguments, context)
 
     def query(self, query: Any) -> bytes:
+        """:meta private:"""
         match query:
             case [str(name), dict(arguments)]:
                 method = self._trioraft_methods.get(name)
@@ -415,6 +418,7 @@ class Replicated(StateMachine):
         return False
 
     def snapshot(self) -> Iterable[Any]:
+        """:meta private:"""
         refuse_generator(self, "save")
         mark = [_SNAPSHOT_MARK, _SNAPSHOT_FORMAT, self._trioraft.version]
         if self._trioraft.quota is not None:
@@ -428,6 +432,7 @@ class Replicated(StateMachine):
         )
 
     def restore(self, records: Iterator[Any]) -> None:
+        """:meta private:"""
         match next(records, None):
             case [str(mark), int(form), int(version), *rest] if mark == _SNAPSHOT_MARK:
                 pass
