@@ -82,14 +82,8 @@ from ..replicated import (
     unpack as unpack,
     upgrade_to as upgrade_to,
 )
-from ._collections import (
-    Change as Change,
-    ChangesLostError as ChangesLostError,
-    Counter as Counter,
-    Map as Map,
-    Set as Set,
-    ShardedMap as ShardedMap,
-)
+from ._collections import Change as Change, ChangesLostError as ChangesLostError
+from ._counter import Counter as Counter
 from ._database import ReplicatedDatabase as ReplicatedDatabase, place_database as place_database
 from ._lock import (
     Election as Election,
@@ -98,4 +92,6 @@ from ._lock import (
     Lock as Lock,
     Semaphore as Semaphore,
 )
+from ._map import Map as Map, ShardedMap as ShardedMap
 from ._queue import Job as Job, Queue as Queue, QueueFullError as QueueFullError
+from ._set import Set as Set

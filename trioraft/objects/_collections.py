@@ -1,54 +1,24 @@
-"""`Map`: keys and values that expire and can be watched; `ShardedMap`: the same over many groups;
-`Set` and `Counter`, the smallest replicated objects. This is how a map works:
+"""Key checks and pagination for `Map`, `Set` and `Queue`, and the value types of `Map.watch`.
 
-**Versions** number the changes of a map from 1 on. Each key has the version of its last change. The
-last changes are kept in the state, so a watcher on any replica finds what follows the version that
-it has seen.
-
-**Time** is that of the log: each command brings the time that the leader gave it. A key has expired
-when a command with a later time was applied. So all replicas agree on it, and a read shows the
-state in which the last command left it. If nothing writes to the map, something must let the time
-go on. The readers and watchers do that: when a key is due by their own clock, they call the command
-`expire` before they look again.
-
-**Each command takes a bounded time.** It removes `EXPIRED_MAX` expired keys at most. The others are
-not shown, and stay in memory until later commands remove them.
+`Change` and `ChangesLostError` must stay in this module. If a command returns one, the logged
+result names its class with the module, and that text must be equal in all releases.
 """
 
 from __future__ import annotations
 
-import math
-from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
-from typing import Any, ClassVar, Final, Generic, NamedTuple, ParamSpec, Self, TypeVar
-from zlib import crc32
+from collections.abc import Callable
+from typing import Final, Generic, NamedTuple, TypeVar
 
-import trio
-
-from .._errors import ConfigError, NotAllowedError, RaftError, check_whole, repr_of
+from .._errors import ConfigError, RaftError, check_whole, repr_of
 from ..group import RaftGroup
 from ..replicated import (
     Replicated,
     SortedDict,
-    checked,
-    command,
-    limits_at,
     logical_size,
-    query,
-    weigh,
 )
-from ._quota import WithQuota, check_quota, check_room
 
-P = ParamSpec("P")
-T = TypeVar("T")
 V = TypeVar("V")
 
-EXPIRED_MAX: Final = 50
-"""Expired keys that a command removes."""
-CHANGES_MAX: Final = 4096
-CHANGES_BYTES_MAX: Final = 4 << 20
-"""About how many of the last changes are kept for watchers."""
 PAGE_MAX: Final = 1000
 """Keys or changes that a page may have, and that are looked at for one."""
 PAGE_BYTES: Final = 1 << 20
@@ -59,7 +29,7 @@ KEY_BYTES_MAX: Final = (8 << 20) - _ENVELOPE_BYTES
 """A page may hold a key twice, as an item and as the cursor, and must fit a default frame."""
 
 
-def _check_key_size(key: object) -> None:
+def check_key_size(key: object) -> None:
     if type(key) is str and len(key) > KEY_BYTES_MAX // 4 and logical_size(key) > KEY_BYTES_MAX:
         raise ConfigError(
             f"a key has up to {KEY_BYTES_MAX} bytes, and this one has {logical_size(key)}: use a"
@@ -83,272 +53,6 @@ class Change(NamedTuple, Generic[V]):
     """None: the key was deleted, or has expired."""
 
 
-class Map(WithQuota, Generic[V]):
-    """Values by key, ordered by key. Keys are texts, and values are plain values other than None.
-
-    .. code-block:: python
-
-        users: Map[dict[str, str]] = Map()
-        await manager.add_group(7, users, members={1, 2, 3})
-        await users.put("ada", {"name": "Ada"})
-        print(await users.get("ada"))
-
-    A key may expire: ``await sessions.put(token, user, ttl=3600)``. The clock of the leader's node
-    decides when. Each read after that moment shows the key no longer, as long as the reader's clock
-    is not behind.
-    """
-
-    declared_errors: ClassVar[tuple[type[Exception], ...]] = (ChangesLostError, ConfigError)
-    _trioraft_counted = ("_items",)
-
-    def __init__(self) -> None:
-        self._items: SortedDict[str, tuple[V, int, float]] = SortedDict()
-        """Value, version, and the time at which the key expires."""
-        self._due: SortedDict[str, str] = SortedDict()
-        """The keys that expire, by time and key."""
-        self._changes: SortedDict[int, tuple[str, V | None]] = SortedDict()
-        """Key and value by version."""
-        self._changes_bytes = 0
-        self._version = 0
-        self._time = 0.0
-        """The time of the last command."""
-
-    # --- commands ---------------------------------------------------------------------------------
-
-    @checked(key=_check_key_size)
-    @command
-    def put(self, key: str, value: V, ttl: float | None = None) -> int:
-        """Store a value, and return its version.
-
-        Args:
-            ttl: seconds after which the key expires. None: it does not expire.
-
-        Raises:
-            QuotaExceededError: the map would grow beyond its quota. The key stays as it was.
-        """
-        self._begin()
-        return self._store(key, value, ttl)
-
-    @checked(key=_check_key_size)
-    @command
-    def put_if(self, key: str, value: V, version: int, ttl: float | None = None) -> int | None:
-        """Store a value if the key still has this version, and return the new version. None: the
-        key has another version, and nothing was changed.
-
-        Args:
-            version: 0: store the value if there is no such key.
-            ttl: as for `put`.
-        """
-        self._begin()
-        if self._version_of(key) != version:
-            return None
-        return self._store(key, value, ttl)
-
-    @command
-    def delete(self, key: str, version: int | None = None) -> bool:
-        """Delete a key, and return whether there was one.
-
-        Args:
-            version: delete the key only if it still has this version.
-        """
-        self._begin()
-        found = self._version_of(key)
-        if not found or version not in {None, found}:
-            return False
-        self._remove(key)
-        return True
-
-    @command
-    def expire(self) -> float:
-        """Remove keys that have expired, and return the time of the log. There is usually no need
-        to call this: all commands do it, and readers and watchers call it when a key is due.
-        """
-        self._begin()
-        return self._time
-
-    def _begin(self) -> None:
-        """Let the time go on."""
-        self._time = self.context.time
-        for _ in range(EXPIRED_MAX):
-            first = self._due.first()
-            if first is None or self._items[first[1]][2] > self._time:
-                return
-            self._remove(first[1])
-
-    def _version_of(self, key: str) -> int:
-        """Return the version of a key; 0: there is no such key."""
-        check_key(key)
-        _, version, expires = self._items.get(key, (None, 0, math.inf))
-        return version if expires > self._time else 0
-
-    def _store(self, key: str, value: V, ttl: float | None) -> int:
-        check_key(key)
-        if value is None:
-            raise ConfigError("None is no value of a map: it stands for a key that is not there")
-        if ttl is not None and not 0 < ttl < math.inf:
-            raise ConfigError(f"ttl is a number of seconds above 0, not {repr_of(ttl)}")
-        expires = math.inf if ttl is None else self._time + ttl
-        check_room(self, self._items, key, (value, self._version, expires))
-        self._forget_time(key)
-        version = self._note(key, value)
-        self._items[key] = value, version, expires
-        if ttl is not None:
-            self._due[_place(expires, key)] = key
-        return version
-
-    def _remove(self, key: str) -> None:
-        self._forget_time(key)
-        del self._items[key]
-        self._note(key, None)
-
-    def _forget_time(self, key: str) -> None:
-        expires = self._items[key][2] if key in self._items else math.inf
-        if expires < math.inf:
-            del self._due[_place(expires, key)]
-
-    def _note(self, key: str, value: V | None) -> int:
-        """Count a change, keep it for watchers, and return its version."""
-        self._version += 1
-        self._changes[self._version] = key, value
-        is_deep = limits_at(self._trioraft.level).weighs_sorted_dicts
-        self._changes_bytes += weigh((key, value), is_deep)
-        while len(self._changes) > CHANGES_MAX or (
-            self._changes_bytes > CHANGES_BYTES_MAX and len(self._changes) > 1
-        ):
-            oldest = self._changes.popitem()[1]
-            # A change from a lower feature level may have been added with less weight.
-            self._changes_bytes = max(0, self._changes_bytes - weigh(oldest, is_deep))
-        return self._version
-
-    # --- reads ------------------------------------------------------------------------------------
-
-    async def get(self, key: str) -> V | None:
-        """Return the value of a key. None: there is no such key."""
-        found = await self.find(key)
-        return None if found is None else found[0]
-
-    async def find(self, key: str) -> tuple[V, int] | None:
-        """Return the value of a key, and its version. None: there is no such key."""
-        return await self._read(self._find, key)
-
-    async def scan(
-        self, prefix: str = "", after: str = "", limit: int = 100
-    ) -> tuple[list[tuple[str, V, int]], str | None]:
-        """Return a page of keys in their order, each with its value and version; and the key after
-        which the next page begins. None: this was the last page.
-
-        .. code-block:: python
-
-            after: str | None = ""
-            while after is not None:
-                page, after = await users.scan("admin/", after)
-
-        A page may have fewer keys than `limit`, or none, although others follow. Each page shows
-        one state of the map, and the next page a later one.
-
-        Args:
-            prefix: return only keys that begin with it.
-            limit: how many keys to return at most, from 1 to 1000.
-        """
-        return await self._read(self._scan, prefix, after, limit)
-
-    async def _read(
-        self, ask: Callable[P, Awaitable[tuple[T, float]]], *args: P.args, **kwargs: P.kwargs
-    ) -> T:
-        """Call a query that also tells when the first key that it shows expires. If that time has
-        come, let it expire, and ask again.
-        """
-        answer, expires = await ask(*args, **kwargs)
-        if expires <= self._trioraft.time():
-            with suppress(NotAllowedError):  # a client that may only read sees the last state
-                await self.expire()
-                answer, _ = await ask(*args, **kwargs)
-        return answer
-
-    @query
-    def _find(self, key: str) -> tuple[tuple[V, int] | None, float]:
-        if not self._version_of(key):
-            return None, math.inf
-        value, version, expires = self._items[key]
-        return (value, version), expires
-
-    @query
-    def _scan(
-        self, prefix: str, after: str, limit: int
-    ) -> tuple[tuple[list[tuple[str, V, int]], str | None], float]:
-        page, end = take_page(
-            self, self._items, prefix, after, limit, lambda item: item[2] > self._time
-        )
-        rows = [(key, value, version) for key, (value, version, _) in page]
-        return (rows, end), min((expires for _, (_, _, expires) in page), default=math.inf)
-
-    @query
-    def count(self) -> int:
-        """Return how many keys there are. Some that have just expired may be among them."""
-        return len(self._items)
-
-    @query
-    def version(self) -> int:
-        """Return the version of the last change. 0: nothing was changed yet."""
-        return self._version
-
-    # --- changes ----------------------------------------------------------------------------------
-
-    def watch(self, prefix: str = "", after: int | None = None) -> Watch[V]:
-        """Return the changes of the map, in their order and without end:
-        ``async for change in users.watch("admin/")``.
-
-        To follow the map from a known state on, read the version first, then the keys, and then
-        watch from that version. Changes between the two come again, which does no harm.
-
-        Args:
-            prefix: only changes of keys that begin with it.
-            after: begin with the change that follows this version. None: begin with the next
-                change.
-
-        Raises:
-            ChangesLostError: the changes after this version are no longer kept: the watcher was too
-                slow, or away for too long.
-            ConfigError: the map has never had this version.
-            RaftError: as for any query.
-        """
-        return Watch(self, prefix, after)
-
-    @query(level="stale")
-    def _changes_after(
-        self, version: int, prefix: str
-    ) -> tuple[list[tuple[int, str, V | None]], int, int, float]:
-        """Return a page of changes, the version up to which it goes, that of the last change, and
-        when the next key expires.
-        """
-        if version < self._version - len(self._changes):
-            oldest = self._version - len(self._changes) + 1
-            raise ChangesLostError(
-                f"the changes after version {version} are lost: the oldest one that is kept has"
-                f" version {oldest}. Read the map again, and watch it from the version that it had"
-                " before"
-            )
-        page: list[tuple[int, str, V | None]] = []
-        size, size_max = 0, _page_bytes_max(self)
-        for count, (number, (key, value)) in enumerate(self._changes.items_from(version + 1), 1):
-            if key.startswith(prefix):
-                size += logical_size((number, key, value))
-                if page and size > size_max:
-                    break
-                page.append((number, key, value))
-            version = number
-            if size >= PAGE_BYTES or count == PAGE_MAX:
-                break
-        due = self._due.first()
-        expires = math.inf if due is None else self._items[due[1]][2]
-        return page, version, self._version, expires
-
-
-def _place(expires: float, key: str) -> str:
-    """Return the place of a key among those that expire."""
-    return f"{expires:015.3f}{key}"
-
-
 def check_key(key: object) -> None:
     """Refuse what is no key of a replicated object.
 
@@ -359,7 +63,7 @@ def check_key(key: object) -> None:
         raise ConfigError(f"a key is a text, and not empty; this one is {repr_of(key)}")
 
 
-def _page_bytes_max(machine: Replicated) -> int:
+def page_bytes_max(machine: Replicated) -> int:
     """Return the size that a page of several items never exceeds, so that it fits into a frame."""
     group = machine._trioraft.group
     # A frame holds the largest entry of the group, and is never smaller than 1 MiB.
@@ -383,7 +87,7 @@ def take_page(
     """
     check_whole("limit", limit, 1, PAGE_MAX)
     page: list[tuple[str, V]] = []
-    size, size_max = 0, _page_bytes_max(machine)
+    size, size_max = 0, page_bytes_max(machine)
     for count, (key, value) in enumerate(items.items_from(max(prefix, after)), 1):
         if not key.startswith(prefix):
             break
@@ -399,233 +103,3 @@ def take_page(
         if len(page) == limit or size >= PAGE_BYTES or count > PAGE_MAX:
             return page, key
     return page, None
-
-
-class Watch(Generic[V]):
-    """The changes of a `Map`: an asynchronous iterator for one task."""
-
-    def __init__(self, watched: Map[V], prefix: str, after: int | None) -> None:
-        self._map, self._prefix, self._after = watched, prefix, after
-        self._ready: deque[tuple[int, str, V | None]] = deque()
-        self._has_begun = False
-        self._newest = 0
-        """The last change that a replica has shown."""
-        self._shown = 0
-        """The index up to which entries were waited for."""
-        self._expires = math.inf
-        self._ahead = 0.0
-        """How far the clock of this node is ahead of the log, as far as known."""
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Change[V]:
-        """Return the next change.
-
-        *Cancellation:* no change is lost: the next call returns it.
-        """
-        if self._after is None or not self._has_begun:
-            newest = await self._map.version()
-            if self._after is not None and self._after > newest:
-                text = f"the last change of the map has version {newest}"
-                raise ConfigError(f"{text}: it cannot be watched from version {self._after} on")
-            self._after, self._has_begun = newest if self._after is None else self._after, True
-        while not self._ready:
-            if self._after >= self._newest:
-                await self._wait()
-            answer = await self._map._changes_after(self._after, self._prefix)
-            page, self._after, self._newest, self._expires = answer
-            self._ready.extend(page)
-        return Change(*self._ready.popleft())
-
-    async def _wait(self) -> None:
-        """Wait until the map may have changed, or until a key is due."""
-        clock = self._map._trioraft
-        with trio.move_on_after(max(0, self._expires - clock.time() + self._ahead)) as scope:
-            self._shown = await self._map.wait_change(self._shown)
-        if scope.cancelled_caught:
-            try:
-                log_time = await self._map.expire()
-                self._ahead = clock.time() - log_time
-            except NotAllowedError:
-                self._ahead = math.inf  # a client that may only read leaves it to others
-            self._shown = await self._map.wait_change(self._shown)
-
-
-class ShardedMap(Generic[V]):
-    """One map over many groups, which commit side by side and have their leaders on different
-    nodes.
-
-    .. code-block:: python
-
-        shards: list[Map[int]] = [Map() for _ in range(16)]
-        for group_id, shard in enumerate(shards, 100):
-            await manager.add_group(group_id, shard, members={1, 2, 3})
-        store = ShardedMap(shards)
-
-    A client passes what it has opened: ``ShardedMap([cluster.open(100 + n, Map) for n in
-    range(16)])``.
-
-    **The number of shards is chosen once**, and so is their order: they decide where each key lies.
-    Leaders and replicas of the groups may move. Each shard has versions of its own, and there is no
-    order between changes of keys in different shards.
-    """
-
-    def __init__(self, shards: Sequence[Map[V]]) -> None:
-        if not shards:
-            raise ConfigError("a sharded map needs one shard or more")
-        self.shards: Final = tuple(shards)
-
-    def shard(self, key: str) -> Map[V]:
-        """Return the map that has this key, for all that `Map` can do."""
-        # NB: a checksum, because `hash` of a text differs from process to process.
-        given: object = key
-        if not isinstance(given, str):
-            check_key(given)
-        return self.shards[crc32(key.encode(errors="replace")) % len(self.shards)]
-
-    async def get(self, key: str) -> V | None:
-        """See `Map.get`."""
-        return await self.shard(key).get(key)
-
-    async def put(self, key: str, value: V, ttl: float | None = None) -> int:
-        """See `Map.put`."""
-        return await self.shard(key).put(key, value, ttl)
-
-    async def delete(self, key: str) -> bool:
-        """See `Map.delete`."""
-        return await self.shard(key).delete(key)
-
-    async def set_quota(self, bytes_max: int | None) -> None:
-        """Give each shard an equal share of `bytes_max`; see `Map.set_quota`. A write is rejected
-        when its own shard is full, even if others have room.
-
-        *Cancellation:* some shards may have the new limit, as after an error. Call again.
-        """
-        check_quota(bytes_max)
-        count = len(self.shards)
-        for number, shard in enumerate(self.shards):
-            await shard.set_quota(None if bytes_max is None else (bytes_max + number) // count)
-
-    async def quota(self) -> dict[str, Any]:
-        """Add up all shards; see `Map.quota`. If a shard has no limit, it is None."""
-        quotas = [await shard.quota() for shard in self.shards]
-        limits = [each["limit"] for each in quotas]
-        used = sum(each["used"] for each in quotas)
-        return {"used": used, "limit": None if None in limits else sum(limits)}
-
-    async def scan(
-        self, prefix: str = "", after: str = "", limit: int = 100
-    ) -> tuple[list[tuple[str, V, int]], str | None]:
-        """Return a page of the keys of all shards; see `Map.scan`."""
-        # One after the other, without a nursery: so this also runs on asyncio.
-        pages = [await shard.scan(prefix, after, limit) for shard in self.shards]
-        # Some shards may have more keys than they have shown. What is behind the first place where
-        # one of them stopped comes with the next page.
-        end = min((stop for _, stop in pages if stop is not None), default=None)
-        rows = sorted(row for page, _ in pages for row in page if end is None or row[0] <= end)
-        return (rows[:limit], rows[limit - 1][0]) if len(rows) > limit else (rows, end)
-
-
-# --- small ones -----------------------------------------------------------------------------------
-
-COUNT_MAX: Final = 2**63 - 1
-
-
-class Counter(Replicated):
-    """A whole number that many count with.
-
-    .. code-block:: python
-
-        visits = Counter()
-        await manager.add_group(8, visits, members={1, 2, 3})
-        print(await visits.add())
-    """
-
-    declared_errors: ClassVar[tuple[type[Exception], ...]] = (ConfigError,)
-
-    def __init__(self) -> None:
-        self._value = 0
-
-    @command
-    def add(self, amount: int = 1) -> int:
-        """Add to the value, and return the new one. A negative amount subtracts.
-
-        Raises:
-            ConfigError: the amount is no whole number, or the value would need more than 64 bits.
-                The value stays as it is.
-        """
-        if type(amount) is not int or not -COUNT_MAX <= self._value + amount <= COUNT_MAX:
-            raise ConfigError(f"cannot add {repr_of(amount)} to {self._value}")
-        self._value += amount
-        return self._value
-
-    @command
-    def reset(self) -> int:
-        """Begin at 0 again, and return the value that was reached."""
-        value, self._value = self._value, 0
-        return value
-
-    @query
-    def get(self) -> int:
-        """Return the value."""
-        return self._value
-
-
-class Set(WithQuota):
-    """Texts, each there once, in their order.
-
-    .. code-block:: python
-
-        online = Set()
-        await manager.add_group(9, online, members={1, 2, 3})
-        await online.add("ada")
-    """
-
-    declared_errors: ClassVar[tuple[type[Exception], ...]] = (ConfigError,)
-    _trioraft_counted = ("_items",)
-
-    def __init__(self) -> None:
-        self._items: SortedDict[str, None] = SortedDict()
-
-    @checked(item=_check_key_size)
-    @command
-    def add(self, item: str) -> bool:
-        """Add an item. Return False if it was there already.
-
-        Raises:
-            QuotaExceededError: the set would grow beyond its quota.
-        """
-        check_key(item)
-        check_room(self, self._items, item, None)
-        is_new = item not in self._items
-        self._items[item] = None
-        return is_new
-
-    @command
-    def discard(self, item: str) -> bool:
-        """Remove an item. Return False if it was not there."""
-        check_key(item)
-        is_there = item in self._items
-        if is_there:
-            del self._items[item]
-        return is_there
-
-    @query
-    def contains(self, item: str) -> bool:
-        """Return whether an item is there."""
-        check_key(item)
-        return item in self._items
-
-    @query
-    def count(self) -> int:
-        """Return how many items there are."""
-        return len(self._items)
-
-    @query
-    def scan(
-        self, prefix: str = "", after: str = "", limit: int = 100
-    ) -> tuple[list[str], str | None]:
-        """Return a page of items, and the item after which the next page begins: see `Map.scan`."""
-        page, end = take_page(self, self._items, prefix, after, limit)
-        return [item for item, _ in page], end

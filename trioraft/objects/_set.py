@@ -1,0 +1,78 @@
+"""`Set`: a replicated, sorted set of strings."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from .._errors import ConfigError
+from ..replicated import (
+    SortedDict,
+    checked,
+    command,
+    query,
+)
+from ._collections import (
+    check_key,
+    check_key_size,
+    take_page,
+)
+from ._quota import WithQuota, check_room
+
+
+class Set(WithQuota):
+    """Texts, each there once, in their order.
+
+    .. code-block:: python
+
+        online = Set()
+        await manager.add_group(9, online, members={1, 2, 3})
+        await online.add("ada")
+    """
+
+    declared_errors: ClassVar[tuple[type[Exception], ...]] = (ConfigError,)
+    _trioraft_counted = ("_items",)
+
+    def __init__(self) -> None:
+        self._items: SortedDict[str, None] = SortedDict()
+
+    @checked(item=check_key_size)
+    @command
+    def add(self, item: str) -> bool:
+        """Add an item. Return False if it was there already.
+
+        Raises:
+            QuotaExceededError: the set would grow beyond its quota.
+        """
+        check_key(item)
+        check_room(self, self._items, item, None)
+        is_new = item not in self._items
+        self._items[item] = None
+        return is_new
+
+    @command
+    def discard(self, item: str) -> bool:
+        """Remove an item. Return False if it was not there."""
+        check_key(item)
+        is_there = item in self._items
+        if is_there:
+            del self._items[item]
+        return is_there
+
+    @query
+    def contains(self, item: str) -> bool:
+        """Return whether an item is there."""
+        check_key(item)
+        return item in self._items
+
+    @query
+    def count(self) -> int:
+        """Return how many items there are."""
+        return len(self._items)
+
+    @query
+    def scan(
+        self, prefix: str = "", after: str = "", limit: int = 100
+    ) -> tuple[list[str], str | None]:
+        """Return a page of items, and the item after which the next page begins: see `Map.scan`."""
+        page, end = take_page(self, self._items, prefix, after, limit)
+        return [item for item, _ in page], end
