@@ -11,7 +11,6 @@ import os
 import signal
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 from inspect import iscoroutinefunction
 from typing import Final, TypeAlias
 
@@ -101,14 +100,36 @@ def _parser() -> argparse.ArgumentParser:
         epilog=_EXIT_CODES,
     )
     commands = parser.add_subparsers(required=True, metavar="COMMAND", dest="command")
-    _add_tools(commands)
-    _add_way_back(commands)
-    _add_node_commands(commands)
+    _add_status(commands)
+    _add_top(commands)
+    _add_groups(commands)
+    _add_members(commands)
+    _add_explain(commands)
+    _add_transfer(commands)
+    _add_change_members(commands)
+    _add_create_group(commands)
+    _add_resize_group(commands)
+    _add_delete_group(commands)
+    _add_plan_and_rebalance(commands)
+    _add_upgrade(commands)
+    _add_quota(commands)
+    _add_mark_ready(commands)
+    _add_snapshot(commands)
+    _add_forget(commands)
+    _add_inspect(commands)
+    _add_fsck(commands)
+    _add_recover(commands)
+    _add_backup(commands)
+    _add_restore(commands)
     _add_certificates(commands)
+    _add_completion(commands)
+    return parser
+
+
+def _add_completion(commands: _Commands) -> None:
     completion = commands.add_parser("completion", help="let a shell complete these commands")
     completion.add_argument("shell", choices=("bash", "zsh", "fish"))
     completion.set_defaults(run=_show_completion)
-    return parser
 
 
 def _show_completion(options: argparse.Namespace) -> int:
@@ -125,6 +146,7 @@ def _show_completion(options: argparse.Namespace) -> int:
 # --- arguments that several commands have ---------------------------------------------------------
 
 _INSECURE: Final = "plain text may go to another machine"
+_GROUP: Final = "the id of a group, or the name of a placed group"
 
 _Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 _Run: TypeAlias = Callable[[argparse.Namespace], int | Awaitable[int]]
@@ -136,22 +158,17 @@ def _add(
     run: _Run,
     text: str,
     *shared: argparse.ArgumentParser,
-    manual: str = "commands",
 ) -> argparse.ArgumentParser:
-    """Add a command.
-
-    Args:
-        manual: the page of the documentation that describes it.
-    """
+    """Add a command."""
     command = commands.add_parser(
         name,
         parents=shared,
         help=text,
         description=text,
-        epilog=f"docs/{manual}.md is the manual. {_EXIT_CODES}",
+        epilog=f"docs/cli.md is the manual. {_EXIT_CODES}",
     )
     command.add_argument(
-        "--json", action="store_true", help=f"print one JSON document; docs/{manual}.md has it"
+        "--json", action="store_true", help="print one JSON document; docs/cli.md has it"
     )
     command.set_defaults(run=run)
     return command
@@ -177,18 +194,42 @@ def _connection(*names: str) -> argparse.ArgumentParser:
     return parser
 
 
-# --- the commands ---------------------------------------------------------------------------------
+def _add_online(
+    commands: _Commands, name: str, run: _Run, text: str, *shared: argparse.ArgumentParser
+) -> argparse.ArgumentParser:
+    """Add a command that connects to a running node."""
+    connection = _connection("node", "cluster", "certificates")
+    connection.add_argument("--insecure", action="store_true", help=_INSECURE)
+    return _add(commands, name, run, text, *shared, connection)
 
 
-def _add_tools(commands: _Commands) -> None:
-    """Add the commands that look at directories."""
-    add = partial(_add, commands, manual="tools")
-    inspect = add("inspect", _inspect.run, "show what is in a node's directory")
+def _group_argument() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("group", type=int, metavar="GROUP", help="the id of a group")
+    return parser
+
+
+def _group_filter() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument(
+        "--group", type=int, metavar="ID", action="append", default=[], help="only this group"
+    )
+    return parser
+
+
+# --- offline commands -----------------------------------------------------------------------------
+
+
+def _add_inspect(commands: _Commands) -> None:
+    inspect = _add(commands, "inspect", _inspect.run, "show what is in a node's directory")
     inspect.add_argument("directory", metavar="DIR", type=path_text, help="a node's directory")
     inspect.add_argument(
         "--group", type=int, action=Once, metavar="ID", help="this group only, in detail"
     )
-    fsck = add("fsck", _fsck.run, "check every byte of directories, and that they agree")
+
+
+def _add_fsck(commands: _Commands) -> None:
+    fsck = _add(commands, "fsck", _fsck.run, "check every byte of directories, and that they agree")
     fsck.add_argument(
         "directories",
         metavar="DIR",
@@ -198,18 +239,16 @@ def _add_tools(commands: _Commands) -> None:
     )
 
 
-def _add_way_back(commands: _Commands) -> None:
-    """Add the commands for backups, and for lost majorities."""
-    add = partial(_add, commands, manual="recovery")
-    groups = argparse.ArgumentParser(add_help=False)
-    groups.add_argument(
-        "--group", type=int, metavar="ID", action="append", default=[], help="only this group"
-    )
-    recover = add(
+# --- backup and recovery --------------------------------------------------------------------------
+
+
+def _add_recover(commands: _Commands) -> None:
+    recover = _add(
+        commands,
         "recover",
         _recover.run,
         "go on with one node when a majority is lost for good",
-        groups,
+        _group_filter(),
         _connection("certificates"),
     )
     recover.add_argument(
@@ -251,14 +290,16 @@ def _add_way_back(commands: _Commands) -> None:
     recover.add_argument("--dry-run", action="store_true", help="show the plan, change nothing")
     recover.add_argument("--yes", action="store_true", help="do not ask")
 
+
+def _add_backup(commands: _Commands) -> None:
     connection = _connection("cluster", "certificates")
-    backup = add(
+    backup = _add(
+        commands,
         "backup",
         _backup.back_up_groups,
         "copy groups of a node to a file",
-        groups,
+        _group_filter(),
         connection,
-        manual="commands",
     )
     backup.add_argument("address", metavar="ADDRESS", help="HOST:PORT or unix:/PATH of a node")
     backup.add_argument("file", metavar="FILE", type=path, help="a new file")
@@ -270,8 +311,14 @@ def _add_way_back(commands: _Commands) -> None:
 
     backup.add_argument("--insecure", action="store_true", help=_INSECURE)
 
-    restore = add(
-        "restore", _backup.restore, "make the directories of a new cluster from a backup", groups
+
+def _add_restore(commands: _Commands) -> None:
+    restore = _add(
+        commands,
+        "restore",
+        _backup.restore,
+        "make the directories of a new cluster from a backup",
+        _group_filter(),
     )
     restore.add_argument(
         "file", metavar="FILE", type=path_text, help="what `trioraft backup` has made"
@@ -295,32 +342,70 @@ def _add_way_back(commands: _Commands) -> None:
     )
 
 
-def _add_node_commands(commands: _Commands) -> None:
-    """Add the commands that ask a running node."""
-    connection = _connection("node", "cluster", "certificates")
-    connection.add_argument("--insecure", action="store_true", help=_INSECURE)
-    group = argparse.ArgumentParser(add_help=False)
-    group.add_argument("group", type=int, metavar="GROUP", help="the id of a group")
+# --- commands for a running node ------------------------------------------------------------------
 
-    def add(
-        name: str, run: _Run, text: str, *more: argparse.ArgumentParser
-    ) -> argparse.ArgumentParser:
-        return _add(commands, name, run, text, *more, connection)
 
-    add("status", _node.show_status, "show how a running node is, the worst first")
-    top = add("top", _node.show_top, "the same, again and again, until Ctrl-C")
+def _add_status(commands: _Commands) -> None:
+    _add_online(
+        commands, "status", _node.show_status, "show how a running node is, the worst first"
+    )
+
+
+def _add_top(commands: _Commands) -> None:
+    top = _add_online(commands, "top", _node.show_top, "the same, again and again, until Ctrl-C")
     top.add_argument("--interval", type=seconds, default=2.0, metavar="SECONDS", help="2")
     top.add_argument("--times", type=count, metavar="N", help="end after so many")
-    groups = add("groups", _node.show_groups, "list its groups, those in trouble first")
+
+
+def _add_groups(commands: _Commands) -> None:
+    groups = _add_online(
+        commands, "groups", _node.show_groups, "list its groups, those in trouble first"
+    )
     groups.add_argument("--troubled", action="store_true", help="only those in trouble")
     groups.add_argument("--count", type=count, default=50, metavar="N", help="so many (50); 0: all")
-    add("members", _node.show_members, "show who is in a group, and who is behind", group)
-    add("explain", _node.explain, "say why a group cannot commit or answer", group)
-    transfer = add("transfer", _node.transfer, "hand over the leadership of a group", group)
+
+
+def _add_members(commands: _Commands) -> None:
+    _add_online(
+        commands,
+        "members",
+        _node.show_members,
+        "show who is in a group, and who is behind",
+        _group_argument(),
+    )
+
+
+def _add_explain(commands: _Commands) -> None:
+    _add_online(
+        commands,
+        "explain",
+        _node.explain,
+        "say why a group cannot commit or answer",
+        _group_argument(),
+    )
+
+
+def _add_transfer(commands: _Commands) -> None:
+    transfer = _add_online(
+        commands,
+        "transfer",
+        _node.transfer,
+        "hand over the leadership of a group",
+        _group_argument(),
+    )
     transfer.add_argument(
         "--to", type=int, action=Once, metavar="NODE", help="a voter; else the readiest one"
     )
-    change = add("change-members", _node.change_members, "change who is in a group", group)
+
+
+def _add_change_members(commands: _Commands) -> None:
+    change = _add_online(
+        commands,
+        "change-members",
+        _node.change_members,
+        "change who is in a group",
+        _group_argument(),
+    )
     change.add_argument(
         "--voters", type=node_ids, action=PerNode, metavar="1,2,4", help="all that shall vote"
     )
@@ -339,21 +424,37 @@ def _add_node_commands(commands: _Commands) -> None:
         metavar="4=HOST:PORT",
         help="where a new node is; may be repeated",
     )
-    create = add("create-group", _node.create_group, "have the cluster make a group")
+
+
+def _add_create_group(commands: _Commands) -> None:
+    create = _add_online(
+        commands, "create-group", _node.create_group, "have the cluster make a group"
+    )
     create.add_argument("name", metavar="NAME", help="a new one")
     create.add_argument("class_name", metavar="CLASS", help="the class of its objects")
     create.add_argument("--replicas", type=int, default=3, metavar="N", help="3")
-    resize = add("resize-group", _node.resize_group, "give such a group more members")
+
+
+def _add_resize_group(commands: _Commands) -> None:
+    resize = _add_online(
+        commands, "resize-group", _node.resize_group, "give such a group more members"
+    )
     resize.add_argument("name", metavar="NAME", help="its name")
     resize.add_argument("--replicas", type=int, required=True, metavar="N", help="how many")
+
+
+def _add_delete_group(commands: _Commands) -> None:
     text = "remove such a group everywhere, its last copy too"
-    delete = add("delete-group", _node.delete_group, text)
+    delete = _add_online(commands, "delete-group", _node.delete_group, text)
     delete.add_argument("name", metavar="NAME", help="its name")
     delete.add_argument("--yes", action="store_true", help="do not keep its data")
+
+
+def _add_plan_and_rebalance(commands: _Commands) -> None:
     text = "show which groups would be moved to other nodes, and why"
     for moving in (
-        add("plan", _node.show_moves, text),
-        add("rebalance", _node.show_moves, "move them"),
+        _add_online(commands, "plan", _node.show_moves, text),
+        _add_online(commands, "rebalance", _node.show_moves, "move them"),
     ):
         moving.add_argument(
             "--without",
@@ -363,9 +464,13 @@ def _add_node_commands(commands: _Commands) -> None:
             metavar="3",
             help="nodes that shall have none",
         )
-    text = "the id of a group, or the name of a placed group"
-    upgrade = add("upgrade", _objects.upgrade, "have groups use the newest version of their code")
-    upgrade.add_argument("name", metavar="NAME", nargs="?", help=text)
+
+
+def _add_upgrade(commands: _Commands) -> None:
+    upgrade = _add_online(
+        commands, "upgrade", _objects.upgrade, "have groups use the newest version of their code"
+    )
+    upgrade.add_argument("name", metavar="NAME", nargs="?", help=_GROUP)
     upgrade.add_argument("--all", action="store_true", help="all groups of the cluster")
     upgrade.add_argument(
         "--force", action="store_true", help="even if replicas with older code stop"
@@ -373,18 +478,48 @@ def _add_node_commands(commands: _Commands) -> None:
     upgrade.add_argument(
         "--timeout", type=seconds, default=600.0, metavar="SECONDS", help="for each group (600)"
     )
-    quota = add("quota", _objects.quota, "show or set the size limit of a group")
-    quota.add_argument("name", metavar="NAME", help=text)
+
+
+def _add_quota(commands: _Commands) -> None:
+    quota = _add_online(commands, "quota", _objects.quota, "show or set the size limit of a group")
+    quota.add_argument("name", metavar="NAME", help=_GROUP)
     quota.add_argument(
         "size", metavar="SIZE", nargs="?", type=_objects.parse_size, help="500MB, 2GiB, or none"
     )
-    add("mark-ready", _node.mark_ready, "let /health/ready pass although a group did not replay")
-    add("snapshot", _node.take_snapshot, "have the node take a snapshot of a group now", group)
+
+
+def _add_mark_ready(commands: _Commands) -> None:
+    _add_online(
+        commands,
+        "mark-ready",
+        _node.mark_ready,
+        "let /health/ready pass although a group did not replay",
+    )
+
+
+def _add_snapshot(commands: _Commands) -> None:
+    _add_online(
+        commands,
+        "snapshot",
+        _node.take_snapshot,
+        "have the node take a snapshot of a group now",
+        _group_argument(),
+    )
+
+
+def _add_forget(commands: _Commands) -> None:
     for forget in (
-        add("forget-node", _node.forget_node, "forget a node that is gone for good"),
-        add("forget-store", _node.forget_store, "let a node come back with an empty disk"),
+        _add_online(
+            commands, "forget-node", _node.forget_node, "forget a node that is gone for good"
+        ),
+        _add_online(
+            commands, "forget-store", _node.forget_store, "let a node come back with an empty disk"
+        ),
     ):
         forget.add_argument("forgotten", type=int, metavar="NODE", help="its id")
+
+
+# --- certificates ---------------------------------------------------------------------------------
 
 
 def _add_certificates(commands: _Commands) -> None:
@@ -393,22 +528,35 @@ def _add_certificates(commands: _Commands) -> None:
         "certificates", help="make and renew the certificates with which nodes know each other"
     )
     below = certificates.add_subparsers(required=True, metavar="COMMAND", dest="command")
+    _add_authority(below)
+    _add_node_certificate(below)
+    _add_client_certificate(below)
+    _add_renew(below)
 
-    def add(name: str, text: str, days: int = 365) -> argparse.ArgumentParser:
-        command = _add(below, name, _make_certificates, text, manual="tls")
-        command.add_argument(
-            "directory", type=path, metavar="DIR", help="the authority's directory"
-        )
-        command.add_argument(
-            "--days", type=int, default=days, help="how long it is good (default: %(default)s)"
-        )
-        return command
 
-    init = add("init", "make a private authority", days=_AUTHORITY_DAYS)
+def _add_certificate_command(
+    commands: _Commands, name: str, text: str, days: int = 365
+) -> argparse.ArgumentParser:
+    command = _add(commands, name, _make_certificates, text)
+    command.add_argument("directory", type=path, metavar="DIR", help="the authority's directory")
+    command.add_argument(
+        "--days", type=int, default=days, help="how long it is good (default: %(default)s)"
+    )
+    return command
+
+
+def _add_authority(commands: _Commands) -> None:
+    init = _add_certificate_command(
+        commands, "init", "make a private authority", days=_AUTHORITY_DAYS
+    )
     init.add_argument(
         "--cluster", required=True, metavar="NAME", help="the cluster id of the nodes"
     )
-    node = add("add-node", "make the certificate of a node")
+    init.add_argument("--force", action="store_true", help="replace files that are there")
+
+
+def _add_node_certificate(commands: _Commands) -> None:
+    node = _add_certificate_command(commands, "add-node", "make the certificate of a node")
     node.add_argument(
         "--node", required=True, type=int, action=Once, metavar="ID", help="the id of the node"
     )
@@ -418,15 +566,25 @@ def _add_certificates(commands: _Commands) -> None:
         default=[],
         help="a DNS name or address for other programs, such as browsers; may be repeated",
     )
-    client = add("add-client", "make the certificate of a program or person")
+    node.add_argument("--out", type=path, metavar="OUT", help="write there, and not below DIR")
+    node.add_argument("--force", action="store_true", help="replace files that are there")
+
+
+def _add_client_certificate(commands: _Commands) -> None:
+    client = _add_certificate_command(
+        commands, "add-client", "make the certificate of a program or person"
+    )
     client.add_argument(
         "--name", required=True, action=Once, help="letters, digits, '.', '_' and '-'"
     )
-    for each in (node, client):
-        each.add_argument("--out", type=path, metavar="OUT", help="write there, and not below DIR")
-    for each in (init, node, client):
-        each.add_argument("--force", action="store_true", help="replace files that are there")
-    renew = add("renew", "give certificates a later end; keys and names stay")
+    client.add_argument("--out", type=path, metavar="OUT", help="write there, and not below DIR")
+    client.add_argument("--force", action="store_true", help="replace files that are there")
+
+
+def _add_renew(commands: _Commands) -> None:
+    renew = _add_certificate_command(
+        commands, "renew", "give certificates a later end; keys and names stay"
+    )
     renew.add_argument(
         "paths",
         nargs="*",
