@@ -12,7 +12,7 @@ import trio
 
 import trioraft
 from tests.certificates import Mint
-from tests.process.kit import node
+from tests.real_node import node
 from trioraft import ConfigError, RpcServerConfig, StorageError, TlsConfig, TransportError
 from trioraft.objects import Counter
 

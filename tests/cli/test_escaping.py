@@ -12,7 +12,7 @@ import trio
 
 import trioraft
 from tests.cli.kit import run
-from tests.process.kit import node
+from tests.real_node import node
 from trioraft.cli._node import Screen
 from trioraft.cli._output import table, tell
 from trioraft.observe._escaping import LOGGERS
