@@ -20,7 +20,7 @@ from tests.cli.kit import run, state_of
 from trioraft import Replicated, StorageConfig, WalStorage, command, query
 from trioraft._errors import TransportError
 from trioraft.cli._backup import back_up
-from trioraft.cli._node import certificates_in
+from trioraft.cli._connect import certificates_in
 from trioraft.manager.admin._backup import send_backup
 from trioraft.objects import ReplicatedDatabase
 from trioraft.transport import Credentials

@@ -81,7 +81,8 @@ from ..wire import (
     decode_value,
     is_whole,
 )
-from ._node import connect, read_groups
+from ._connect import connect
+from ._node import read_groups
 from ._output import FOUND, WELL, RefusedError, complain, counted, position, progress, size, tell
 from ._recover import directories_of, make_nodes, node_of
 

@@ -37,7 +37,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from .._errors import ConfigError, checked_node
 from ..transport import PeerName
 from ..wire import check_cluster_id
-from ._node import FILES
+from ._connect import FILES
 from ._output import tell
 from ._pem import PemFile, check_replaceable, pem_of, read, write
 

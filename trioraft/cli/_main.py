@@ -36,6 +36,7 @@ from ._arguments import (
     path_text,
     seconds,
 )
+from ._connect import FILES, NODE
 from ._output import FOUND, UNREADABLE, WELL, complain, listed, progress
 
 _NOT_REACHED: Final = (
@@ -182,9 +183,9 @@ def _connection(*names: str) -> argparse.ArgumentParser:
     """
     parser = argparse.ArgumentParser(add_help=False)
     for name, default, metavar, text in (
-        ("node", _node.NODE, "ADDRESS", f"HOST:PORT or unix:/PATH of a node ({_node.NODE})"),
+        ("node", NODE, "ADDRESS", f"HOST:PORT or unix:/PATH of a node ({NODE})"),
         ("cluster", "", "ID", "the cluster; not needed on the machine of the node, or with TLS"),
-        ("certificates", None, "DIR", f"for TLS: the directory with your {listed(_node.FILES)}"),
+        ("certificates", None, "DIR", f"for TLS: the directory with your {listed(FILES)}"),
     ):
         if name in names:
             variable = f"TRIORAFT_{name.upper()}"

@@ -22,13 +22,12 @@ from argparse import Namespace
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import (
-    AbstractAsyncContextManager,
     AsyncExitStack,
     asynccontextmanager,
     suppress,
 )
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Final
 
 import trio
 
@@ -40,26 +39,12 @@ from .._errors import (
     name_nodes,
     printable,
 )
-from .._paths import absolute_path
 from .._tasks import beside
 from .._types import GroupId, NodeId
-from ..client import Connection, connect_node
-from ..transport import TcpTransportConfig, TlsConfig, check_distinct, parse_address
+from ..client import Connection
+from ..transport import check_distinct
+from ._connect import Report, connect
 from ._output import FOUND, NONE, WELL, complain, counted, listed, remark, say, size, table, tell
-
-NODE: Final = "127.0.0.1:5001"
-"""Where a node listens by default."""
-
-FILES: Final = ("certificate.pem", "key.pem", "authorities.pem")
-"""What the directory of each node and each client has, in the order of `TlsConfig`."""
-
-_PATIENCE: Final = 10.0
-"""How long the node that was named may take to answer."""
-
-_LEADER_SECONDS: Final = 3.0
-"""The same for other nodes: if the leader of a group does not answer, the node that was named has
-to do.
-"""
 
 _PAUSE: Final = 1.0
 """Seconds between two words about a change that takes long."""
@@ -67,41 +52,8 @@ _PAUSE: Final = 1.0
 _PAGE: Final = 100
 """So many groups are asked for at once."""
 
-Report: TypeAlias = dict[str, Any]
-
 
 # --- the connection -------------------------------------------------------------------------------
-
-
-def certificates_in(directory: str) -> TlsConfig:
-    """Return the certificate of a caller, with the files that `trioraft certificates` makes."""
-    found = absolute_path(directory, "--certificates")
-    return TlsConfig(*(found / name for name in FILES))
-
-
-def connect(
-    options: Namespace, address: str | None = None, *, node_id: NodeId = 0
-) -> AbstractAsyncContextManager[Connection]:
-    """Connect to the node that the options name, or to another one of its cluster.
-
-    Raises:
-        ConfigError: plain text would go to another machine.
-    """
-    address = address or str(getattr(options, "node", ""))  # `backup` has no such option
-    tls = None
-    if options.certificates:
-        tls = certificates_in(options.certificates)
-    elif not (options.insecure or parse_address(address).is_loopback):
-        raise ConfigError(
-            f"{address} is on another machine, and plain text protects nothing: name the directory"
-            " with your certificates by --certificates, or accept that by --insecure"
-        )
-    config = TcpTransportConfig(
-        connect_timeout=_LEADER_SECONDS if node_id else _PATIENCE, insecure=options.insecure
-    )
-    return connect_node(
-        address, cluster_id=options.cluster, node_id=node_id, tls=tls, config=config
-    )
 
 
 @asynccontextmanager

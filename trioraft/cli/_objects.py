@@ -9,18 +9,16 @@ from __future__ import annotations
 import argparse
 import re
 from argparse import Namespace
-from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from decimal import Decimal
-from typing import Final, NamedTuple
+from typing import Final
 
 import trio
 
-from .._errors import ConfigError, GroupNotFoundError, RaftError, TransportError
+from .._errors import ConfigError, RaftError, TransportError
 from .._types import GroupId, NodeId
-from ..client import Connection
 from ..manager import DIRECTORY
-from ._node import Report, connect, read_groups
+from ._connect import FoundGroup, Nodes, Report, find_group, open_nodes
+from ._node import read_groups
 from ._output import FOUND, WELL, RefusedError, complain, counted, nodes, say, size, tell
 
 _UNITS: Final = {
@@ -33,92 +31,17 @@ _UNITS: Final = {
 NO_QUOTA: Final = "none"
 
 
-class _Group(NamedTuple):
-    id: GroupId
-    label: str
-    nodes: list[NodeId]
-    """Nodes that have a replica."""
-
-
-class _Nodes:
-    """The connections of one command, each opened when it is first needed."""
-
-    def __init__(
-        self, options: Namespace, stack: AsyncExitStack, first: Connection, known: dict[NodeId, str]
-    ) -> None:
-        self._options, self._stack = options, stack
-        self.first: Final = first
-        self.addresses: Final = known
-        self._opened: dict[NodeId, Connection | TransportError] = {first.node_id: first}
-
-    async def any_of(self, node_ids: Iterable[NodeId]) -> Connection:
-        """Return a connection to one of these nodes.
-
-        Raises:
-            TransportError: none can be reached. A node is dialed only once.
-        """
-        failure = TransportError("away", None, "no member of the group has a known address")
-        for node_id in sorted(node_ids, key=lambda each: each != self.first.node_id):
-            if node_id not in self._opened and node_id in self.addresses:
-                try:
-                    opening = connect(self._options, self.addresses[node_id], node_id=node_id)
-                    self._opened[node_id] = await self._stack.enter_async_context(opening)
-                except TransportError as error:
-                    self._opened[node_id] = error
-            found = self._opened.get(node_id, failure)
-            if not isinstance(found, TransportError):
-                return found
-            failure = found
-        raise failure
-
-
-@asynccontextmanager
-async def _open_nodes(options: Namespace) -> AsyncIterator[_Nodes]:
-    async with AsyncExitStack() as stack:
-        first = await stack.enter_async_context(connect(options))
-        yield _Nodes(options, stack, first, await first.call("nodes"))
-
-
-async def _find(cluster: _Nodes, name: str) -> _Group:
-    """Return the group that a user has named.
-
-    Raises:
-        GroupNotFoundError, ConfigError: there is none, or the name fits two groups.
-    """
-    first, number = cluster.first, name.removeprefix("id:")
-    if not (number.isascii() and number.isdecimal()):
-        return _placed(await first.call("find-group", name))
-    placed = None
-    if number == name:
-        with suppress(ConfigError, GroupNotFoundError):  # no placement, or no such name
-            placed = _placed(await first.call("find-group", name))
-    try:
-        await first.call("group", int(number))
-    except GroupNotFoundError:
-        if placed is None:
-            raise
-        return placed
-    if placed is not None and placed.id != int(number):
-        raise ConfigError(
-            f"{name} is the id of one group and the name of another: write id:{name} or"
-            f" id:{placed.id}"
-        )
-    return _Group(int(number), number, [first.node_id])
-
-
-def _placed(row: Report) -> _Group:
-    return _Group(row["id"], row["name"], row["nodes"])
-
-
 # --- upgrade --------------------------------------------------------------------------------------
 
 
 async def upgrade(options: Namespace) -> int:
     if options.all == (options.name is not None):
         raise ConfigError("name one group, or pass --all")
-    async with _open_nodes(options) as cluster:
+    async with open_nodes(options) as cluster:
         groups, missed = (
-            await _find_all(cluster) if options.all else ([await _find(cluster, options.name)], [])
+            await _find_all(cluster)
+            if options.all
+            else ([await find_group(cluster, options.name)], [])
         )
         rows = list[Report]()
         for number, group in enumerate(groups, 1):
@@ -134,9 +57,9 @@ async def upgrade(options: Namespace) -> int:
     return tell(options, document, lines, FOUND if failed or missed else WELL)
 
 
-async def _find_all(cluster: _Nodes) -> tuple[list[_Group], list[NodeId]]:
+async def _find_all(cluster: Nodes) -> tuple[list[FoundGroup], list[NodeId]]:
     """Return the groups of all nodes, and the nodes that could not be asked."""
-    groups, missed = dict[GroupId, _Group](), list[NodeId]()
+    groups, missed = dict[GroupId, FoundGroup](), list[NodeId]()
     for node_id in sorted({*cluster.addresses, cluster.first.node_id}):
         try:
             rows = await read_groups(await cluster.any_of([node_id]))
@@ -145,13 +68,13 @@ async def _find_all(cluster: _Nodes) -> tuple[list[_Group], list[NodeId]]:
             missed.append(node_id)
             continue
         for row in rows:
-            group = _Group(row["group"], row.get("name", str(row["group"])), [])
+            group = FoundGroup(row["group"], row.get("name", str(row["group"])), [])
             groups.setdefault(group.id, group).nodes.append(node_id)
     groups.pop(DIRECTORY, None)  # its version belongs to the library
     return [groups[group_id] for group_id in sorted(groups)], missed
 
 
-async def _try_upgrade(cluster: _Nodes, group: _Group, options: Namespace) -> Report:
+async def _try_upgrade(cluster: Nodes, group: FoundGroup, options: Namespace) -> Report:
     """Upgrade one group. A failure is a result, so that it does not hold up the other groups."""
     row: Report = {"group": group.id, "before": None, "after": None, "error": None}
     try:
@@ -223,8 +146,8 @@ def parse_size(text: str) -> int | str:
 
 
 async def quota(options: Namespace) -> int:
-    async with _open_nodes(options) as cluster:
-        group = await _find(cluster, options.name)
+    async with open_nodes(options) as cluster:
+        group = await find_group(cluster, options.name)
         connection = await cluster.any_of(group.nodes)
         if options.size is not None:
             limit = None if options.size == NO_QUOTA else options.size

@@ -55,8 +55,8 @@ from ..storage import (
     make_directories,
 )
 from ..transport import TcpTransportConfig, TlsConfig, check_distinct
+from ._connect import certificates_in
 from ._fsck import compare, present_members
-from ._node import certificates_in
 from ._output import FOUND, WELL, RefusedError, counted, nodes, position, progress, say, tell
 
 ASK_SECONDS: Final = 3.0

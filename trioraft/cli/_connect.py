@@ -1,0 +1,138 @@
+"""Connects commands to running nodes, and resolves the groups that users name."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from .._errors import ConfigError, GroupNotFoundError, TransportError
+from .._paths import absolute_path
+from .._types import GroupId, NodeId
+from ..client import Connection, connect_node
+from ..transport import TcpTransportConfig, TlsConfig, parse_address
+
+NODE: Final = "127.0.0.1:5001"
+"""Where a node listens by default."""
+
+FILES: Final = ("certificate.pem", "key.pem", "authorities.pem")
+"""What the directory of each node and each client has, in the order of `TlsConfig`."""
+
+_PATIENCE: Final = 10.0
+"""How long the node that was named may take to answer."""
+
+_LEADER_SECONDS: Final = 3.0
+"""The same for other nodes: if the leader of a group does not answer, the node that was named has
+to do.
+"""
+
+Report: TypeAlias = dict[str, Any]
+
+
+def certificates_in(directory: str) -> TlsConfig:
+    """Return the certificate of a caller, with the files that `trioraft certificates` makes."""
+    found = absolute_path(directory, "--certificates")
+    return TlsConfig(*(found / name for name in FILES))
+
+
+def connect(
+    options: Namespace, address: str | None = None, *, node_id: NodeId = 0
+) -> AbstractAsyncContextManager[Connection]:
+    """Connect to the node that the options name, or to another one of its cluster.
+
+    Raises:
+        ConfigError: plain text would go to another machine.
+    """
+    address = address or str(getattr(options, "node", ""))  # `backup` has no such option
+    tls = None
+    if options.certificates:
+        tls = certificates_in(options.certificates)
+    elif not (options.insecure or parse_address(address).is_loopback):
+        raise ConfigError(
+            f"{address} is on another machine, and plain text protects nothing: name the directory"
+            " with your certificates by --certificates, or accept that by --insecure"
+        )
+    config = TcpTransportConfig(
+        connect_timeout=_LEADER_SECONDS if node_id else _PATIENCE, insecure=options.insecure
+    )
+    return connect_node(
+        address, cluster_id=options.cluster, node_id=node_id, tls=tls, config=config
+    )
+
+
+class FoundGroup(NamedTuple):
+    id: GroupId
+    label: str
+    nodes: list[NodeId]
+    """Nodes that have a replica."""
+
+
+class Nodes:
+    """The connections of one command, each opened when it is first needed."""
+
+    def __init__(
+        self, options: Namespace, stack: AsyncExitStack, first: Connection, known: dict[NodeId, str]
+    ) -> None:
+        self._options, self._stack = options, stack
+        self.first: Final = first
+        self.addresses: Final = known
+        self._opened: dict[NodeId, Connection | TransportError] = {first.node_id: first}
+
+    async def any_of(self, node_ids: Iterable[NodeId]) -> Connection:
+        """Return a connection to one of these nodes.
+
+        Raises:
+            TransportError: none can be reached. A node is dialed only once.
+        """
+        failure = TransportError("away", None, "no member of the group has a known address")
+        for node_id in sorted(node_ids, key=lambda each: each != self.first.node_id):
+            if node_id not in self._opened and node_id in self.addresses:
+                try:
+                    opening = connect(self._options, self.addresses[node_id], node_id=node_id)
+                    self._opened[node_id] = await self._stack.enter_async_context(opening)
+                except TransportError as error:
+                    self._opened[node_id] = error
+            found = self._opened.get(node_id, failure)
+            if not isinstance(found, TransportError):
+                return found
+            failure = found
+        raise failure
+
+
+@asynccontextmanager
+async def open_nodes(options: Namespace) -> AsyncIterator[Nodes]:
+    async with AsyncExitStack() as stack:
+        first = await stack.enter_async_context(connect(options))
+        yield Nodes(options, stack, first, await first.call("nodes"))
+
+
+async def find_group(cluster: Nodes, name: str) -> FoundGroup:
+    """Return the group that a user has named.
+
+    Raises:
+        GroupNotFoundError, ConfigError: there is none, or the name fits two groups.
+    """
+    first, number = cluster.first, name.removeprefix("id:")
+    if not (number.isascii() and number.isdecimal()):
+        return _placed(await first.call("find-group", name))
+    placed = None
+    if number == name:
+        with suppress(ConfigError, GroupNotFoundError):  # no placement, or no such name
+            placed = _placed(await first.call("find-group", name))
+    try:
+        await first.call("group", int(number))
+    except GroupNotFoundError:
+        if placed is None:
+            raise
+        return placed
+    if placed is not None and placed.id != int(number):
+        raise ConfigError(
+            f"{name} is the id of one group and the name of another: write id:{name} or"
+            f" id:{placed.id}"
+        )
+    return FoundGroup(int(number), number, [first.node_id])
+
+
+def _placed(row: Report) -> FoundGroup:
+    return FoundGroup(row["id"], row["name"], row["nodes"])
