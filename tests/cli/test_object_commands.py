@@ -96,6 +96,27 @@ async def test_a_quota_is_set_shown_and_removed(tmp_path):
             assert (await cli(tmp_path, "upgrade")).code == 2
 
 
+async def test_commands_accept_the_name_of_a_group_that_is_on_another_node(tmp_path):
+    with trio.fail_after(100):
+        async with AsyncExitStack() as stack:
+            one, *_ = [await stack.enter_async_context(node(tmp_path, n, 1)) for n in (1, 2, 3)]
+            group = await one.create_group("users", Map, replicas=1)
+            [host] = group.nodes
+            other = "--node", f"unix:{tmp_path}/{host % 3 + 1}.sock"
+
+            async def ask(*words):
+                return await trio.to_thread.run_sync(run, *words, "--json", *other)
+
+            assert (await ask("quota", "users", "1MB")).code == 0
+            members = (await ask("members", "users")).document
+            assert (members["group"], members["voters"]) == (group.id, [host])
+            assert (await ask("explain", "users")).document["group"] == group.id
+            assert (await ask("snapshot", "users")).document["node"] == host
+            assert (await ask("members", "id:2")).document["group"] == 2
+            unknown = await ask("members", "nobody")
+            assert (unknown.code, "'nobody'" in unknown.err) == (2, True)
+
+
 @pytest.mark.parametrize(
     ("text", "expected"), [("512", 512), ("1.5GiB", 3 << 29), ("2 MB", 2_000_000), ("None", "none")]
 )

@@ -42,6 +42,13 @@ def seconds(text: str) -> float:
     raise argparse.ArgumentTypeError(f"{text!r} is no time from 0 to 86400 seconds")
 
 
+def id_or_name(text: str) -> int | str:
+    """Parse a group. A number is always an id."""
+    with suppress(ValueError):
+        return int(text)
+    return text
+
+
 def node_ids(text: str) -> list[NodeId]:
     """Read ``1,2,4``. An empty text names none."""
     try:

@@ -136,3 +136,18 @@ async def find_group(cluster: Nodes, name: str) -> FoundGroup:
 
 def _placed(row: Report) -> FoundGroup:
     return FoundGroup(row["id"], row["name"], row["nodes"])
+
+
+@asynccontextmanager
+async def at_member(options: Namespace) -> AsyncIterator[tuple[Connection, GroupId]]:
+    """Connect to a node that hosts `options.group`, and yield the connection and the group id.
+
+    An id is not looked up in the group directory, so it also works while that has no leader.
+    """
+    if isinstance(options.group, int):
+        async with connect(options) as connection:
+            yield connection, options.group
+    else:
+        async with open_nodes(options) as cluster:
+            group = await find_group(cluster, options.group)
+            yield await cluster.any_of(group.nodes), group.id

@@ -29,6 +29,7 @@ from ._arguments import (
     Once,
     PerNode,
     count,
+    id_or_name,
     new_directories,
     node_ids,
     pairs,
@@ -206,7 +207,7 @@ def _add_online(
 
 def _group_argument() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(add_help=False)
-    parser.add_argument("group", type=int, metavar="GROUP", help="the id of a group")
+    parser.add_argument("group", type=id_or_name, metavar="GROUP", help=_GROUP)
     return parser
 
 

@@ -43,7 +43,7 @@ from .._tasks import beside
 from .._types import GroupId, NodeId
 from ..client import Connection
 from ..transport import check_distinct
-from ._connect import Report, connect
+from ._connect import Report, at_member, connect
 from ._output import FOUND, NONE, WELL, complain, counted, listed, remark, say, size, table, tell
 
 _PAUSE: Final = 1.0
@@ -64,8 +64,8 @@ async def _at_leader(
     block gets the connection, and the report about the group.
     """
     async with AsyncExitStack() as stack:
-        connection = await stack.enter_async_context(connect(options))
-        report = await connection.call("group", options.group)
+        connection, group_id = await stack.enter_async_context(at_member(options))
+        report = await connection.call("group", group_id)
         leader = report["leader"]
         # Only the node itself knows why its replica has stopped.
         has_stopped = (report["trouble"] or {}).get("kind") == "stopped"
@@ -75,7 +75,7 @@ async def _at_leader(
                 address = next((node["address"] for node in nodes if node["node"] == leader), None)
                 there = connect(options, address, node_id=leader)
                 other = await stack.enter_async_context(there)
-                report = await other.call("group", options.group)
+                report = await other.call("group", group_id)
                 connection = other
         yield connection, report
 
@@ -319,7 +319,7 @@ async def show_members(options: Namespace) -> int:
         node_id = connection.node_id
         if report.get("version_in_use"):
             with suppress(RaftError):  # then the announced versions have to do
-                asked = (await connection.call("code-versions", options.group))["members"]
+                asked = (await connection.call("code-versions", report["group"]))["members"]
                 for member in report["members"]:
                     member["code_version"] = asked.get(member["node"])
     return tell(options, {"node": node_id, **report}, member_lines(report, node_id))
@@ -388,7 +388,7 @@ def _behind(last: int, index: int | None, at_most: str = "") -> str:
 async def explain(options: Namespace) -> int:
     async with _at_leader(options, is_explaining=True) as (_, report):
         trouble = report["trouble"]
-    document = {"group": options.group, "trouble": trouble}
+    document = {"group": report["group"], "trouble": trouble}
     return tell(options, document, [explain_text(report)], FOUND if trouble else WELL)
 
 
@@ -403,12 +403,12 @@ def explain_text(report: Report) -> str:
 
 async def transfer(options: Namespace) -> int:
     async with (
-        connect(options) as connection,
-        beside(partial(_tell_progress, connection, options.group, transfer_text)),
+        at_member(options) as (connection, group_id),
+        beside(partial(_tell_progress, connection, group_id, transfer_text)),
     ):
-        leader = await connection.call("transfer", options.group, options.to)
+        leader = await connection.call("transfer", group_id, options.to)
     text = f"node {leader} leads group {options.group} now"
-    return tell(options, {"group": options.group, "leader": leader}, [text])
+    return tell(options, {"group": group_id, "leader": leader}, [text])
 
 
 def transfer_text(report: Report) -> str:
@@ -423,15 +423,16 @@ async def change_members(options: Namespace) -> int:
     if voters is None and learners is None:
         raise ConfigError("name who shall be in the group, by --voters, --learners, or both")
     check_distinct(dict(options.add), "--add")
-    async with _at_leader(options) as (connection, _):
+    async with _at_leader(options) as (connection, report):
+        group_id = report["group"]
         describe = partial(change_text, voters=voters or ())
-        async with beside(partial(_tell_progress, connection, options.group, describe)):
+        async with beside(partial(_tell_progress, connection, group_id, describe)):
             members = await connection.call(
-                "change-members", options.group, voters, learners, dict(options.add)
+                "change-members", group_id, voters, learners, dict(options.add)
             )
     more = f" and learners {listed(members['learners'])}" if members["learners"] else ""
     text = f"group {options.group} has voters {listed(members['voters'])}{more} now"
-    return tell(options, {"group": options.group, **members}, [text])
+    return tell(options, {"group": group_id, **members}, [text])
 
 
 def change_text(report: Report, voters: Sequence[NodeId]) -> str:
@@ -474,10 +475,10 @@ async def mark_ready(options: Namespace) -> int:
 
 
 async def take_snapshot(options: Namespace) -> int:
-    async with connect(options) as connection:
-        index, term = await connection.call("snapshot", options.group)
+    async with at_member(options) as (connection, group_id):
+        index, term = await connection.call("snapshot", group_id)
         node_id = connection.node_id
-    document = {"group": options.group, "node": node_id, "index": index, "term": term}
+    document = {"group": group_id, "node": node_id, "index": index, "term": term}
     text = f"node {node_id} has a snapshot of group {options.group} up to {index}@{term}"
     return tell(options, document, [text])
 
