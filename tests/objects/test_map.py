@@ -17,7 +17,7 @@ from trioraft import (
     NotAllowedError,
     open_manager,
 )
-from trioraft.objects import Change, ChangesLostError, Map, ShardedMap, _collections as map_module
+from trioraft.objects import Change, ChangesLostError, Map, ShardedMap, _map as map_module
 
 
 async def changes_of(watched: Map[Any], **options: Any) -> list[Change[Any]]:
