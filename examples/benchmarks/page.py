@@ -84,8 +84,8 @@ def draw_writes(result: dict[str, Any]) -> str:
             Bar(system, loads["per_second"] / most, f"{loads['per_second']:,.0f}")
             for system, loads in found
         ]
-        panels.append((f"{load}: writes a second", bars))
-    return _draw("Writes a second", panels)
+        panels.append((f"{load}: writes per second", bars))
+    return _draw("Writes per second", panels)
 
 
 def draw_latency(result: dict[str, Any]) -> str:
@@ -99,8 +99,8 @@ def draw_latency(result: dict[str, Any]) -> str:
         )
         for system, loads in _with_load(result, "1 in sequence")
     ]
-    title = "1 in sequence: time of a write, median to 99th percentile (logarithmic)"
-    return _draw("Time of a write", [(title, bars)])
+    title = "1 in sequence: write latency, p50 to p99 (log scale)"
+    return _draw("Write latency", [(title, bars)])
 
 
 def _with_load(result: dict[str, Any], load: str) -> list[tuple[dict[str, Any], dict[str, float]]]:
@@ -126,7 +126,7 @@ def _draw(name: str, panels: Sequence[tuple[str, Sequence[Bar]]]) -> str:
             parts.append(_row(bar, y))
             y += _ROW
     y += _ROW
-    legend = "filled: on disk before the answer; outline: not"
+    legend = "filled: synced before acknowledging; outline: not synced"
     parts.append(f'<text x="{_LABEL}" y="{y - 4}">{legend}</text>')
     style = f"text {{ font: 14px sans-serif; fill: {_TEXT} }} .title {{ font-weight: bold }}"
     body = "\n".join(parts)
