@@ -1,6 +1,4 @@
-"""A replicated counter. Run it twice: the second run goes on where the first one ended, because the
-log is in ``raft-data``.
-"""
+"""A replicated counter. Run it twice: the count continues, because the log is in ``raft-data``."""
 
 import trio
 

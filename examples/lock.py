@@ -1,9 +1,9 @@
-"""A lock, and a printer that no late holder of the lock can disturb.
+"""A distributed lock, and a printer that uses fencing tokens to reject stale holders.
 
-`Lock.hold` cancels its block before another process can have the lock. But a process may be stopped
-for a minute, and go on in the middle of its code, without knowing that another process has had the
-lock meanwhile. So each holder has a token that is higher than any before, and the printer refuses
-tokens that are lower than the highest one that it has seen.
+`Lock.hold` cancels its block before another process can acquire the lock. But a process can be
+suspended and then resume in the middle of its code, unaware that it lost the lock. Each holder
+therefore gets a higher token than all earlier ones, and the printer rejects any token below the
+highest that it has seen.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from trioraft.objects import Lock
 
 
 class StaleToken(Exception):
-    """The writer had the lock once, and has lost it."""
+    """The writer no longer holds the lock."""
 
 
 class Printer:
-    """What the lock protects. It only has to remember one number."""
+    """The resource that the lock protects. It only has to remember the highest token."""
 
     def __init__(self) -> None:
         self.newest = 0
 
     def write(self, token: int, text: str) -> None:
         if token < self.newest:
-            raise StaleToken(f"token {token}, and {self.newest} has been here")
+            raise StaleToken(f"token {token} is older than token {self.newest}")
         self.newest = token
         print(text)
 
@@ -43,7 +43,7 @@ async def main() -> None:
         async with lock.hold("printer", owner="Bob") as bob:
             printer.write(bob, "Bob prints")
             try:
-                printer.write(ada, "Ada prints")  # as if Ada had been stopped, and did not know
+                printer.write(ada, "Ada prints")  # as if Ada had been suspended
             except StaleToken:
                 print("Ada: too late")
 

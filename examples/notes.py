@@ -1,9 +1,9 @@
-"""Notes that three nodes keep. ``docs/backup.md`` loses two of them.
+"""A list of notes replicated on three nodes, used by the recovery drill in ``docs/backup.md``.
 
     python notes.py 1                   runs node 1 until Ctrl-C
-    python notes.py 1 "buy milk"        adds a note by way of node 1, prints all notes, and ends
+    python notes.py 1 "buy milk"        adds a note through node 1, prints all notes, and exits
     python notes.py 1 --cluster copy    runs node 1 of another cluster
-    python notes.py 3 --join            runs node 3, whose disk was replaced
+    python notes.py 3 --join            runs node 3 after its disk was replaced
 
 Node 1 keeps its data in ``notes-1``, and node 1 of the other cluster in ``copy-1``.
 """

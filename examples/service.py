@@ -1,6 +1,6 @@
-"""A node as a service, configured by its environment, as systemd and Kubernetes start it.
+"""A node for systemd or Kubernetes, configured by environment variables (see ``deploy/``).
 
-It hosts one replicated counter. The same file works for a cluster on one machine:
+It hosts one replicated counter. You can also run a whole cluster on one host:
 
     TRIORAFT_NODE_ID=1 TRIORAFT_NODES=1=127.0.0.1:5001,2=127.0.0.1:5002,3=127.0.0.1:5003 \\
         TRIORAFT_DATA=data-1 TRIORAFT_HTTP=127.0.0.1:8001 python examples/service.py
@@ -9,29 +9,29 @@ TRIORAFT_NODE_ID
     This node's id. Default: one more than the number at the end of the host name, which Kubernetes
     counts from 0.
 TRIORAFT_NODES
-    The nodes that begin the cluster: ``id=host:port``, separated by commas.
+    The initial voters: ``id=host:port``, separated by commas.
 TRIORAFT_JOIN
-    ``true`` (or ``1``, ``yes``, ``on``) on a node that comes later, or again with an empty disk: it
-    joins the others. Then ``trioraft change-members`` lets it vote. Default: ``false``.
+    ``true`` (or ``1``, ``yes``, ``on``) on a node that is added later or has lost its disk: it
+    joins the existing group. Make it a voter with ``trioraft change-members``. Default: ``false``.
 TRIORAFT_LISTEN
-    Where the node listens for its peers. Default: at its own address in TRIORAFT_NODES.
+    Where the node listens for its peers. Default: its own address in TRIORAFT_NODES.
 TRIORAFT_DATA
-    The node's directory.
+    The node's data directory.
 TRIORAFT_CLUSTER
     The cluster id. Default: counter.
 TRIORAFT_TLS
-    The directory with ``node-ID/certificate.pem``, as ``trioraft certificates`` makes it. Default:
+    The directory with ``node-ID/certificate.pem``, created by ``trioraft certificates``. Default:
     no TLS.
 TRIORAFT_HTTP
-    Where the page, the health checks and the metrics are served. Default: nowhere.
+    The address for the status page, health checks and metrics. Default: no HTTP server.
 TRIORAFT_TOKEN
-    What clients of the page have to send. Needed beyond loopback.
+    The token that HTTP clients must send. Required unless TRIORAFT_HTTP is a loopback address.
 
 An empty variable counts as unset, except for TRIORAFT_TOKEN. ``false``, ``0``, ``no`` and ``off``
 turn off TRIORAFT_JOIN, TRIORAFT_TLS and TRIORAFT_HTTP. ``~`` in a path is expanded.
 
-SIGTERM ends the node in order: it first hands over the groups that it leads. SIGHUP has it read its
-certificates again.
+SIGTERM shuts the node down gracefully: it first transfers leadership of its groups. SIGHUP reloads
+the certificates.
 """
 
 from __future__ import annotations
@@ -53,11 +53,11 @@ import trioraft
 _log = logging.getLogger("service")
 
 COUNTER = 1
-"""The id of the group."""
+"""The group id."""
 
 
 class Counter(trioraft.Replicated):
-    """Counts."""
+    """A replicated counter."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -79,7 +79,7 @@ def optional(environment: Mapping[str, str], name: str) -> str | None:
 
 
 def required(environment: Mapping[str, str], name: str) -> str:
-    """Return the value of a variable, or end the program."""
+    """Return the value of a variable, or exit if it is unset."""
     if not (value := environment.get(name, "").strip()):
         raise SystemExit(f"set {name}: see the top of service.py")
     return value
@@ -118,8 +118,8 @@ def node_of(environment: Mapping[str, str]) -> int:
     return int(ordinal[1]) + 1
 
 
-def tell_systemd(state: str) -> None:
-    """Tell systemd how far the service is, if systemd has started it (see sd_notify(3))."""
+def notify_systemd(state: str) -> None:
+    """Report the service state to systemd, if systemd started it (see sd_notify(3))."""
     if path := os.environ.get("NOTIFY_SOCKET"):
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
             notify.sendto(state.encode(), path.replace("@", "\0", 1))
@@ -159,16 +159,16 @@ async def serve(environment: Mapping[str, str]) -> None:
                 token = environment.get("TRIORAFT_TOKEN")
                 page = trioraft.open_http(manager, http, token=token)
                 url = await stack.enter_async_context(page)
-                _log.info("the page of node %d: %s", node_id, url)
-            tell_systemd("READY=1")
+                _log.info("status page of node %d: %s", node_id, url)
+            notify_systemd("READY=1")
             async for number in signals:
                 if number != signal.SIGHUP:
                     break
                 try:
                     await manager.reload_certificates()
                 except trioraft.ConfigError as error:
-                    _log.error("the node goes on as it is: %s", error)
-            tell_systemd("STOPPING=1")
+                    _log.error("reload failed, keeping the current certificates: %s", error)
+            notify_systemd("STOPPING=1")
 
 
 if __name__ == "__main__":

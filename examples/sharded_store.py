@@ -1,7 +1,6 @@
-"""A key-value store in many groups: each key belongs to one of them, and they all share one node,
-one log and one listener.
+"""A key-value store sharded over many groups, which share one node, one log and one listener.
 
-Groups commit side by side, and their leaders are on different nodes.
+Groups commit independently, and in a cluster their leaders are spread over the nodes.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from trioraft.objects import Map, ShardedMap
 async def open_store(
     manager: MultiRaftManager, members: Collection[int], *, shards: int = 16
 ) -> ShardedMap[bytes]:
-    """Open the groups 0 to `shards` - 1. Call this alike on each node."""
+    """Open groups 0 to `shards` - 1. Call this with the same arguments on every node."""
     store = ShardedMap([Map[bytes]() for _ in range(shards)])
     for group_id, shard in enumerate(store.shards):
         await manager.add_group(group_id, shard, members=members)

@@ -1,8 +1,8 @@
-"""A stock of goods on trioraft. stock_pysyncobj.py is the same program on PySyncObj.
+"""An inventory on trioraft. stock_pysyncobj.py is the same program on PySyncObj.
 
     python stock.py 1 127.0.0.1:6001 127.0.0.1:6002 127.0.0.1:6003
 
-is the first of three nodes. Each reads lines such as ``apples 5``.
+starts the first of three nodes. Each node reads lines such as ``apples 5`` from stdin.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from trioraft.blocking import open_manager
 
 
 class Stock(Replicated):
-    """How many there are of each item."""
+    """The quantity of each item."""
 
     def __init__(self) -> None:
         self.items: dict[str, int] = {}

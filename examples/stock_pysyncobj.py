@@ -1,8 +1,9 @@
-"""A stock of goods on PySyncObj. stock.py is the same program on trioraft.
+"""An inventory on PySyncObj. stock.py is the same program on trioraft.
 
     python stock_pysyncobj.py 127.0.0.1:6001 127.0.0.1:6002 127.0.0.1:6003
 
-is the first of three nodes: its own address comes first. Each reads lines such as ``apples 5``.
+starts the first of three nodes; a node's own address comes first. Each node reads lines such as
+``apples 5`` from stdin.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pysyncobj import SyncObj, SyncObjConf, replicated_sync
 
 
 class Stock(SyncObj):
-    """How many there are of each item."""
+    """The quantity of each item."""
 
     def __init__(self, address: str, others: list[str]) -> None:
         name = address.replace(":", "-")

@@ -1,10 +1,11 @@
-"""A web service that keeps its state on three machines, one process on each. On the first machine,
-and alike on the others:
+"""A web service that replicates its state on three hosts, with one process on each.
+
+On the first host (change the node id on the others):
 
     python examples/web_service.py 1 10.0.0.1:5001 10.0.0.2:5001 10.0.0.3:5001 --http 0.0.0.0:8000
 
-A job is put with ``curl -X PUT http://10.0.0.1:8000/jobs/laundry``, done with ``-X DELETE`` and
-read with ``GET``, on any of the machines. ``http://10.0.0.1:8000/raft/`` shows whether all is well.
+Create a job with ``curl -X PUT http://10.0.0.1:8000/jobs/laundry``, finish it with ``-X DELETE``
+and read it with ``GET``, on any host. ``http://10.0.0.1:8000/raft/`` is the status page.
 """
 
 import argparse
@@ -30,7 +31,7 @@ class Jobs(trioraft.Replicated):
 
     @trioraft.command
     def finish(self, name: str) -> int:
-        # a name that is not there is a KeyError, which the caller hears of
+        # An unknown name raises KeyError, which the caller gets as CommandFailedError.
         return self.open.pop(name)
 
     @trioraft.query
@@ -39,11 +40,11 @@ class Jobs(trioraft.Replicated):
 
 
 async def serve(node_id: int, nodes: dict[int, str], http: str) -> None:
-    async def answer(request: Request) -> JSONResponse:
+    async def handle(request: Request) -> JSONResponse:
         call = {"PUT": jobs.put, "DELETE": jobs.finish}.get(request.method, jobs.find)
         return JSONResponse({"number": await call(request.path_params["name"])})
 
-    async def refuse(_: Request, error: Exception) -> JSONResponse:
+    async def reject(_: Request, error: Exception) -> JSONResponse:
         return JSONResponse({"error": str(error)}, status_code=409)
 
     async with trioraft.open_manager(
@@ -56,10 +57,10 @@ async def serve(node_id: int, nodes: dict[int, str], http: str) -> None:
     ) as manager:
         await manager.add_group(1, jobs := Jobs(), members=nodes)
         routes = [
-            Route("/jobs/{name}", answer, methods=["GET", "PUT", "DELETE"]),
+            Route("/jobs/{name}", handle, methods=["GET", "PUT", "DELETE"]),
             Mount("/raft", trioraft.http_app(manager)),
         ]
-        app = Starlette(routes=routes, exception_handlers={trioraft.CommandFailedError: refuse})
+        app = Starlette(routes=routes, exception_handlers={trioraft.CommandFailedError: reject})
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
             await hypercorn.trio.serve(
                 app, hypercorn.Config.from_mapping(bind=[http]), shutdown_trigger=signals.__anext__
@@ -70,10 +71,10 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("node_id", type=int, help="which of the nodes this one is, from 1")
-    parser.add_argument("nodes", nargs="+", help="the address of each node, alike on all machines")
+    parser.add_argument("node_id", type=int, help="this node's position in the list, from 1")
+    parser.add_argument("nodes", nargs="+", help="the addresses of all nodes, same on every host")
     parser.add_argument(
-        "--http", default="127.0.0.1:8000", help="where to serve (default %(default)s)"
+        "--http", default="127.0.0.1:8000", help="HTTP address (default %(default)s)"
     )
-    given = parser.parse_args()
-    trio.run(serve, given.node_id, dict(enumerate(given.nodes, 1)), given.http)
+    options = parser.parse_args()
+    trio.run(serve, options.node_id, dict(enumerate(options.nodes, 1)), options.http)

@@ -1,12 +1,14 @@
-"""A web service with several worker processes on each machine. Each machine has one node, and the
-workers are its clients over a Unix socket. On the first machine, and alike on the others:
+"""A web service with several worker processes per host.
+
+Each host runs one node, and the workers are its clients over a Unix socket. On the first host
+(change the node id on the others):
 
     python examples/workers.py 1 10.0.0.1:5001 10.0.0.2:5001 10.0.0.3:5001
     uvicorn --app-dir examples workers:app --workers 4 --host 0.0.0.0 --port 8000
 
-``curl -X POST http://10.0.0.1:8000/visits/alice`` counts a visit, on any machine, and without
-``-X POST`` it reads the number. The first command runs the node, on Trio. The second one runs the
-workers, on asyncio. The node may be restarted while they run: requests wait meanwhile.
+``curl -X POST http://10.0.0.1:8000/visits/alice`` counts a visit, on any host, and a GET
+reads the count. The first command runs the node on Trio, and the second runs the workers on
+asyncio. You can restart the node while the workers run: requests wait until it is back.
 """
 
 import argparse
@@ -47,19 +49,19 @@ class State(TypedDict):
 
 @asynccontextmanager
 async def connected(_: Starlette) -> AsyncIterator[State]:
-    # The leader may be on another machine, where a worker then connects to it.
+    # The leader may be on another host. The worker then connects to it over TCP.
     config = trioraft.TcpTransportConfig(insecure=True, ping_interval=1, read_timeout=4)
     async with trioraft.connect([SOCKET], cluster_id="visits", config=config) as cluster:
         yield {"visits": cluster.open(1, Visits)}
 
 
-async def answer(request: Request) -> JSONResponse:
+async def handle(request: Request) -> JSONResponse:
     visits: Visits = request.state.visits
     call = visits.add if request.method == "POST" else visits.count
     return JSONResponse({"visits": await call(request.path_params["name"])})
 
 
-routes = [Route("/visits/{name}", answer, methods=["GET", "POST"])]
+routes = [Route("/visits/{name}", handle, methods=["GET", "POST"])]
 app = Starlette(routes=routes, lifespan=connected)
 
 
@@ -85,7 +87,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("node_id", type=int, help="which of the nodes this one is, from 1")
-    parser.add_argument("nodes", nargs="+", help="the address of each node, alike on all machines")
-    given = parser.parse_args()
-    trio.run(run_node, given.node_id, dict(enumerate(given.nodes, 1)))
+    parser.add_argument("node_id", type=int, help="this node's position in the list, from 1")
+    parser.add_argument("nodes", nargs="+", help="the addresses of all nodes, same on every host")
+    options = parser.parse_args()
+    trio.run(run_node, options.node_id, dict(enumerate(options.nodes, 1)))

@@ -1,4 +1,4 @@
-# Three nodes on Kubernetes. Certificates and the page's token come first:
+# Three nodes on Kubernetes. Create the certificates and the HTTP token first:
 #
 #   trioraft certificates init authority --cluster counter
 #   for node in 1 2 3; do trioraft certificates add-node authority --node $node; done
@@ -8,10 +8,10 @@
 #   kubectl create secret generic counter-token --from-literal=token=$(openssl rand -hex 16)
 #   kubectl apply -f kubernetes.yaml
 #
-# A pod keeps its name and its volume when it moves, and may get another address: the nodes know each
-# other by name. An upgrade replaces one pod after the other, and waits until each is ready.
-# A pod whose code cannot replay the log never gets ready, so a bad release halts at the first pod:
-# `kubectl rollout undo statefulset/counter` takes it back, and `trioraft mark-ready` overrides.
+# A pod keeps its name and its volume when it moves, but its IP address can change, so the nodes address
+# each other by name. An upgrade replaces one pod at a time, and waits until each is ready.
+# A pod whose code cannot replay the log never becomes ready, so a bad release halts at the first pod:
+# `kubectl rollout undo statefulset/counter` reverts it, and `trioraft mark-ready` overrides the check.
 apiVersion: v1
 kind: Service
 metadata:
@@ -41,7 +41,7 @@ metadata:
 spec:
   serviceName: counter
   replicas: 3
-  # After a full stop, no pod gets ready without a majority: they must all start at once.
+  # After a full stop, no pod becomes ready without a majority, so they must all start at once.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: counter}
@@ -58,7 +58,7 @@ spec:
                 matchLabels: {app: counter}
       containers:
         - name: counter
-          image: counter:1  # an image of your own, with Python, trioraft[http,metrics] and service.py
+          image: counter:1  # your image, with Python, trioraft[http,metrics] and service.py
           command: [python, service.py]
           env:
             - {name: TRIORAFT_NODES, value: "1=counter-0.counter:5001,2=counter-1.counter:5001,3=counter-2.counter:5001"}

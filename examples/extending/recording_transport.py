@@ -1,9 +1,7 @@
-"""A transport around another one that remembers the last messages sent. The record shows what this
-node sent before it became silent.
+"""A transport that wraps another one and records the most recent messages, for debugging.
 
-The transport passes the conformance suite of the library (`trioraft.testing.TransportSuite`), see
-``tests/examples/test_recording_transport.py``, since the inner transport does everything that the
-contract asks for.
+It passes `trioraft.testing.TransportSuite` (see ``tests/examples/test_recording_transport.py``)
+because the inner transport fulfills the contract.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from trioraft.wire import Envelope, Pulse
 
 
 class Sent(NamedTuple):
-    """A line of the record."""
+    """One recorded message."""
 
     time: float
     peer: int
@@ -37,7 +35,7 @@ class Sent(NamedTuple):
 class RecordingTransport(MultiplexedTransport):
     def __init__(self, inner: MultiplexedTransport, keep: int = 1000) -> None:
         self._inner = inner
-        self.sent: deque[Sent] = deque(maxlen=keep)  # bounded: this runs for years
+        self.sent: deque[Sent] = deque(maxlen=keep)  # bounded, as a node runs for years
 
     def _record(self, peer: int, envelopes: Sequence[Envelope]) -> None:
         now = trio.current_time()
@@ -45,8 +43,8 @@ class RecordingTransport(MultiplexedTransport):
             Sent(now, peer, each.group.group_id, type(each.message).__name__) for each in envelopes
         )
 
-    # The verbs. The first three return at once and raise nothing; the last one
-    # gives a function that waits.
+    # The first three methods must not block or raise. The last one provides an async function that
+    # sends a snapshot piece by piece.
 
     def send_append_entries(self, peer: int, envelopes: Sequence[Envelope]) -> None:
         self._record(peer, envelopes)
@@ -62,7 +60,7 @@ class RecordingTransport(MultiplexedTransport):
     def send_install_snapshot(self, peer: int) -> AbstractAsyncContextManager[SendPiece]:
         return self._inner.send_install_snapshot(peer)
 
-    # The inner transport does everything else.
+    # Everything else is delegated to the inner transport.
 
     async def serve(
         self,

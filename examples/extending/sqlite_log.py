@@ -1,4 +1,4 @@
-"""One group's log in SQLite, as a part of `sqlite_storage`."""
+"""The log of one group, for `sqlite_storage`."""
 
 from __future__ import annotations
 
@@ -39,20 +39,20 @@ if TYPE_CHECKING:
 
 Database = sqlite3.Connection
 
-# A replica number as a blob: it may exceed the largest integer of SQLite, which has a sign.
-NUMBER = struct.Struct(">QQI")  # term and index, and the genesis of the group that gave it
+# Replica numbers are stored as blobs, because they can overflow SQLite's signed integers.
+NUMBER = struct.Struct(">QQI")  # term, index, and the genesis of the group that assigned it
 
 
 def one(db: Database, columns: str, key: GroupKey) -> tuple | None:
-    """Return columns of a group if exactly this incarnation of it is there."""
+    """Select columns of a group's row, or None unless exactly this incarnation exists."""
     return db.execute(
         f"SELECT {columns} FROM groups WHERE group_id = ? AND incarnation = ? AND NOT removed", key
     ).fetchone()
 
 
 def recovered_group(db: Database, key: GroupKey) -> RecoveredGroup:
-    """Return what the database has of a group id, in any incarnation. Of the entries, only their
-    terms and the configurations are read.
+    """Load the state of a group id, whatever its incarnation. Reads only the terms and
+    configurations of the log, not the commands.
     """
     row = db.execute(
         "SELECT incarnation, removed, me_node, me_number, awaits_number, configuration, class_name,"
@@ -86,8 +86,7 @@ def recovered_group(db: Database, key: GroupKey) -> RecoveredGroup:
         key, me, decode_configuration(configuration), bool(awaits_number), class_name
     )
     start, snapshot = EntryId(*ids[:2]), EntryId(*ids[2:])
-    # The index of the database is enough, without the records: terms never fall, so each has one
-    # run.
+    # The SQL index covers this query. Terms never decrease, so each term is one contiguous range.
     columns = "min(idx), term, max(idx), sum(size)"
     runs = db.execute(
         f"SELECT {columns} FROM entries WHERE group_id = ? GROUP BY term ORDER BY term", key[:1]
@@ -129,18 +128,18 @@ class Log(LogStorage):
     storage: SqliteStorage
     key: GroupKey
     me: Member
-    """This member, with the newest replica number that was handed over."""
+    """This member, with the latest replica number that was submitted."""
     is_closed: bool = False
-    """Whether the group is being removed. Another life of the group may follow, with the same key
-    and a log of its own.
+    """Whether the group is being removed. It can be re-created with the same key, and then gets a
+    new `Log`.
     """
     snapshots: SnapshotStorage = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.snapshots = Snapshots(self.storage, self.key, self.is_there)
+        self.snapshots = Snapshots(self.storage, self.key, self.exists)
 
-    def is_there(self, db: Database) -> bool:
-        """Return whether the group has not been removed since."""
+    def exists(self, db: Database) -> bool:
+        """Return whether the group still exists."""
         return not self.is_closed and one(db, "1", self.key) is not None
 
     def attach(self, listener: WriteListener) -> None:
@@ -156,7 +155,7 @@ class Log(LogStorage):
         me: Member | None = None,
     ) -> None:
         if me is not None and (me.node_id != self.me.node_id or me.replica <= self.me.replica):
-            raise InvariantError(f"{self.me} is to be called {me}: a replica's number only rises")
+            raise InvariantError(f"cannot change {self.me} to {me}: replica numbers must increase")
         rows = [
             (
                 self.key.group_id,
@@ -169,12 +168,11 @@ class Log(LogStorage):
             for entry in entries
         ]
         if not all(row[-1] for row in rows):
-            raise InvariantError(f"an entry of {self.key} was handed to the log unsealed")
+            raise InvariantError(f"an entry of {self.key} was written without being sealed")
         time = entries[-1].time if entries else 0
 
         def change(db: Database) -> None:
-            # No write follows a removal. So writes that were handed over before the removal find
-            # the group as it was.
+            # No write is accepted after a removal, so the group still exists when this runs.
             if me is not None:
                 self._set(
                     db, "me_number = ?, awaits_number = 0", NUMBER.pack(*me.replica, me.genesis)
@@ -200,7 +198,7 @@ class Log(LogStorage):
             if found is None:
                 return
             if compaction.start.index > found[0]:
-                self._cut(db, compaction.start)
+                self._compact_to(db, compaction.start)
             if compaction.snapshot.index > found[1]:
                 self._set(db, "snapshot_term = ?, snapshot_index = ?", *compaction.snapshot)
                 self.storage.unname(
@@ -219,17 +217,15 @@ class Log(LogStorage):
 
     def _check_open(self) -> None:
         if self.is_closed:
-            raise InvariantError(f"a write of {self.key}, which was removed")
+            raise InvariantError(f"cannot write to group {self.key}: it was removed")
 
     def _set(self, db: Database, assignments: str, *values: object) -> None:
         db.execute(
             f"UPDATE groups SET {assignments} WHERE group_id = ?", (*values, self.key.group_id)
         )
 
-    def _cut(self, db: Database, start: EntryId) -> None:
-        """Cut the log so that it begins behind `start`. The configuration in force there stays
-        known.
-        """
+    def _compact_to(self, db: Database, start: EntryId) -> None:
+        """Compact the log through `start`, and keep the configuration in effect there."""
         for index, data in configuration_records(db, self.key):
             if index <= start.index:
                 self._set(
@@ -243,9 +239,7 @@ class Log(LogStorage):
         self._set(db, "start_term = ?, start_index = ?", *start)
 
     def _install(self, db: Database, install: InstallSnapshot) -> None:
-        """Keep the entries behind the snapshot if the log holds the snapshot's own last entry;
-        otherwise remove them.
-        """
+        """Install a snapshot. Keep the entries after it only if the log contains its last entry."""
         at = install.at
         held = db.execute(
             "SELECT 1 FROM entries WHERE group_id = ? AND idx = ? AND term = ?",
@@ -253,7 +247,7 @@ class Log(LogStorage):
         )
         if held.fetchone() is None and one(db, "start_term, start_index", self.key) != at:
             db.execute("DELETE FROM entries WHERE group_id = ?", (self.key.group_id,))
-        self._cut(db, at)
+        self._compact_to(db, at)
         self._set(db, "start_configuration = ?", encode_configuration(install.configuration))
         self._set(
             db,
@@ -270,7 +264,7 @@ class Log(LogStorage):
     def _read(self, db: Database, load: LoadEntries) -> tuple[Entry, ...]:
         found: list[Entry] = []
         size = 0
-        if not self.is_there(db):
+        if not self.exists(db):
             raise StorageError("removed", self.storage.path, f"group {self.key} was removed")
         query = (
             "SELECT idx, term, record FROM entries WHERE group_id = ? AND idx BETWEEN ? AND ? ORDER"
@@ -287,10 +281,10 @@ class Log(LogStorage):
                 raise CorruptLogError(
                     self.storage.path,
                     0,
-                    f"entry {entry} of {key} stands where {index}@{term} of {self.key} belongs",
+                    f"expected entry {index}@{term} of {self.key}, found {entry} of {key}",
                 )
             size += len(entry.payload)
             if index != load.first + len(found) or (found and size > load.bytes_max):
-                break  # the first entry was cut off, or the size is reached
+                break  # the first entry was compacted away, or the size limit is reached
             found.append(entry)
         return tuple(found)

@@ -1,8 +1,8 @@
-"""A group's snapshots in SQLite, as a part of `sqlite_storage`: chunks in rows.
+"""The snapshots of one group, stored as rows of chunks, for `sqlite_storage`.
 
-A snapshot has its *name* once it is committed, and loses it when it is replaced or removed. A
-snapshot without a name is seen only by the readers that have it open. The last of them deletes it,
-or else the next start does.
+The ``named`` column is set when a snapshot is committed, and cleared when it is replaced or
+removed. After that, only readers that already have it open can see it. The last of them deletes it,
+or else the next startup does.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ Database = sqlite3.Connection
 class Snapshots(SnapshotStorage):
     storage: SqliteStorage
     key: GroupKey
-    is_there: Callable[[Database], bool]
-    """Return whether the group has not been removed since."""
+    exists: Callable[[Database], bool]
+    """Returns whether the group still exists."""
 
     def path(self, at: EntryId) -> str:
         return f"{self.storage.path}: group {self.key}, snapshot {at}"
@@ -44,13 +44,11 @@ class Snapshots(SnapshotStorage):
         def find(db: Database) -> tuple[int, int]:
             query = "SELECT id FROM snapshots WHERE named AND group_id = ? AND term = ? AND idx = ?"
             found = (
-                db.execute(query, (self.key.group_id, *at)).fetchone()
-                if self.is_there(db)
-                else None
+                db.execute(query, (self.key.group_id, *at)).fetchone() if self.exists(db) else None
             )
             if found is None:
-                raise StorageError("missing", self.path(at), "there is no such snapshot")
-            # This runs in the thread, where the next transaction cannot yet have begun.
+                raise StorageError("missing", self.path(at), "no such snapshot")
+            # Count the reader inside the transaction, before another one can delete the snapshot.
             self.storage.readers[found[0]] += 1
             return (
                 found[0],
@@ -63,7 +61,7 @@ class Snapshots(SnapshotStorage):
 
     async def remove(self, at: EntryId) -> None:
         def unname(db: Database) -> None:
-            if self.is_there(db):
+            if self.exists(db):
                 self.storage.unname(
                     db, "named AND group_id = ? AND term = ? AND idx = ?", self.key.group_id, *at
                 )
@@ -88,7 +86,7 @@ class Writer(SnapshotWriter):
 
     async def commit(self) -> str:
         def name(db: Database) -> None:
-            if not self.snapshots.is_there(db):
+            if not self.snapshots.exists(db):
                 raise StorageError("removed", self.snapshots.path(self.at), "the group was removed")
             values = (self.snapshots.key.group_id, *self.at)
             self.snapshots.storage.unname(
@@ -108,7 +106,7 @@ class Writer(SnapshotWriter):
                         lambda db: delete_snapshot(db, self.snapshot)
                     )
                 except StorageError:
-                    pass  # it has no name, so the next start deletes it
+                    pass  # it was never committed, so the next startup deletes it
         await trio.lowlevel.checkpoint()
 
 

@@ -1,21 +1,19 @@
-"""A storage of your own: all groups of a node in one SQLite database.
+"""A custom storage that keeps all groups of a node in one SQLite database.
 
-"A storage of your own" in the documentation explains this example from top to bottom. The storage
-passes the conformance suite that the library exports (`trioraft.testing.StorageSuite`): see
+``docs/custom_storage.md`` explains this example. It passes `trioraft.testing.StorageSuite`: see
 ``tests/examples/test_sqlite_storage.py``.
 
-SQLite solves the hardest part: after a power cut, a transaction is there as a whole or not at all.
-With ``journal_mode=WAL`` and ``synchronous=FULL``, ``COMMIT`` returns once the transaction is on
-stable storage. Two tasks are left:
+SQLite provides atomicity and durability: with ``journal_mode=WAL`` and ``synchronous=FULL``,
+``COMMIT`` returns once the transaction is on stable storage. This module adds two things:
 
-* One transaction, in one thread hop, must take all writes that the groups have queued meanwhile. So
-  a hundred groups share one sync.
-* A write must not be confirmed before its transaction has returned. A transaction that failed is
-  tried again only after a lack of space: after any other failure, the state of the disk is not
-  known. A database whose files were removed or replaced meanwhile has failed, too.
+* Group commit. One transaction, in one call to a worker thread, takes the writes that all groups
+  have queued, so that they share one sync.
+* Confirmation and failure handling. A write is confirmed only after its transaction has committed.
+  A failed transaction is retried only if the disk was full; after any other error the state of the
+  disk is unknown. Removing or replacing the database files also counts as a failure.
 
-If the process is killed, the last transactions are in the file ``-wal`` beside the database. SQLite
-does not miss that file: always move or copy both.
+After a crash, the latest transactions are in the ``-wal`` file next to the database. SQLite does
+not notice if that file is missing, so always move or copy both.
 """
 
 from __future__ import annotations
@@ -71,13 +69,13 @@ CREATE TABLE IF NOT EXISTS peers (
 );
 CREATE TABLE IF NOT EXISTS groups (
     group_id INTEGER PRIMARY KEY, incarnation INTEGER, removed INTEGER DEFAULT 0,
-    me_node INTEGER, me_number BLOB,          -- of a removed one: the highest number that is barred
+    me_node INTEGER, me_number BLOB,          -- if removed: the highest barred replica number
     awaits_number INTEGER DEFAULT 0, configuration BLOB, class_name TEXT DEFAULT '',
     term INTEGER DEFAULT 0, vote INTEGER, commit_index INTEGER DEFAULT 0,
     time INTEGER DEFAULT 0,                   -- of the last entry
     start_term INTEGER DEFAULT 0, start_index INTEGER DEFAULT 0,
     snapshot_term INTEGER DEFAULT 0, snapshot_index INTEGER DEFAULT 0,
-    start_configuration BLOB                  -- in force at the start; NULL: `configuration`
+    start_configuration BLOB                  -- in effect at the start; NULL: `configuration`
 );
 CREATE TABLE IF NOT EXISTS entries (
     group_id INTEGER, idx INTEGER, term INTEGER, kind INTEGER, size INTEGER, record BLOB,
@@ -86,7 +84,7 @@ CREATE TABLE IF NOT EXISTS entries (
 CREATE INDEX IF NOT EXISTS outline ON entries (group_id, term, idx, size);
 CREATE TABLE IF NOT EXISTS snapshots (
     id INTEGER PRIMARY KEY AUTOINCREMENT, group_id INTEGER, term INTEGER, idx INTEGER,
-    named INTEGER DEFAULT 0  -- 0: not finished yet; or replaced, and only there for its readers
+    named INTEGER DEFAULT 0  -- 0: unfinished, or obsolete and kept only for open readers
 );
 CREATE TABLE IF NOT EXISTS chunks (id INTEGER, start INTEGER, data BLOB, PRIMARY KEY (id, start));
 """
@@ -96,19 +94,19 @@ Database = sqlite3.Connection
 
 @attrs.define(eq=False)
 class Write:
-    """A change for the next transaction, which carries it out as a whole."""
+    """A change that the next transaction applies atomically."""
 
     change: Callable[[Database], None]
-    """Runs in a thread, and once more if there was no space."""
+    """Runs in a worker thread. Runs again if the disk was full."""
     group_id: int = 0
     sequence: int = 0
-    """The group's number of the write; 0: the listener is not told of it."""
+    """The sequence number to report to the group's listener, or 0 to report nothing."""
     size: int = 0
     after: Callable[[], None] = lambda: None
     """Called on the event loop once the change is durable."""
 
 
-def carry_out(batch: list[Write], db: Database) -> None:
+def apply_batch(batch: list[Write], db: Database) -> None:
     for write in batch:
         write.change(db)
 
@@ -118,10 +116,10 @@ class SqliteStorage(MultiRaftStorage):
 
     def __init__(self, path: str | Path) -> None:
         self.path = str(path)
-        # One thread at a time uses the connection, for one transaction.
-        self.turn = trio.CapacityLimiter(1)
+        # Only one thread at a time may use the connection.
+        self.limiter = trio.CapacityLimiter(1)
         self.readers: Counter[int] = Counter()
-        """How many readers each snapshot has, by its id."""
+        """The number of open readers, by snapshot id."""
         self._database: Database | None = None
         self._files: list[os.stat_result] = []
         self._recovered: dict[int, RecoveredGroup] = {}
@@ -136,13 +134,12 @@ class SqliteStorage(MultiRaftStorage):
         self._full = False
         self._busy_since: float | None = None
 
-    # --- one thread hop, one transaction ----------------------------------------------------------
+    # --- transactions
+    # ---------------------------------------------------------------------------------
 
     async def transact(self, work: Callable[[Database], T]) -> T:
-        """Do `work` in a thread, as one transaction. Once the transaction has begun, a cancellation
-        waits for its end.
-        """
-        return await trio.to_thread.run_sync(self._transact, work, limiter=self.turn)
+        """Run `work` as one transaction in a thread. Once started, it cannot be cancelled."""
+        return await trio.to_thread.run_sync(self._transact, work, limiter=self.limiter)
 
     def _transact(self, work: Callable[[Database], T]) -> T:
         database = self._database
@@ -166,12 +163,12 @@ class SqliteStorage(MultiRaftStorage):
 
     async def open(self, node_id: int, cluster_id: str) -> NodeRecord:
         if self._database is not None:
-            raise InvariantError("the storage is open already: close it first")
+            raise InvariantError("the storage is already open: close it first")
         self._failure, self._failed, self._full = None, trio.Event(), False
         for former in (self._recovered, self._logs, self._listeners):
             former.clear()
         try:
-            await trio.to_thread.run_sync(self._connect, limiter=self.turn)
+            await trio.to_thread.run_sync(self._connect, limiter=self.limiter)
             return await self.transact(lambda db: self._load(db, node_id, cluster_id))
         except BaseException:
             await self._disconnect()
@@ -183,7 +180,7 @@ class SqliteStorage(MultiRaftStorage):
             self._database = database = sqlite3.connect(
                 self.path, timeout=0, isolation_level=None, check_same_thread=False
             )
-            # The first process locks the file until it ends: a second process is refused.
+            # The exclusive lock keeps a second process from opening the database.
             for statement in (
                 "PRAGMA locking_mode=EXCLUSIVE",
                 "PRAGMA journal_mode=WAL",
@@ -199,7 +196,7 @@ class SqliteStorage(MultiRaftStorage):
         return [Path(self.path + suffix).stat() for suffix in ("", "-wal")]
 
     def _check_files(self) -> None:
-        """Check that the next start finds the files that this process writes to."""
+        """Check that the open files are still at their paths, where a restart will look."""
         try:
             if all(map(os.path.samestat, self._files, self._find_files())):
                 return
@@ -209,11 +206,11 @@ class SqliteStorage(MultiRaftStorage):
         raise StorageError("io", self.path, text)
 
     def _translated(self, error: sqlite3.Error) -> StorageError:
-        # The low byte is the kind of error, and the rest gives details. Errors of the Python module
-        # itself have no such code.
+        # The low byte is the primary result code. Errors raised by the Python module itself have no
+        # code.
         code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
         if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
-            return CorruptLogError(self.path, 0, f"not the database that it was: {error}")
+            return CorruptLogError(self.path, 0, f"the database is corrupt: {error}")
         kinds = {
             sqlite3.SQLITE_FULL: "full",
             sqlite3.SQLITE_BUSY: "locked",
@@ -235,7 +232,7 @@ class SqliteStorage(MultiRaftStorage):
         db.execute("DELETE FROM node")
         db.execute("INSERT INTO node VALUES (?, ?, ?, ?)", attrs.astuple(node))
         self._peers = {peer[0]: PeerRecord(*peer) for peer in db.execute("SELECT * FROM peers")}
-        # Delete what a crash left: snapshots that were never finished, and old ones that still had
+        # Clean up after a crash: delete unfinished snapshots, and obsolete ones that still had
         # readers.
         db.execute("DELETE FROM chunks WHERE id NOT IN (SELECT id FROM snapshots WHERE named)")
         db.execute("DELETE FROM snapshots WHERE NOT named")
@@ -254,12 +251,13 @@ class SqliteStorage(MultiRaftStorage):
         database, self._database = self._database, None
         if database is not None:
             with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(database.close, limiter=self.turn)
+                await trio.to_thread.run_sync(database.close, limiter=self.limiter)
 
-    # --- writing: the writes queued during one transaction make up the next one -------------------
+    # --- group commit: writes queued during one transaction form the next one
+    # -------------------------
 
     def submit(self, write: Write) -> None:
-        """Queue a change. After a failure, do nothing."""
+        """Queue a change, unless the storage has failed."""
         if self._failure is None:
             self._queue.append(write)
             self._queued_bytes += write.size
@@ -280,10 +278,12 @@ class SqliteStorage(MultiRaftStorage):
                 while self._queue:
                     await self._commit()
         finally:
-            # The storage was stopped. The listeners are not told: their groups stop with the node.
+            # The listeners need no notification, because their groups stop with the node.
             self._drop(
                 StorageError(
-                    "closed", self.path, "closed before this was written; it may come back"
+                    "closed",
+                    self.path,
+                    "closed before this write was confirmed; it may still be on disk",
                 )
             )
 
@@ -296,12 +296,11 @@ class SqliteStorage(MultiRaftStorage):
         batch = self._queue[:count]
         self._busy_since = trio.current_time()
         try:
-            await self.transact(lambda db: carry_out(batch, db))
+            await self.transact(lambda db: apply_batch(batch, db))
             self._confirm(batch, size)
         except StorageError as error:
             if error.kind != "full":
-                # The state of the disk is not known, and a second try could succeed and prove
-                # nothing.
+                # The state of the disk is unknown, so even a successful retry would prove nothing.
                 self._fail(error)
                 return
             self._set_full(True)
@@ -314,12 +313,12 @@ class SqliteStorage(MultiRaftStorage):
         self._set_full(False)
         self._transactions += 1
         if self._failure is not None:
-            return  # closed meanwhile, and all listeners were told
+            return  # closed in the meantime; the listeners have been notified
         del self._queue[: len(batch)]
         self._queued_bytes -= size
         for write in batch:
             write.after()
-        # A listener needs only the last number of its group.
+        # A listener needs only the latest sequence number of its group.
         for group_id, sequence in {
             write.group_id: write.sequence for write in batch if write.sequence
         }.items():
@@ -370,13 +369,15 @@ class SqliteStorage(MultiRaftStorage):
                     (*record.key, *me, *made),
                 )
 
-        await self._settle(record.key, change)
+        await self._apply_and_wait(record.key, change)
 
     async def remove_group(self, key: GroupKey, barred: EntryId | None = None) -> None:
         def change(db: Database) -> None:
             found, number = recovered_group(db, key), barred or EntryId(0, 0)
             if found.record is not None and found.record.key != key:
-                raise GroupNotFoundError(f"group {key} is not here; {found.record.key} is")
+                raise GroupNotFoundError(
+                    f"group {key} not found; the storage has {found.record.key}"
+                )
             if found.record is not None:
                 number = max(number, found.record.me.replica)
             if found.tombstone is None or (found.tombstone, found.barred) < (key, number):
@@ -393,11 +394,11 @@ class SqliteStorage(MultiRaftStorage):
         if log is not None and log.key == key:
             log.is_closed = True
             self._listeners.pop(key.group_id, None)
-        await self._settle(key, change)
+        await self._apply_and_wait(key, change)
 
-    async def _settle(self, key: GroupKey, change: Callable[[Database], None]) -> None:
-        """Carry out a change, and decide inside the transaction, where all earlier requests have
-        been carried out.
+    async def _apply_and_wait(self, key: GroupKey, change: Callable[[Database], None]) -> None:
+        """Apply a change and wait until it is durable. Its checks run inside the transaction, so
+        they see all earlier writes.
         """
         done = trio.Event()
         outcome: list[RecoveredGroup | RaftError] = []
@@ -407,7 +408,7 @@ class SqliteStorage(MultiRaftStorage):
                 change(db)
                 outcome[:] = [recovered_group(db, key)]
             except RaftError as error:
-                outcome[:] = [error]  # nothing was changed; the others of this transaction go on
+                outcome[:] = [error]  # nothing changed, so the rest of the batch can commit
 
         def after() -> None:
             if isinstance(outcome[0], RecoveredGroup):
@@ -453,7 +454,8 @@ class SqliteStorage(MultiRaftStorage):
         )
         self._peers[record.node_id] = record
 
-    # --- room and statistics ----------------------------------------------------------------------
+    # --- backpressure and statistics
+    # ------------------------------------------------------------------
 
     def next_sequence(self) -> int:
         self._sequence += 1
@@ -476,10 +478,11 @@ class SqliteStorage(MultiRaftStorage):
     def sync_count(self) -> int:
         return self._transactions
 
-    # --- snapshots that have lost their name ------------------------------------------------------
+    # --- obsolete snapshots
+    # ---------------------------------------------------------------------------
 
     def unname(self, db: Database, condition: str, *values: int) -> None:
-        """Take the names from some snapshots. A snapshot without readers is deleted at once;
+        """Mark the matching snapshots as obsolete. One without readers is deleted immediately;
         otherwise its last reader deletes it.
         """
         for (snapshot,) in db.execute(

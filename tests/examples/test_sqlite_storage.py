@@ -42,7 +42,7 @@ class TestSqlite(StorageSuite):
         assert isinstance(storage, SqliteStorage)
         path = next(self._paths)
         path.parent.mkdir()
-        async with storage.turn:
+        async with storage.limiter:
             for suffix in ("", "-wal"):
                 if Path(storage.path + suffix).exists():
                     shutil.copy(storage.path + suffix, f"{path}{suffix}")
