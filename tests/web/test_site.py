@@ -188,7 +188,7 @@ async def test_a_look_at_busy_groups_that_fails_does_not_stop_the_node(
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         site = Site(leader.up)
-        monkeypatch.setattr(trioraft.RaftGroup, "lags", fail)
+        monkeypatch.setattr(trioraft.group.Driver, "lags", fail)
         for _ in range(30):
             ask(site, "/status")
             await leader.group().propose("x")

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from .._errors import ConfigError, RaftError, check_whole, repr_of
-from ..group import RaftGroup
+from ..group import LocalGroup
 from ..replicated import (
     Replicated,
     SortedDict,
@@ -67,7 +67,7 @@ def page_bytes_max(machine: Replicated) -> int:
     """Return the size that a page of several items never exceeds, so that it fits into a frame."""
     group = machine._trioraft.group
     # A frame holds the largest entry of the group, and is never smaller than 1 MiB.
-    frame = max(group.config.entry_bytes_max, 1 << 20) if isinstance(group, RaftGroup) else 8 << 20
+    frame = max(group.config.entry_bytes_max, 1 << 20) if isinstance(group, LocalGroup) else 8 << 20
     return frame - _ENVELOPE_BYTES
 
 
