@@ -33,11 +33,11 @@ from trioraft.group._applier import (
     SLICE_SECONDS,
     Applier,
     ApplyThreads,
-    IndexPassedError,
-    ValueCodec,
 )
+from trioraft.group._codec import ValueCodec
 from trioraft.group._context import Host
 from trioraft.group._inbox import Inbox
+from trioraft.group._views import IndexPassedError
 from trioraft.sessions._waiter import Proposals, Question
 from trioraft.storage import LogStorage
 
@@ -131,7 +131,8 @@ class TestCommands:
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         passed = [0.0]
-        monkeypatch.setattr("trioraft.group._applier.perf_counter", lambda: passed[0])
+        for module in ("_applier", "_queries", "_views"):
+            monkeypatch.setattr(f"trioraft.group.{module}.perf_counter", lambda: passed[0])
 
         class Slow(Recorder):
             def apply(self, command: Any, context: ApplyContext) -> Any:
@@ -151,11 +152,13 @@ class TestCommands:
         for machine in (Slow(), SlowInThread()):
             bench = Bench(machine)
             bench.applier.add([entry(1, 0.01), entry(2, 0.02), entry(3, 2), entry(4, 0.04)])
-            bench.applier.request_view(lambda index: None, machine.snapshot)
+            bench.applier.views.request(lambda index: None, machine.snapshot)
             for _ in range(3):
                 await bench.turn()
             for seconds, index in (0.01, 0), (4, 0), (5, 5):
-                bench.applier.ask(index, Question(seconds, Caller(), bench.applier.ask))
+                bench.applier.queries.ask(
+                    index, Question(seconds, Caller(), bench.applier.queries.ask)
+                )
             bench.applier.add([entry(5, 0.01), entry(6, 0.01)])
             await bench.turn()
             assert bench.applier.applied_index == 6
@@ -256,7 +259,9 @@ class TestCommands:
                 async with trio.open_nursery() as nursery:
                     bench.applier.work(nursery)
                     await gate.reached()
-                    bench.applier.ask(0, Question("how many", caller, bench.applier.ask))
+                    bench.applier.queries.ask(
+                        0, Question("how many", caller, bench.applier.queries.ask)
+                    )
                     gate.open()
             assert bench.applier.applied_index == 2
             await bench.turn()
@@ -495,7 +500,7 @@ class TestViews:
 
         async def look() -> None:
             for _ in range(2):
-                index, view = await bench.applier.take_view(lambda index: index)
+                index, view = await bench.applier.views.take(lambda index: index)
                 seen.append((index, len(list(view)) - 1))
                 await trio.sleep(0.002)
 
@@ -514,7 +519,7 @@ class TestViews:
             views: list[Any] = []
 
             async def look() -> None:
-                views.append(await bench.applier.take_view(lambda index: index))
+                views.append(await bench.applier.views.take(lambda index: index))
 
             with trio.fail_after(10):
                 async with trio.open_nursery() as nursery:
@@ -540,7 +545,7 @@ class TestViews:
             views: list[Any] = []
 
             async def look() -> None:
-                views.append(await bench.applier.take_view(lambda index: index))
+                views.append(await bench.applier.views.take(lambda index: index))
 
             bench.applier.add([entry(1, "view waits")])
             await bench.turn()
@@ -570,7 +575,7 @@ class TestViews:
                 views: list[Any] = []
 
                 async def look() -> None:
-                    views.append(await bench.applier.take_view(lambda index: index))
+                    views.append(await bench.applier.views.take(lambda index: index))
 
                 nursery.start_soon(look)
                 await trio.sleep(0.01)
@@ -604,7 +609,7 @@ class TestViews:
                     with pytest.raises(
                         RuntimeError if isinstance(error, Exception) else SnapshotError
                     ):
-                        await bench.applier.take_view(lambda index: index)
+                        await bench.applier.views.take(lambda index: index)
 
                 nursery.start_soon(look)
                 await trio.sleep(0.01)
@@ -617,13 +622,13 @@ class TestViews:
         bench = Bench(Recorder())
         with trio.fail_after(10):
             with trio.move_on_after(0.01):
-                await bench.applier.take_view(lambda index: index)
+                await bench.applier.views.take(lambda index: index)
             async with trio.open_nursery() as nursery:
                 bench.applier.work(nursery)  # and takes no view for a caller that has left
 
                 async def look() -> None:
                     with pytest.raises(trioraft.GroupStoppedError):
-                        await bench.applier.take_view(lambda index: index)
+                        await bench.applier.views.take(lambda index: index)
 
                 nursery.start_soon(look)
                 await trio.sleep(0.01)
@@ -641,7 +646,7 @@ class TestStates:
     ) -> None:
         bench = Bench(machine())
         seen = [
-            bench.applier.request_view(lambda index: index, lambda: len(bench.machine.seen), at=at)
+            bench.applier.views.request(lambda index: index, lambda: len(bench.machine.seen), at=at)
             for at in (3, 5, 5, 9)
         ]
         bench.applier.add([entry(i) for i in range(1, 8)])
@@ -649,7 +654,7 @@ class TestStates:
             while bench.applier.applied_index < 7:
                 await bench.turn()
             assert [await request.waiter.wait() for request in seen[:3]] == [(3, 3), (5, 5), (5, 5)]
-            late = bench.applier.request_view(lambda index: index, lambda: None, at=6)
+            late = bench.applier.views.request(lambda index: index, lambda: None, at=6)
             await bench.turn()
             with pytest.raises(IndexPassedError):
                 await late.waiter.wait()
@@ -670,11 +675,16 @@ class TestStates:
         bench.proposals.add(proposal, EntryId(1, 11))
         applier.halt(ValueError("astray"))
         assert isinstance(proposal.error, trioraft.OutcomeUnknownError)
-        applier.ask(10, Question("x", due, applier.ask))
-        applier.ask(0, Question("x", stale, applier.ask))
+        applier.queries.ask(10, Question("x", due, applier.queries.ask))
+        applier.queries.ask(0, Question("x", stale, applier.queries.ask))
         applier.notify(10, barrier)
         applier.notify(12, later)
-        assert (str(due.error), str(stale.error), barrier.result, applier.may_answer(0)) == (
+        assert (
+            str(due.error),
+            str(stale.error),
+            barrier.result,
+            applier.queries.may_answer(0),
+        ) == (
             "astray",
             "astray",
             None,

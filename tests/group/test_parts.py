@@ -39,7 +39,8 @@ from trioraft.core import (
 )
 from trioraft.core._messages import outline_of
 from trioraft.group._inbox import Inbox
-from trioraft.group._scheduler import FEW, ROUND_SECONDS, GroupScheduler, Turn, WriteGate
+from trioraft.group._scheduler import FEW, ROUND_SECONDS, GroupScheduler
+from trioraft.group._stepper import Stepper, WriteGate
 from trioraft.sessions._waiter import Proposals, Waiter
 
 HEARTBEAT = Heartbeat(Member(1), Member(2), 1, 0)
@@ -283,7 +284,7 @@ class TestTurn:
 
         core, _ = make_leader()
         ports = Ports()
-        turn = Turn(core, ports)
+        turn = Stepper(core, ports)
         turn.finish()
         assert ports.sequence == 0, "no number was used up"
         stranger = Member(9)
@@ -311,7 +312,7 @@ class TestTurn:
                 return entries[load.first - 1 : load.last]
 
         ports = Ports()
-        turn = Turn(core, ports)
+        turn = Stepper(core, ports)
         turn.step([Heartbeat(Member(2), core.me, 1, 3)], now=0)
         turn.finish()
         assert ports.to_apply == [*entries]

@@ -38,7 +38,7 @@ class BlockingAsked(BlockingRecorder, Asked):
 
 def ask(bench: Bench, index: int, query: Any = None) -> Caller:
     caller = Caller()
-    question = Question(query, caller, bench.applier.ask)
+    question = Question(query, caller, bench.applier.queries.ask)
     caller.question = question  # type: ignore[attr-defined]  # kept beside it, for the test
     question.succeed(index)
     return caller
@@ -54,7 +54,7 @@ async def test_an_inline_machine_is_asked_at_once_and_never_before_its_index() -
     assert (late.result, late.error) == (None, None)
     assert ask(bench, 3).result == 3
     # The short cut of those who look first knows the same.
-    assert [bench.applier.may_answer(index) for index in (2, 3, 4)] == [True, True, False]
+    assert [bench.applier.queries.may_answer(index) for index in (2, 3, 4)] == [True, True, False]
 
 
 @pytest.mark.parametrize(

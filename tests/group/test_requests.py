@@ -59,7 +59,8 @@ class Bench:
             ),
         )
         applier = SimpleNamespace(
-            halted=None, ask=lambda index, question: question.token.succeed(index)
+            halted=None,
+            queries=SimpleNamespace(ask=lambda index, question: question.token.succeed(index)),
         )
         patience = cast(Patience, SimpleNamespace(next_look=0))
         self.requests = Requests(

@@ -14,7 +14,7 @@ from tests.group.snapshots.taking_kit import Recorder, entry
 from trioraft import AppliedEntry, ConfigError, GroupStoppedError, Reset, StorageError
 from trioraft._types import EntryId
 from trioraft.core import Entry, EntryKind, LoadEntries, Raft
-from trioraft.group._applier import ValueCodec
+from trioraft.group._codec import ValueCodec
 from trioraft.group._status import Tail
 from trioraft.sessions._session_table import encode_call, encode_open
 from trioraft.storage import LogStorage

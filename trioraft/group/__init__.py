@@ -72,13 +72,14 @@ from ..sessions import (
 from ._applier import ApplyThreads as ApplyThreads
 from ._context import Host as Host, SnapshotTraffic as SnapshotTraffic
 from ._divergence import ComparisonPace as ComparisonPace
-from ._driver import Driver as Driver, check_limit as check_limit
+from ._driver import Driver as Driver
 from ._group import RaftGroup as RaftGroup, driver_of as driver_of
 from ._leadership import LeaderChange as LeaderChange
 from ._local_group import LocalGroup as LocalGroup
 from ._problems import Trouble as Trouble, find_warnings as find_warnings
 from ._requests import ReadLevel as ReadLevel, StaleRead as StaleRead
 from ._scheduler import GroupScheduler as GroupScheduler
+from ._startup import check_limit as check_limit
 from ._state_check import SIZE_CLASSES as SIZE_CLASSES, StateCheck as StateCheck
 from ._status import AppliedEntry as AppliedEntry, GroupStatus as GroupStatus, Reset as Reset
 from .snapshots._restoring import (

@@ -13,42 +13,32 @@ wait for them.
 One thing at a time is done with the machine: a batch is applied, its state is replaced by a
 snapshot, or a view of its state is taken. So a view shows exactly what was applied up to
 `applied_index`, and nothing of a half-applied batch.
-
-`Applier` has its methods in this order: batches, queries, snapshots, and callers that wait for an
-index. `ValueCodec`, the codec of machines that name none, stands last.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from time import perf_counter
-from typing import Any, Final, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, TypeVar
 
 import attrs
-import outcome
 import trio
 
 from .._errors import (
-    OutcomeUnknownError,
-    QueryFailedError,
     StateMachineError,
     StorageError,
-    class_of,
-    text_of,
 )
 from .._fairness import giving_way
 from .._machine import ApplyContext, Codec, StateMachine
-from .._types import NEVER, EntryId, GroupKey, Index
+from .._types import EntryId, GroupKey, Index
 from ..core import Entry, EntryKind
 from ..sessions import (
-    Answer,
     IndexWaiters,
     Proposals,
     Question,
-    Questions,
     Result,
     SessionTable,
     StoredSessions,
@@ -57,10 +47,12 @@ from ..sessions import (
     command_of,
 )
 from ..storage import LogStorage
-from ..wire import decode_value, encode_value
 from ._context import Host
 from ._inbox import Inbox
-from .snapshots._restoring import PrefixedView, as_exception, defines, digest_with, restore_machine
+from ._nursery import Nursery
+from ._queries import SLOW_SECONDS, QueryRunner
+from ._views import ViewRequest, Views
+from .snapshots._restoring import defines, restore_machine
 
 T = TypeVar("T")
 
@@ -74,11 +66,6 @@ SLICE_SECONDS: Final = 0.05
 of a blocking machine tells its results after this time, and goes on unless the machine is needed
 for something else.
 """
-SLOW_SECONDS: Final = 0.05
-"""Code of a machine that takes longer than this on the event loop is reported."""
-
-QUERY_THREADS: Final = 4
-"""So many threads at most answer queries of one machine from what it has stored."""
 
 RETRY_SECONDS: Final = 1.0
 """A machine that could not store its state, because its disk was full, tries again after this
@@ -93,17 +80,8 @@ _new: Final = tuple.__new__
 """Makes a named tuple in half the time that its class takes."""
 
 # NB: a node holds very many idle groups. They share these until they have some of their own.
-_NO_QUESTIONS: Final = Questions()
 _NO_WAITERS: Final = IndexWaiters()
 _NOTHING_DONE: Final = list[tuple[Callable[..., None], tuple[Any, ...]]]()
-
-
-class Nursery(Protocol):
-    """What the parts of a replica need of a nursery, for work that takes time. The replica has one
-    of its own (`Driver.start_soon`).
-    """
-
-    def start_soon(self, work: Callable[..., Awaitable[None]], *arguments: Any) -> None: ...
 
 
 @attrs.frozen
@@ -117,46 +95,15 @@ class ApplyThreads:
     """
 
 
-@runtime_checkable
-class _Database(Protocol):
-    """What `ReplicatedDatabase` adds to the contract of a machine that stores its state."""
-
-    def _trioraft_must_store(self, payload: bytes) -> bool:
-        """Whether the transaction must end before the entry with this payload."""
-
-    def _trioraft_query_stored(
-        self, query: Any, on_leave: Callable[[Callable[[], None] | None], None]
-    ) -> tuple[Any, Index]:
-        """As `query_stored`. It passes `on_leave` a function that interrupts the query."""
-
-
-class IndexPassedError(Exception):
-    """A view of the state at an index was requested, and more than that is applied by now."""
-
-
-@attrs.frozen(eq=False)
-class ViewRequest:
-    """A request to look at the machine between two commands."""
-
-    describe: Callable[[Index], Any]
-    look: Callable[[], Any]
-    at: Index | None
-    """Look when exactly this index is applied. None: look now."""
-    waiter: Waiter = attrs.Factory(Waiter)
-    """Gets what `describe` and `look` returned, or the error that one of them raised."""
-
-
 class Applier:
     """Applies entries in order, and each exactly once in the life of a machine."""
 
     __slots__ = (
-        "_database",
-        *("_asking", "_closed_error", "_codec", "_commands", "_done", "_failure"),
-        *("_has_to_wait", "_host", "_inbox", "_is_busy", "_key", "_log", "_machine"),
-        *("_moved_at", "_node_id", "_paces", "_proposals", "_questions", "_reads_stored"),
-        *("_restore_scope", "_sessions", "_snapshot", "_thread_scope", "_threads", "_told_slow"),
-        *("_view_requests", "_waiting", "applied_bytes", "applied_index", "halted"),
-        *("is_restoring", "level", "queue", "run_query", "uses"),
+        *("_codec", "_commands", "_done", "_failure", "_has_to_wait", "_host", "_inbox"),
+        *("_is_busy", "_key", "_log", "_machine", "_moved_at", "_node_id", "_paces", "_proposals"),
+        *("_restore_scope", "_sessions", "_snapshot", "_thread_scope", "_told_slow", "_waiting"),
+        *("applied_bytes", "applied_index", "closed_error", "halted", "is_restoring", "level"),
+        *("queries", "queue", "run_query", "threads", "uses", "views"),
     )
 
     def __init__(
@@ -177,10 +124,10 @@ class Applier:
             if defines(machine, "store_state")
             else SessionTable(machine.declared_errors)
         )
-        self._host, self._threads = host, host.apply_threads
+        self._host, self.threads = host, host.apply_threads
         self._thread_scope: trio.CancelScope | None = None
         self._restore_scope: trio.CancelScope | None = None
-        self._closed_error: Exception | None = None
+        self.closed_error: Exception | None = None
         # NB: lists, since an empty deque takes 0.7 KiB, and every idle group has these objects.
         self.queue: list[Entry] = []
         """Entries to apply. All other work is announced by `wake`."""
@@ -195,15 +142,12 @@ class Applier:
         self._snapshot: EntryId | None = None  # to be restored before anything else is applied
         self.is_restoring = False
         """The machine takes over a snapshot, or is about to."""
-        self._view_requests: tuple[ViewRequest, ...] = ()
+        self.views: Final = Views(self, machine)
         # Up to this time it was reported that the machine held up the event loop.
         self._told_slow = 0.0
-        self._questions = _NO_QUESTIONS
+        self.queries: Final = QueryRunner(self, machine)
         self.run_query: Callable[[Any], Any] | None = None
         """Called in place of `StateMachine.query`, to check that queries change nothing."""
-        self._reads_stored = defines(machine, "query_stored")
-        self._database = machine if self._reads_stored and isinstance(machine, _Database) else None
-        self._asking = 0  # threads that answer queries beside the machine's own
         self._has_to_wait = False  # the last batch could not be stored
         self._failure: Exception | None = None
         self.halted: Exception | None = None
@@ -230,10 +174,10 @@ class Applier:
             self.applied_index = applied
             if applied and self._machine._trioraft_has_levels:
                 # The level is stored with the state, and no further entry may come for long.
-                self._view_requests += (ViewRequest(int, self._load_level, None),)
+                self.views.pending += (ViewRequest(int, self._load_level, None),)
         else:
             self.restore(snapshot)
-            self._wake()
+            self.wake()
 
     def _load_level(self) -> None:
         """Give the machine the level of the session table. Called where commands are applied."""
@@ -241,7 +185,7 @@ class Applier:
         self._machine._trioraft_set_level(self._sessions.level)
         self.level = max(self.level, self._sessions.level)
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
         """Give the driver another turn."""
         self._inbox.wake()
 
@@ -262,8 +206,8 @@ class Applier:
             or self._machine.blocking
             or self._snapshot is not None
             or self.halted is not None
-            or self._view_requests
-            or self._questions.due
+            or self.views.pending
+            or self.queries.questions.due
             or len(entries) > SLICE
         ):
             self.add(entries)
@@ -285,7 +229,7 @@ class Applier:
         All callers are refused with `reason`.
         """
         self.halted = reason
-        self._questions.refuse(reason)
+        self.queries.questions.refuse(reason)
         self._proposals.abandon_from(0, str(reason))
 
     @property
@@ -311,45 +255,52 @@ class Applier:
             self._tell_done()
         if self._failure is not None:
             raise self._failure
-        is_asked = bool(self._questions.due)
-        if is_asked and self._reads_stored:
+        is_asked = bool(self.queries.questions.due)
+        if is_asked and self.queries.reads_stored:
             is_asked = False
             if not self.is_restoring:
-                self._ask_beside(nursery)
+                self.queries.start_threads(nursery)
         if self._is_busy:
             return
         if self._snapshot is not None:
             snapshot, self._snapshot = self._snapshot, None
-            self._begin(nursery, self._restore, snapshot)
+            self.start_exclusive(nursery, "restore snapshot", self._restore, snapshot)
             return
         if self.halted is not None:
             return
-        if self._view_requests:
-            self._show_views(nursery)
+        if self.views.pending:
+            self.views.serve(nursery)
         if not (self.queue or is_asked) or self._is_busy:
             return
         if self._machine.blocking:
             size = self._slice_size()
             batch, self.queue = self.queue[:size], self.queue[size:]
-            self._begin(nursery, self._apply_in_thread, batch)
+            self.start_exclusive(nursery, "apply", self._apply_in_thread, batch)
             return
         if is_asked:
-            self._questions.tell(self._answer_all(self._questions.begin()), self.applied_index)
+            self.queries.questions.tell(
+                self.queries.answer_all(self.queries.questions.begin()), self.applied_index
+            )
         size = self._slice_size()
         entries, self.queue = self.queue[:size], self.queue[size:]
         self._apply_slice(entries)
         if self.queue or (
-            self._view_requests
-            and any(request.at == self.applied_index for request in self._view_requests)
+            self.views.pending
+            and any(request.at == self.applied_index for request in self.views.pending)
         ):
-            self._wake()
+            self.wake()
 
-    def _begin(
-        self, nursery: Nursery, work: Callable[..., Awaitable[None]], *arguments: Any
+    def start_exclusive(
+        self, nursery: Nursery, name: str, work: Callable[..., Awaitable[None]], *arguments: Any
     ) -> None:
         """Start a child task that does something with the machine."""
         self._is_busy, self._moved_at = True, trio.current_time()
-        nursery.start_soon(self._run, work, arguments)
+        nursery.start_soon(self._run, work, arguments, name=name)
+
+    def end_exclusive(self) -> None:
+        """Release the state machine at the end of a task of `start_exclusive`."""
+        self._is_busy = False
+        self.wake()
 
     async def _run(self, work: Callable[..., Awaitable[None]], arguments: tuple[Any, ...]) -> None:
         try:
@@ -357,7 +308,7 @@ class Applier:
         except Exception as error:  # noqa: BLE001  # for example, no worker thread could be started
             # The driver stops the group in its next turn, and tells the callers why.
             self._fail(error)
-            self._wake()
+            self.wake()
 
     # --- batches ----------------------------------------------------------------------------------
 
@@ -367,7 +318,7 @@ class Applier:
         """
         size = min(SLICE, len(self.queue))
         return (
-            min(size, self._next_view_index() - self.applied_index) if self._view_requests else size
+            min(size, self.views.next_index() - self.applied_index) if self.views.pending else size
         )
 
     def _apply_slice(self, entries: Sequence[Entry]) -> None:
@@ -385,7 +336,7 @@ class Applier:
             if now >= end:
                 # NB: callers that waited for the entry before may have asked the machine since
                 # then.
-                self._note_slow(now - max(since, self._told_slow), "apply", entry)
+                self.note_slow(now - max(since, self._told_slow), "apply", entry)
                 self.queue[:0] = entries[entry.index - entries[0].index + 1 :]
                 break
             since = now
@@ -393,7 +344,7 @@ class Applier:
             self._paces = self._paces[1], (now - begun) / self._commands
             self._commands = 0
 
-    def _note_slow(self, seconds: float, method: str, argument: Any) -> None:
+    def note_slow(self, seconds: float, method: str, argument: Any) -> None:
         """Report code of the machine that was at work for so long, if it held up the event loop.
 
         Args:
@@ -415,16 +366,16 @@ class Applier:
         self._host.loop_blocked(self._key.group_id, code, seconds)
 
     async def _apply_in_thread(self, batch: list[Entry]) -> None:
-        if self._is_closed():
+        if self.is_closed():
             return
-        asked = [] if self._reads_stored else self._questions.begin()
+        asked = [] if self.queries.reads_stored else self.queries.questions.begin()
         loop = trio.lowlevel.current_trio_token()
         while True:
             self._done, self._has_to_wait = [], False
-            rest = await self._in_thread(
+            rest = await self.in_thread(
                 partial(self._run_batch, batch, asked, self.applied_index, loop)
             )
-            if self._is_closed() or rest is None:
+            if self.is_closed() or rest is None:
                 return  # all callers are answered already
             if self._done or not self._has_to_wait:
                 self._tell_done()
@@ -434,8 +385,7 @@ class Applier:
             await trio.sleep(RETRY_SECONDS)
         if self._snapshot is None:  # otherwise the snapshot holds the rest
             self.queue[:0] = rest
-        self._is_busy = False
-        self._wake()
+        self.end_exclusive()
 
     def _run_batch(
         self,
@@ -451,12 +401,14 @@ class Applier:
         # time would keep the commands waiting.
         # To tell of no answers would count as progress of a machine that hangs (`stalled`).
         if asked:
-            self._done.append((self._questions.tell, (self._answer_all(asked), applied)))
+            self._done.append(
+                (self.queries.questions.tell, (self.queries.answer_all(asked), applied))
+            )
         stored, done = 0, self._done
         if stores := isinstance(self._sessions, StoredSessions):
             done = []  # until it is stored
             self._load_level()
-        database, level = self._database, self._sessions.level
+        database, level = self.queries.database, self._sessions.level
         begun = perf_counter()
         for number, entry in enumerate(batch, 1):
             try:
@@ -483,14 +435,14 @@ class Applier:
             self._note_pace(begun)
             begun = perf_counter()
             if (
-                self._questions.due
-                or self._view_requests
+                self.queries.questions.due
+                or self.views.pending
                 or self.halted is not None
-                or self._is_closed()
+                or self.is_closed()
             ):
                 return batch[number:]
             with contextlib.suppress(trio.RunFinishedError):
-                loop.run_sync_soon(self._wake, idempotent=True)
+                loop.run_sync_soon(self.wake, idempotent=True)
         self._note_pace(begun)
         return []
 
@@ -544,7 +496,7 @@ class Applier:
         """Seconds for which the machine has been busy with the same thing; 0 if it is not busy."""
         return trio.current_time() - self._moved_at if self._is_busy else 0.0
 
-    async def _in_thread(self, code: Callable[[], T]) -> T | None:
+    async def in_thread(self, code: Callable[[], T]) -> T | None:
         """Run `code` of the machine in a worker thread. None: the group stopped, and the thread was
         left to itself.
         """
@@ -552,12 +504,12 @@ class Applier:
         # files next. `close` sets the time limit.
         with trio.CancelScope(shield=True) as self._thread_scope, giving_way():
             return await trio.to_thread.run_sync(
-                code, abandon_on_cancel=True, limiter=self._threads.limiter
+                code, abandon_on_cancel=True, limiter=self.threads.limiter
             )
         return None
 
-    def _is_closed(self) -> bool:
-        return self._closed_error is not None
+    def is_closed(self) -> bool:
+        return self.closed_error is not None
 
     def _apply(self, entry: Entry) -> Result:
         if entry.kind is _COMMAND:
@@ -612,124 +564,10 @@ class Applier:
         self.applied_index = index
         self._waiting.reach(index)
 
-    # --- queries ----------------------------------------------------------------------------------
-
-    def ask(self, index: Index, question: Question) -> None:
-        """Ask the machine as soon as everything up to `index` is applied, and not before."""
-        self.uses += 1
-        if self._closed_error is not None:
-            question.fail(self._closed_error)
-        elif index > self.applied_index:
-            self._wait(index, question)
-        elif self.halted is not None:
-            question.fail(self.halted)
-        elif self.may_answer(index):
-            question.tell(self._capture(question.query), self.applied_index)
-        else:
-            if self._questions is _NO_QUESTIONS:
-                self._questions = Questions(is_patient=self.is_patient)
-            self._questions.add(question)
-            self._wake()
-
-    def may_answer(self, index: Index) -> bool:
-        """Whether the machine can be asked right here, by `answer`, and shows everything up to
-        `index`.
-        """
-        is_untouched = not (self._is_busy or self._machine.blocking) and self._snapshot is None
-        return (
-            is_untouched
-            and index <= self.applied_index
-            and self._closed_error is None
-            and self.halted is None
-        )
-
-    def answer(self, query: Any) -> Any:
-        """Return the machine's answer as of `applied_index`.
-
-        Raises:
-            Exception: an error that the machine declares.
-            QueryFailedError: the machine raised any other error. This is the same on all nodes, so
-                a caller gets the same error when the answer comes from another node.
-        """
-        self.uses += 1
-        return self._query(query)
-
-    def _query(self, query: Any, ask: Callable[[Any], Any] | None = None) -> Any:
-        machine, begun = self._machine, perf_counter()
-        try:
-            return (ask or self.run_query or machine.query)(query)
-        except machine.declared_errors:
-            raise
-        except (KeyboardInterrupt, trio.Cancelled):
-            raise  # meant for the whole program
-        except BaseException as error:
-            raise QueryFailedError(
-                machine._trioraft_code("query", query), class_of(error), text_of(error)
-            ) from error
-        finally:
-            if perf_counter() >= begun + SLOW_SECONDS:
-                self._note_slow(perf_counter() - begun, "query", query)
-
-    def _answer_all(self, questions: Iterable[Question]) -> list[tuple[Question, Answer]]:
-        return [self._answer(question) for question in questions]
-
-    def _ask_beside(self, nursery: Nursery) -> None:
-        """Have other threads answer the questions that are due, while the machine goes on."""
-        while self._questions.due and self._asking < QUERY_THREADS:
-            share = -(-len(self._questions.due) // (QUERY_THREADS - self._asking))
-            self._asking += 1
-            nursery.start_soon(self._answer_beside, self._questions.begin(share))
-
-    async def _answer_beside(self, asked: list[Question]) -> None:
-        tell, loop = self._questions.tell, trio.lowlevel.current_trio_token()
-        shown, database = self.applied_index, self._database
-
-        def ask(question: Question, query: Any) -> Any:
-            nonlocal shown
-            if database is not None:
-                value, shown = database._trioraft_query_stored(query, question.stop_by)
-            else:
-                value, shown = self._machine.query_stored(query)
-            return value
-
-        def answer() -> None:
-            for question in asked:
-                if self._is_closed():
-                    return
-                # Each answer is told at once: the next one may take long.
-                answers = [self._answer(question, partial(ask, question))]
-                if question.is_abandoned:  # not a failure of the query, which would be logged
-                    answers = [(question, OutcomeUnknownError("the query was cancelled"))]
-                with contextlib.suppress(trio.RunFinishedError):
-                    loop.run_sync_soon(tell, answers, shown)
-
-        try:
-            with giving_way():
-                await trio.to_thread.run_sync(
-                    answer, abandon_on_cancel=True, limiter=self._threads.limiter
-                )
-        finally:
-            self._asking -= 1
-        if self._questions.due:
-            self._wake()
-
-    def _answer(
-        self, question: Question, ask: Callable[[Any], Any] | None = None
-    ) -> tuple[Question, Answer]:
-        question.is_running = True
-        return question, self._capture(question.query, ask)
-
-    def _capture(self, query: Any, ask: Callable[[Any], Any] | None = None) -> Answer:
-        """Ask the machine, and return an error instead of raising it."""
-        try:
-            return outcome.Value(self._query(query, ask))
-        except Exception as error:  # noqa: BLE001  # the caller of the query gets the error
-            return error
-
     # --- snapshots --------------------------------------------------------------------------------
 
     async def _restore(self, at: EntryId) -> None:
-        if self._is_closed():
+        if self.is_closed():
             return
         failure: Exception | None = None
         with trio.CancelScope() as self._restore_scope:
@@ -740,12 +578,12 @@ class Applier:
                     self._log.snapshots,
                     self._key,
                     at,
-                    self._threads.limiter,
-                    patience=self._threads.patience,
+                    self.threads.limiter,
+                    patience=self.threads.patience,
                 )
             except Exception as error:  # noqa: BLE001  # any error stops this group and no other
                 failure = error
-        if self._is_closed():
+        if self.is_closed():
             return
         if failure is None:
             self._proposals.abandon_to(
@@ -759,103 +597,11 @@ class Applier:
         elif self._snapshot is None:
             self._failure = failure
         self._is_busy, self.is_restoring = False, self._snapshot is not None
-        self._wake()
+        self.wake()
 
-    async def take_view(self, describe: Callable[[Index], T]) -> tuple[T, Iterable[Any]]:
-        """Return what `describe` said about the index of the view, and a view of the machine's
-        state (`StateMachine.snapshot`).
-
-        `describe` is called in the synchronous stretch in which the view is taken, or in which the
-        machine's thread begins to take it.
-
-        Raises:
-            Exception: the error that `describe` or the machine raised.
-            GroupStoppedError: nothing more will be applied.
-        """
-        request = self.request_view(describe, self._view)
-        try:
-            view: tuple[T, Iterable[Any]] = await request.waiter.wait()
-        finally:
-            self.forget_view(request)
-        return view
-
-    def request_view(
-        self, describe: Callable[[Index], Any], look: Callable[[], Any], *, at: Index | None = None
-    ) -> ViewRequest:
-        """Have `look` called where commands are applied, between two of them: when exactly `at` is
-        applied, or now.
-
-        The waiter of the request fails with `IndexPassedError` if more than `at` is applied. The
-        caller must call `forget_view` in the end.
-        """
-        request = ViewRequest(describe, look, at)
-        if self._closed_error is not None:
-            request.waiter.fail(self._closed_error)
-        else:
-            self._view_requests += (request,)
-            self._wake()
-        return request
-
-    def forget_view(self, request: ViewRequest) -> None:
-        """Remove a request whose caller no longer waits."""
-        self._view_requests = tuple(each for each in self._view_requests if each is not request)
-
-    def _next_view_index(self) -> Index:
-        """Return the next index after `applied_index` at which a view is to be taken; NEVER, which
-        is beyond any index, if there is none.
-        """
-        wanted = [
-            request.at
-            for request in self._view_requests
-            if request.at is not None and request.at > self.applied_index
-        ]
-        return min(wanted, default=NEVER)
-
-    def _show_views(self, nursery: Nursery) -> None:
-        """Take the views that are to show the state as it is now, one after the other."""
-        for request in self._view_requests:
-            if request.at is not None and request.at < self.applied_index:
-                self.forget_view(request)
-                request.waiter.fail(IndexPassedError())
-            elif request.at in (None, self.applied_index) and not self._is_busy:
-                self._show(request, nursery)
-
-    def _show(self, request: ViewRequest, nursery: Nursery) -> None:
-        try:
-            description = request.describe(self.applied_index)
-            if self._machine.blocking:
-                self._begin(nursery, self._show_in_thread, request, description)
-                return
-            begun = perf_counter()
-            view = request.look()
-            self._note_slow(
-                perf_counter() - begun, "snapshot" if request.at is None else "digest", None
-            )
-        except (KeyboardInterrupt, trio.Cancelled):
-            raise  # meant for the whole program
-        except BaseException as error:  # noqa: BLE001  # the caller of the view gets any error
-            request.waiter.fail(as_exception(error))
-        else:
-            request.waiter.succeed((description, view))
-        self.forget_view(request)
-
-    def _view(self) -> PrefixedView:
-        view = self._machine.snapshot()
-        return PrefixedView(self._sessions.records(), view, digest_with(self._machine, view))
-
-    async def _show_in_thread(self, request: ViewRequest, description: Any) -> None:
-        if self._is_closed():
-            return
-        view = await self._in_thread(lambda: outcome.capture(request.look))
-        if self._is_closed() or view is None:
-            return  # the caller is answered already
-        self.forget_view(request)
-        if isinstance(view, outcome.Value):
-            request.waiter.succeed((description, view.value))
-        else:
-            request.waiter.fail(as_exception(view.error))
-        self._is_busy = False
-        self._wake()
+    def session_records(self) -> Iterator[Any]:
+        """Return the session table as the records that lead a snapshot."""
+        return self._sessions.records()
 
     # --- who waits for an index -------------------------------------------------------------------
 
@@ -883,26 +629,26 @@ class Applier:
 
     def notify(self, index: Index, token: Token) -> None:
         """Tell `token` once everything up to `index` is applied."""
-        if self._closed_error is not None:
-            token.fail(self._closed_error)
+        if self.closed_error is not None:
+            token.fail(self.closed_error)
         elif index <= self.applied_index and self.halted is None:
             token.succeed(index)
         else:
-            self._wait(index, token)
+            self.add_waiter(index, token)
 
-    def _wait(self, index: Index, token: Token) -> None:
+    def add_waiter(self, index: Index, token: Token) -> None:
         if self._waiting is _NO_WAITERS:
             self._waiting = IndexWaiters()
         self._waiting.add(index, token)
         # NB: the driver checks in its turns whether the entry can still come, and without this
         # there may be no turn for long.
-        self._wake()
+        self.wake()
 
     def forget(self, token: Token) -> None:
         """Remove a token whose caller has left: it waited for an index, or asked a question."""
         self._waiting.forget(token)
         if isinstance(token, Question):
-            self._questions.forget(token)
+            self.queries.questions.forget(token)
 
     def take_overdue(self, limit: float) -> list[tuple[Index, Token]]:
         """Remove the callers that asked the machine at `limit` or before and have no answer. Return
@@ -910,13 +656,13 @@ class Applier:
         """
         return [
             *self._waiting.take_overdue(limit),
-            *((0, question) for question in self._questions.take_overdue(limit)),
+            *((0, question) for question in self.queries.questions.take_overdue(limit)),
         ]
 
     @property
     def has_callers(self) -> bool:
         """Whether a caller waits for the machine that gives up after a time."""
-        return self._waiting.are_bounded or self._questions.are_awaited
+        return self._waiting.are_bounded or self.queries.questions.are_awaited
 
     def abandon_from(self, index: Index, error: Exception) -> None:
         """Fail the callers that wait for `index` or more: these entries will not come to this
@@ -933,41 +679,17 @@ class Applier:
         """Apply nothing more, except for the batch that is in a thread, and answer all callers with
         `error`.
         """
-        self._closed_error = error
+        self.closed_error = error
         if self._restore_scope is not None:
             self._restore_scope.cancel()
-        for request in self._view_requests:
+        for request in self.views.pending:
             request.waiter.fail(error)
         if self._thread_scope is not None:
-            self._thread_scope.deadline = trio.current_time() + self._threads.patience
+            self._thread_scope.deadline = trio.current_time() + self.threads.patience
         self._waiting.abandon_from(0, error)
-        self._questions.fail(error)
+        self.queries.questions.fail(error)
 
 
 def will_pass(error: BaseException | None) -> bool:
     """Whether a machine that stores its state should try again, and need not be stopped."""
     return isinstance(error, StorageError) and error.kind in {"full", "busy"}
-
-
-_BYTES: Final = b"\xff"
-"""The beginning of a command that is `bytes`. No CBOR item begins like that."""
-
-
-class ValueCodec:
-    """The codec of machines that name none. A command is any CBOR value, encoded deterministically
-    and decoded strictly. A command that is `bytes` stays as it is, behind one byte that says so.
-    """
-
-    def encode(self, command: Any) -> bytes:
-        return _BYTES + command if type(command) is bytes else encode_value(command)
-
-    def decode(self, payload: bytes) -> Any:
-        return payload[1:] if payload[:1] == _BYTES else decode_value(payload)
-
-
-_VALUES: Final = ValueCodec()
-
-
-def codec_of(machine: StateMachine) -> Codec:
-    """Return the machine's own codec, or `ValueCodec`."""
-    return machine.codec if machine.codec is not None else _VALUES

@@ -25,9 +25,10 @@ from ..wire import Comparison, RequestKind, SnapshotPiece, SnapshotReply
 from ._scheduler import GroupScheduler
 
 if TYPE_CHECKING:
-    from ._applier import Applier, ApplyThreads, Nursery
+    from ._applier import Applier, ApplyThreads
     from ._divergence import ComparisonPace
     from ._inbox import Inbox
+    from ._nursery import Nursery
     from ._tracing import Tracing
 
 

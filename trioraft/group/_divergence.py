@@ -64,8 +64,8 @@ from ..core import Role, StateWanted, TransferLeadership, WentAstray
 from ..observe import DigestFailed, ReplicaDiffers, ReplicaHealed, ReplicasDisagree
 from ..sessions import Waiter
 from ..wire import Comparison, ComparisonStep
-from ._applier import IndexPassedError, ViewRequest
 from ._context import Shared
+from ._views import IndexPassedError, ViewRequest
 from .snapshots._restoring import MadeDigest, defines, is_compared, run_in_thread
 from .snapshots._taking import HANGING_SECONDS, Place, SnapshotTaker, condense, judge
 
@@ -165,7 +165,9 @@ class Healing:
         """Serve a member that is astray: it needs a state that holds at least `message.at`."""
         if message.source not in self._served:
             self._served += (message.source,)
-            self._tasks.start_soon(self._serve, message.source, message.at.index)
+            self._tasks.start_soon(
+                self._serve, message.source, message.at.index, name="repair replica"
+            )
 
     async def _serve(self, member: Member, index: Index) -> None:
         """Take a snapshot that holds everything up to `index`, and have the core send it to the
@@ -377,7 +379,7 @@ class Agreement:
     def _tell(self, found: ReplicaDiffers | ReplicasDisagree) -> None:
         """Announce a difference, and have it noted on the disk."""
         self._host.announcer.announce(found)
-        self._tasks.start_soon(self._note, found)
+        self._tasks.start_soon(self._note, found, name="record divergence")
 
     async def _note(self, found: ReplicaDiffers | ReplicasDisagree) -> None:
         """Note a difference in the group's directory, for people who look there later."""
@@ -398,12 +400,12 @@ class Agreement:
             if question is not None:
                 # An older leader asked that question, and its entry may never come.
                 question.scope.cancel()
-                self._applier.forget_view(question.view)
-            view = self._applier.request_view(
+                self._applier.views.forget(question.view)
+            view = self._applier.views.request(
                 partial(self._reached, message.at), self._begin_digest, at=message.at.index
             )
             self._question = _Question(message, view)
-            self._tasks.start_soon(self._digest, self._question)
+            self._tasks.start_soon(self._digest, self._question, name="compute digest")
 
     def _know_agreed(self, index: Index) -> None:
         """Note that this replica agreed with a majority at `index`."""
@@ -445,7 +447,7 @@ class Agreement:
             except Exception as error:  # noqa: BLE001  # users' code: it stops nothing
                 self._failed(error)
             finally:
-                self._applier.forget_view(question.view)
+                self._applier.views.forget(question.view)
         if self._question is question:
             self._question = None
             self._answered = question.asked.at

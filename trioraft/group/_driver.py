@@ -13,14 +13,11 @@ Rules:
 - A leader takes no more commands into its log than its machine can keep up with (`Backlog`).
 - A failure of a snapshot does not stop the group: it is announced, and the snapshot is tried
   again. Any other failure stops this group and no other.
-
-Behind `Driver` stands what is decided when a group starts: what its machine begins with
-(`find_start`), and whether its log allows its limits (`check_limit`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import wraps
 from time import perf_counter
 from typing import Any, Final
@@ -28,25 +25,21 @@ from typing import Any, Final
 import trio
 
 from .._errors import (
-    REPLACE_REPLICA,
-    ConfigError,
     EntryTooLargeError,
     GroupStoppedError,
     NotLeaderError,
     OutcomeUnknownError,
-    StorageError,
     WireError,
     explain,
 )
 from .._machine import StateMachine
-from .._types import NEVER, NOTHING, EntryId, GroupKey, Index, Member, Millis, NodeId
+from .._types import NEVER, EntryId, Index, Member, Millis, NodeId
 from ..core import (
     Committed,
     Compaction,
     Durable,
     EntriesLoaded,
     Entry,
-    EntryKind,
     Event,
     GroupConfig,
     HardState,
@@ -68,19 +61,22 @@ from ..core import (
 from ..observe import GroupFailed, MachineStuck, ReplicaMismatch, RoleChanged
 from ..sessions import Proposals, Token
 from ..storage import GroupRecord, LogStorage, SnapshotReader
-from ..wire import RECORD_HEADER_SIZE, Comparison, RequestKind, SnapshotPiece, SnapshotReply, seal
-from ._applier import Applier, codec_of
+from ..wire import Comparison, RequestKind, SnapshotPiece, SnapshotReply, seal
+from ._applier import Applier
 from ._backlog import ROOM_MIN, Backlog
+from ._codec import codec_of
 from ._context import Host, Shared
 from ._divergence import Agreement, Healing
 from ._inbox import Inbox
 from ._leadership import Leadership, OutcomeResolver, Patience
+from ._nursery import GroupNursery, Work
 from ._problems import Trouble, explain as explain_problem, find_trouble
 from ._requests import Requests
 from ._retries import Retries
-from ._scheduler import Turn
+from ._startup import find_start
 from ._state_check import StateCheck
 from ._status import GroupStatus, describe
+from ._stepper import Stepper
 from .snapshots._receiving import SnapshotReceiver
 from .snapshots._sending import SnapshotSender
 from .snapshots._taking import SnapshotTaker
@@ -120,10 +116,10 @@ class Driver:
 
     # NB: a node holds very many of these. With so many attributes, a dict takes 1.2 KiB more.
     __slots__ = (
-        *("_agreement", "_begun", "_configuration", "_deadline", "_due_at", "_due_bytes"),
-        *("_due_index", "_ended", "_groups", "host", "id", "_is_holding", "_is_running", "log"),
+        *("_agreement", "_configuration", "_deadline", "_due_at", "_due_bytes"),
+        *("_due_index", "_groups", "host", "id", "_is_holding", "_is_running", "log"),
         *("_memory_high", "_memory_low", "_next_look", "_nursery", "_receiver", "_retries"),
-        *("_sender", "_taken", "_turn", "accepted", "applier", "apply", "backlog", "codec"),
+        *("_sender", "_taken", "_stepper", "accepted", "applier", "apply", "backlog", "codec"),
         *("core", "failure", "inbox", "key", "leadership", "machine", "next_sequence"),
         *("patience", "proposals", "requests", "state_check", "stopped_members", "taker"),
     )
@@ -191,12 +187,9 @@ class Driver:
             stages = host.tracing.stages(self.accepted, self.apply)
             self.accepted, self.apply = stages.accepted, stages.apply
         self._groups: trio.Nursery  # since `start`
-        self._nursery: trio.Nursery | None = None
-        # What the nursery begins with.
-        self._begun: tuple[tuple[Callable[..., Awaitable[None]], tuple[Any, ...]], ...] = ()
-        self._ended: trio.Event | None = None  # set when the nursery has ended; None: there is none
+        self._nursery: GroupNursery | None = None
         self._is_running = self._is_holding = False
-        self._turn = Turn(core, self)
+        self._stepper = Stepper(core, self)
         self._taken: Sequence[Event] = ()
         self._deadline = NEVER  # as the node was told last
         # The node is told of the memory that the log takes when it leaves this range.
@@ -391,49 +384,34 @@ class Driver:
         self.host.watch(self.id, self.core.watched())
         self.inbox.wake()
 
-    def start_soon(self, work: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-        """Start a task for work that takes time, such as a read from the disk, or a machine or a
-        snapshot in a thread.
+    def start_soon(self, work: Work, *arguments: Any, name: str = "") -> None:
+        """Run `work` in the group's nursery, opening it if necessary. An error stops the group.
 
-        All tasks of the replica have one nursery. NB: it is there only while there is such work. A
-        nursery takes 5 KiB, and a node holds very many replicas that do nothing.
+        Args:
+            name: the task's name, after the group's prefix. Defaults to the name of `work`.
         """
-        if self._nursery is not None:
-            self._nursery.start_soon(work, *arguments)
-            return
-        self._begun += ((work, arguments),)
-        if self._ended is None:
-            self._ended = trio.Event()
-            self._groups.start_soon(self._run, self._ended, name=f"trioraft group {self.id}")
+        if self._nursery is None:
+            self._nursery = GroupNursery(
+                self._groups,
+                self.id,
+                poll_seconds=KEPT_SECONDS,
+                on_idle=self._forget_nursery,
+                on_cancel=self.close,
+                on_error=self._fail,
+            )
+            if not self._is_running:
+                self._nursery.cancel()
+        name = name or getattr(work, "__qualname__", "task")
+        self._nursery.start_soon(work, *arguments, name=name)
 
-    async def _run(self, ended: trio.Event) -> None:
-        """Hold the nursery open while there are tasks. If one of them fails, the replica stops."""
-        try:
-            async with trio.open_nursery() as self._nursery:
-                for work, arguments in self._begun:
-                    self._nursery.start_soon(work, *arguments)
-                self._begun = ()
-                if not self._is_running:
-                    self._nursery.cancel_scope.cancel()
-                try:
-                    while self._nursery.child_tasks:  # noqa: ASYNC110  # it need not end at once
-                        await trio.sleep(KEPT_SECONDS)
-                except trio.Cancelled:
-                    # Close now, and not when the nursery ends. The nursery may wait for a machine's
-                    # thread, and no caller or peer may count on this replica meanwhile.
-                    self.close()
-                    raise
-                self._nursery = self._ended = None
-        except* Exception as errors:  # noqa: BLE001  # a task of the replica failed
-            self._fail(_first(errors))
-        finally:
-            ended.set()
+    def _forget_nursery(self) -> None:
+        self._nursery = None
 
     async def stop(self) -> None:
         """Stop the replica, and wait until its tasks have ended."""
         self.close()
-        if self._ended is not None:
-            await self._ended.wait()
+        if self._nursery is not None:
+            await self._nursery.wait_closed()
 
     def _wake(self) -> None:
         self.host.engine.wake(self.turn)
@@ -456,9 +434,9 @@ class Driver:
             self.inbox.persisted(sequence)
             return
         try:
-            if self._turn.persisted(sequence, engine.now) and not self.inbox.is_filled:
+            if self._stepper.persisted(sequence, engine.now) and not self.inbox.is_filled:
                 if core.is_steady and perf_counter() < engine.end:
-                    self._turn.finish()
+                    self._stepper.finish()
                     self._end_without_turn(engine.now)
                 else:
                     self.inbox.go_on()
@@ -489,7 +467,7 @@ class Driver:
             take(self.core, (), now)
             if now >= self.patience.next_look:
                 self.patience.look(now)
-            if self._turn.has_more or not self.core.is_steady:
+            if self._stepper.has_more or not self.core.is_steady:
                 self.inbox.wake()
         deadline = self._find_deadline()
         if deadline > now:
@@ -525,7 +503,7 @@ class Driver:
         try:
             if not core.is_steady:
                 return core.ignores(message)
-            if not self._turn.take(message, now):
+            if not self._stepper.take(message, now):
                 # NB: a leader has looked at the clock. If it leads no longer, a turn must tell.
                 return False
             self._end_without_turn(now)
@@ -560,11 +538,11 @@ class Driver:
             events = self.backlog.admit(events, now)
             self._is_holding = self.backlog.held > 0
         self._taken = events
-        self._turn.step(events, now)
+        self._stepper.step(events, now)
         self._taken = ()  # the core has the tokens of all requests now
         if wakes_parts or not core.is_steady:  # NB: the long way may have brought a deadline nearer
             self._due_at = 0
-        self._turn.finish()
+        self._stepper.finish()
         if applier.queue or not self._due_at:
             applier.work(self)
         self._end_turn(now)
@@ -578,7 +556,7 @@ class Driver:
         core, applier = self.core, self.applier
         applying, log, applied = core.applying, core.log, applier.applied_index
         if applied > applying.applied_index:
-            self._turn.applied(applied, now)
+            self._stepper.applied(applied, now)
         if (
             now >= self._due_at
             or applied >= self._due_index
@@ -595,7 +573,7 @@ class Driver:
             self._tell_memory()
         if (
             core.messages or applying.handed_index < log.commit_index or not core.is_steady
-        ) and self._turn.has_more:
+        ) and self._stepper.has_more:
             self.inbox.go_on()
         if self._is_holding and self.backlog.has_next:
             self.inbox.go_on()
@@ -710,7 +688,7 @@ class Driver:
             return
         self._is_running = self.core.is_steady = False
         if self._nursery is not None:
-            self._nursery.cancel_scope.cancel()
+            self._nursery.cancel()
         self.leadership.stop()
         self.host.group_stopped(self.key)
         reason = f"group {self.id} has stopped on node {self.host.node_id}"
@@ -779,7 +757,7 @@ class Driver:
     def load(self, load: LoadEntries) -> tuple[Entry, ...] | None:
         entries = self.log.read_at_once(load)
         if entries is None:
-            self.start_soon(self._load, load)
+            self.start_soon(self._load, load, name="load entries")
         else:
             self.host.counters.entries_loaded += len(entries)
         return entries
@@ -820,91 +798,3 @@ class Driver:
         if change.leader is not None and self._retries is not None:
             self._retries.leader_changed()
         host.announcer.announce(RoleChanged(self.id, change.role, change.term, change.leader))
-
-
-def _first(errors: Exception) -> Exception:
-    while isinstance(errors, ExceptionGroup):
-        errors = errors.exceptions[0]
-    return errors
-
-
-def find_start(
-    key: GroupKey, machine: StateMachine, durable: Durable
-) -> tuple[Index, EntryId | None]:
-    """Decide what the machine begins with when its group starts.
-
-    - A machine in memory begins with the newest snapshot, or with nothing if the log goes back to
-      its beginning.
-    - A durable machine says itself which entries it has (`StateMachine.stored_index`), and that
-      must fit the log.
-
-    Two cases do not fit: the machine is ahead of its log, or the beginning of the log is neither in
-    the machine nor in a snapshot. Both mean that two directories of different days were put
-    together.
-
-    Returns:
-        The index up to which the machine has all entries, and the snapshot to restore before that
-        is so; None: no snapshot is needed.
-
-    Raises:
-        StorageError: ``mismatch``: machine, snapshot and log do not fit together.
-    """
-    stored, terms, snapshot = machine.stored_index(), durable.outline, durable.snapshot
-    if stored > terms.last_index:
-        text = (
-            f"the machine has stored everything up to index {stored}, but the log of the group ends"
-            f" with {terms.last}"
-        )
-        raise StorageError(
-            "mismatch",
-            str(key),
-            f"{text}: one of them is an older copy; put the one back that belongs to the other. If"
-            " the log was recovered or joined anew, move away what the machine has stored",
-        )
-    if stored > 0 and stored >= terms.start.index:
-        return stored, None
-    if terms.start == snapshot == NOTHING:
-        return 0, None
-    if snapshot.index < terms.start.index:
-        text = (
-            f"the log begins behind {terms.start}, the machine has stored up to index {stored}, and"
-            f" the newest snapshot is at {snapshot}"
-        )
-        raise StorageError(
-            "mismatch",
-            str(key),
-            f"{text}: what lies between is lost; {REPLACE_REPLICA}",
-        )
-    return snapshot.index, snapshot
-
-
-_PORTION: Final = 1 << 20
-"""Bytes of commands that are read from the log at once."""
-
-
-async def check_limit(
-    key: GroupKey, durable: Durable, log: LogStorage, config: GroupConfig
-) -> None:
-    """Check that no command in the log is larger than the group allows. Other members may still
-    need it from this replica.
-
-    The log is read only if it may have such a command.
-
-    Raises:
-        ConfigError: there is one.
-        StorageError: the log cannot be read.
-    """
-    limit, outline = config.entry_bytes_max, durable.outline
-    if durable.largest_write <= limit + RECORD_HEADER_SIZE:
-        return
-    following = outline.start.index + 1
-    while following <= outline.last_index:
-        entries = await log.read(LoadEntries(None, following, outline.last_index, _PORTION))
-        for entry in entries:
-            if len(entry.payload) > limit and entry.kind is not EntryKind.CONFIGURATION:
-                raise ConfigError(
-                    f"entry_bytes_max of group {key.group_id} is {limit}, but entry {entry} of its"
-                    f" log has {len(entry.payload)} bytes: allow as much until a snapshot has taken"
-                    " the place of that entry"
-                )
-        following += len(entries) or NEVER

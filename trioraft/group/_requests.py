@@ -242,7 +242,7 @@ class Requests:
             case RequestKind.READ_INDEX:
                 self._put_read(token)
             case RequestKind.QUERY:
-                question = Question(decode_value(payload), token, self._applier.ask)
+                question = Question(decode_value(payload), token, self._applier.queries.ask)
                 when_left(token, question.abandon)
                 self._put_read(question)
             case RequestKind.CHANGE_MEMBERS:
@@ -359,12 +359,12 @@ class Requests:
         and the index that the answer shows. If the machine can answer at once, this is no
         checkpoint.
         """
-        if self._applier.may_answer(index):
-            return self._applier.answer(query), self._applier.applied_index
+        if self._applier.queries.may_answer(index):
+            return self._applier.queries.answer(query), self._applier.applied_index
         waiter = Waiter(begun)
         self._patience.expect()
-        question = Question(query, waiter, self._applier.ask)
-        self._applier.ask(index, question)
+        question = Question(query, waiter, self._applier.queries.ask)
+        self._applier.queries.ask(index, question)
         try:
             return await waiter.wait(), question.applied_index
         except trio.Cancelled:

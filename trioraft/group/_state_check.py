@@ -263,11 +263,11 @@ class StateCheck:
 
     async def _between_commands(self, look: Callable[[], T]) -> T:
         applier = self._driver.applier
-        request = applier.request_view(lambda _index: None, look)
+        request = applier.views.request(lambda _index: None, look)
         try:
             result: T = (await request.waiter.wait())[1]
         finally:
-            applier.forget_view(request)
+            applier.views.forget(request)
         return result
 
     def _note_result(self, found: _Hash, index: Index) -> None:

@@ -333,7 +333,7 @@ class End:
         finally:
             self._stopped.set()
 
-    def start_soon(self, *work: Any) -> None:
+    def start_soon(self, *work: Any, name: str = "") -> None:
         self.nursery.start_soon(*work)
 
     def _turn(self) -> None:

@@ -705,7 +705,7 @@ class TestCancellation:
         end = End(FOLLOWER)
         async with running(end), trio.open_nursery() as nursery:
             begun = list[Any]()
-            end.start_soon = lambda *work: begun.extend(work)  # type: ignore[method-assign]  # later
+            end.start_soon = lambda *work, name="": begun.extend(work)  # type: ignore[method-assign]  # later
             nursery.start_soon(feed, end, PIECES[0])
             await settle()
             assert end.traffic.incoming_now == 1

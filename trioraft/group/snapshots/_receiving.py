@@ -384,7 +384,7 @@ class SnapshotReceiver:
             self._reply(piece, SnapshotAnswer.BUSY)
             return False
         self._stream = stream
-        self._tasks.start_soon(self._run, stream)
+        self._tasks.start_soon(self._run, stream, name="receive snapshot")
         if piece.offset:
             # The piece is from the middle of a stream. The stream was given up, or was begun before
             # the group was stopped and started again.

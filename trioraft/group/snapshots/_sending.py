@@ -339,7 +339,7 @@ class SnapshotSender:
         The core asks for one stream at a time per node.
         """
         stream = self._streams[request.target] = OutboundStream(self._shared, request)
-        self._shared.tasks.start_soon(self._run, stream)
+        self._shared.tasks.start_soon(self._run, stream, name="send snapshot")
 
     def replied(self, reply: SnapshotReply) -> None:
         """Hand a member's answer to its stream. An answer to a stream that has ended is dropped."""

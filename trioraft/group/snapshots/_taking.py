@@ -368,7 +368,7 @@ class SnapshotTaker:
         self._plan()
         if not self._is_running and self._is_due():
             self._is_running = True
-            self._tasks.start_soon(self._run)
+            self._tasks.start_soon(self._run, name="take snapshot")
 
     def _plan(self) -> None:
         """Set when the next snapshot is due."""
@@ -476,7 +476,7 @@ class SnapshotTaker:
         refuse_generator(self._machine, "snapshot")
         async with Place(self._host.snapshot_threads) as place:
             self.running_since = trio.current_time()
-            moment, view = await self._applier.take_view(self._describe)
+            moment, view = await self._applier.views.take(self._describe)
             pull = Pull(view, self._key, moment.at, moment.configuration, moment.time)
             self.is_writing = True
             try:

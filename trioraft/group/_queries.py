@@ -1,0 +1,195 @@
+"""Runs queries against the state machine, once the index that they must reflect is applied.
+
+- A non-blocking state machine is queried on the event loop, between two commands.
+- A blocking one is queried in its worker thread, before the next batch of commands.
+- One that defines `query_stored` is queried in separate threads, concurrently with commands.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from functools import partial
+from time import perf_counter
+from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
+
+import outcome
+import trio
+
+from .._errors import (
+    OutcomeUnknownError,
+    QueryFailedError,
+    class_of,
+    text_of,
+)
+from .._fairness import giving_way
+from .._machine import StateMachine
+from .._types import Index
+from ..sessions import (
+    Answer,
+    Question,
+    Questions,
+)
+from ._nursery import Nursery
+from .snapshots._restoring import defines
+
+if TYPE_CHECKING:
+    from ._applier import Applier
+
+QUERY_THREADS: Final = 4
+"""So many threads at most answer queries of one machine from what it has stored."""
+
+SLOW_SECONDS: Final = 0.05
+"""State machine code that blocks the event loop for longer than this is reported."""
+
+# Shared by all groups that have never queued a query, to keep idle groups small.
+_NO_QUESTIONS: Final = Questions()
+
+
+@runtime_checkable
+class Database(Protocol):
+    """What `ReplicatedDatabase` adds to the contract of a machine that stores its state."""
+
+    def _trioraft_must_store(self, payload: bytes) -> bool:
+        """Whether the transaction must end before the entry with this payload."""
+
+    def _trioraft_query_stored(
+        self, query: Any, on_leave: Callable[[Callable[[], None] | None], None]
+    ) -> tuple[Any, Index]:
+        """As `query_stored`. It passes `on_leave` a function that interrupts the query."""
+
+
+class QueryRunner:
+    """Runs the queries of one replica. The applier decides when queued ones may run."""
+
+    __slots__ = (
+        "_applier",
+        "_machine",
+        "_threads_running",
+        "database",
+        "questions",
+        "reads_stored",
+    )
+
+    def __init__(self, applier: Applier, machine: StateMachine) -> None:
+        self._applier, self._machine = applier, machine
+        self.questions = _NO_QUESTIONS
+        """Queries that are queued or running in a thread."""
+        self.reads_stored: Final = defines(machine, "query_stored")
+        self.database: Final = (
+            machine if self.reads_stored and isinstance(machine, Database) else None
+        )
+        self._threads_running = 0
+
+    def ask(self, index: Index, question: Question) -> None:
+        """Ask the machine as soon as everything up to `index` is applied, and not before."""
+        self._applier.uses += 1
+        if self._applier.closed_error is not None:
+            question.fail(self._applier.closed_error)
+        elif index > self._applier.applied_index:
+            self._applier.add_waiter(index, question)
+        elif self._applier.halted is not None:
+            question.fail(self._applier.halted)
+        elif self.may_answer(index):
+            question.tell(self._capture(question.query), self._applier.applied_index)
+        else:
+            if self.questions is _NO_QUESTIONS:
+                self.questions = Questions(is_patient=self._applier.is_patient)
+            self.questions.add(question)
+            self._applier.wake()
+
+    def may_answer(self, index: Index) -> bool:
+        """Whether the machine can be asked right here, by `answer`, and shows everything up to
+        `index`.
+        """
+        applier = self._applier
+        return (
+            applier.is_idle
+            and not self._machine.blocking
+            and index <= applier.applied_index
+            and applier.closed_error is None
+            and applier.halted is None
+        )
+
+    def answer(self, query: Any) -> Any:
+        """Return the machine's answer as of `applied_index`.
+
+        Raises:
+            Exception: an error that the machine declares.
+            QueryFailedError: the machine raised any other error. This is the same on all nodes, so
+                a caller gets the same error when the answer comes from another node.
+        """
+        self._applier.uses += 1
+        return self._query(query)
+
+    def _query(self, query: Any, ask: Callable[[Any], Any] | None = None) -> Any:
+        machine, begun = self._machine, perf_counter()
+        try:
+            return (ask or self._applier.run_query or machine.query)(query)
+        except machine.declared_errors:
+            raise
+        except (KeyboardInterrupt, trio.Cancelled):
+            raise  # meant for the whole program
+        except BaseException as error:
+            raise QueryFailedError(
+                machine._trioraft_code("query", query), class_of(error), text_of(error)
+            ) from error
+        finally:
+            if perf_counter() >= begun + SLOW_SECONDS:
+                self._applier.note_slow(perf_counter() - begun, "query", query)
+
+    def answer_all(self, questions: Iterable[Question]) -> list[tuple[Question, Answer]]:
+        return [self._answer(question) for question in questions]
+
+    def start_threads(self, nursery: Nursery) -> None:
+        """Have other threads answer the questions that are due, while the machine goes on."""
+        while self.questions.due and self._threads_running < QUERY_THREADS:
+            share = -(-len(self.questions.due) // (QUERY_THREADS - self._threads_running))
+            self._threads_running += 1
+            nursery.start_soon(self._answer_in_thread, self.questions.begin(share), name="query")
+
+    async def _answer_in_thread(self, asked: list[Question]) -> None:
+        tell, loop = self.questions.tell, trio.lowlevel.current_trio_token()
+        shown, database = self._applier.applied_index, self.database
+
+        def ask(question: Question, query: Any) -> Any:
+            nonlocal shown
+            if database is not None:
+                value, shown = database._trioraft_query_stored(query, question.stop_by)
+            else:
+                value, shown = self._machine.query_stored(query)
+            return value
+
+        def answer() -> None:
+            for question in asked:
+                if self._applier.is_closed():
+                    return
+                # Each answer is told at once: the next one may take long.
+                answers = [self._answer(question, partial(ask, question))]
+                if question.is_abandoned:  # not a failure of the query, which would be logged
+                    answers = [(question, OutcomeUnknownError("the query was cancelled"))]
+                with contextlib.suppress(trio.RunFinishedError):
+                    loop.run_sync_soon(tell, answers, shown)
+
+        try:
+            with giving_way():
+                await trio.to_thread.run_sync(
+                    answer, abandon_on_cancel=True, limiter=self._applier.threads.limiter
+                )
+        finally:
+            self._threads_running -= 1
+        if self.questions.due:
+            self._applier.wake()
+
+    def _answer(
+        self, question: Question, ask: Callable[[Any], Any] | None = None
+    ) -> tuple[Question, Answer]:
+        question.is_running = True
+        return question, self._capture(question.query, ask)
+
+    def _capture(self, query: Any, ask: Callable[[Any], Any] | None = None) -> Answer:
+        """Ask the machine, and return an error instead of raising it."""
+        try:
+            return outcome.Value(self._query(query, ask))
+        except Exception as error:  # noqa: BLE001  # the caller of the query gets the error
+            return error
