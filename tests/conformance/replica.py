@@ -34,7 +34,7 @@ from trioraft.core import (
     TimePassed,
     Timing,
 )
-from trioraft.group._scheduler import Turn
+from trioraft.group._stepper import Stepper
 
 Kind = TypeVar("Kind", bound=Message)
 
@@ -97,7 +97,7 @@ class Replica:
             now=0,
             applied=start.index,
         )
-        self._turn = Turn(self.raft, self._noted)
+        self._turn = Stepper(self.raft, self._noted)
 
     # Going on
 
