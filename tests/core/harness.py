@@ -65,7 +65,7 @@ from trioraft.core import (
 from trioraft.core._log import Log
 from trioraft.core._messages import outline_of
 from trioraft.core._progress import Progress, Window
-from trioraft.group._scheduler import Turn
+from trioraft.group._stepper import Stepper
 from trioraft.testing.sim._schedule import render_message
 
 TIMING = Timing()
@@ -370,7 +370,7 @@ class Network:
         self._lost_commits: dict[tuple[NodeId, NodeId], Committed] = {}
         self._joined: set[NodeId] = set()
         self._noted: dict[NodeId, Noted] = {}
-        self._turns: dict[NodeId, Turn] = {}
+        self._turns: dict[NodeId, Stepper] = {}
         for node_id in self.configuration.members():
             entries = list(entries_of((logs or {}).get(node_id, ())))
             term = (terms or {}).get(node_id, entries[-1].term if entries else 0)
@@ -719,7 +719,7 @@ class Network:
             bound_until=self.now + (self.timing.election_timeout if self.config.lease_reads else 0),
         )
         self._noted[node_id] = Noted()
-        self._turns[node_id] = Turn(self.nodes[node_id], self._noted[node_id])
+        self._turns[node_id] = Stepper(self.nodes[node_id], self._noted[node_id])
 
     def _join(self, barred: Member) -> None:
         node_id = barred.node_id
