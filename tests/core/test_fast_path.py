@@ -40,7 +40,7 @@ from trioraft.core import (
 )
 from trioraft.core._progress import Progress
 from trioraft.group import _scheduler as _turn
-from trioraft.group._scheduler import Turn
+from trioraft.group._stepper import Stepper
 
 N1, N2, N3 = (Member(node_id, genesis=make_raft().me.genesis) for node_id in (1, 2, 3))
 
@@ -68,7 +68,7 @@ class Driven:
         """For each event that came alone, whether it was taken without a turn. None: no event
         is.
         """
-        self._turn = Turn(raft, self.noted)
+        self._turn = Stepper(raft, self.noted)
 
     def take(self, *events: Event, now: int) -> None:
         if not self.is_short:
