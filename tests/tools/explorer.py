@@ -3,7 +3,7 @@
 The simulator draws long schedules at random. The explorer takes *all* short ones: from each state,
 each message on its way may arrive next, each disk may finish its next write, each node may meet its
 next deadline, be restarted, or be given a command. A message that never arrives is a lost one. The
-cores run by the driver's own `Turn`. States that were reached before are not explored again.
+cores run by the driver's own `Stepper`. States that were reached before are not explored again.
 
 Run it from the root of the project::
 
@@ -50,7 +50,7 @@ from trioraft.core import (
     Timing,
 )
 from trioraft.core._messages import outline_of
-from trioraft.group._scheduler import Turn
+from trioraft.group._stepper import Stepper
 from trioraft.testing.sim._schedule import render_message
 
 BEGIN: Final = 10**12
@@ -78,7 +78,7 @@ class Node:
 
     raft: Raft
     noted: Noted
-    turn: Turn
+    turn: Stepper
     now: int
     hard_state: HardState = HardState()
     entries: tuple[Entry, ...] = ()
@@ -333,7 +333,7 @@ class Explorer:
             now=BEGIN,
         )
         noted = Noted()
-        return Node(raft, noted, Turn(raft, noted), BEGIN, hard_state, entries)
+        return Node(raft, noted, Stepper(raft, noted), BEGIN, hard_state, entries)
 
     def _outline(self, entries: tuple[Entry, ...]) -> Any:
         outline = outline_of(entries)
