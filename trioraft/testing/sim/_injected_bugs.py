@@ -44,7 +44,7 @@ from ...core._log import Log
 from ...core._outline import Outline
 from ...core._replica import Applying, Replica
 from ...core._roles import Leader, ReadRound
-from ...group._scheduler import WriteGate
+from ...group._stepper import WriteGate
 from ...sessions._session_table import SessionTable
 from ...sessions._waiter import Proposals
 from ._applier import SimulatedApplier
