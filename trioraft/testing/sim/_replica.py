@@ -45,7 +45,7 @@ from ...core import (
     TransferLeadership,
     TrimMemory,
 )
-from ...group._scheduler import Turn
+from ...group._stepper import Stepper
 from ...manager._peers import PulseMessage
 from .._violation import PropertyViolation
 from ._applier import Question, SimulatedApplier, SimulatedReader, SimulatedSnapshots
@@ -108,7 +108,7 @@ class SimulatedReplica:
         self.unanswered: set[Any] = set()
         """The tokens of requests that the core has not answered yet. Each gets one answer."""
         self._inbox: list[Event] = []
-        self._turn = Turn(self.raft, self)
+        self._turn = Stepper(self.raft, self)
         self._turn_due = False
         self._wake_at: Millis = NEVER
         self._late_deadlines = 0
