@@ -180,7 +180,7 @@ async def test_a_node_with_older_code_cannot_join_an_upgraded_group():
             group = cluster.nodes[1].group()
             await cluster.join(2)
             await group.machine.upgrade()
-            versions = cluster.nodes[1].up._node.versions
+            versions = cluster.nodes[1].up._parts.node.versions
             await eventually(lambda: versions.of_node(2) == {"Shop": 1})
             with pytest.raises(ChangeRefusedError, match="code on node 2 lacks the version"):
                 await group.change_membership(voters=[1, 2])

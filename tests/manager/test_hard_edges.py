@@ -345,7 +345,7 @@ async def test_the_error_of_the_node_reaches_the_user_bare(
             storage=MemoryStorage(),
             transport=MemoryTransport(MemoryNetwork()),
         ) as manager:
-            manager._peers.beat = fail  # type: ignore[method-assign]  # replaced on purpose
+            manager._parts.peers.beat = fail  # type: ignore[method-assign]  # replaced on purpose
             async with trio.open_nursery() as nursery:
                 for _ in range(tasks):
                     nursery.start_soon(trio.sleep_forever)

@@ -1,12 +1,295 @@
-"""Checks of what a caller asks for against what is on the disk: an id, an incarnation or a replica
-number that was removed must not come back by mistake.
+"""Creates, opens and removes local replicas at a caller's request.
+
+`Admission` validates each request against what is on disk, so that a removed group, incarnation or
+replica number cannot come back by mistake. `Hosting` then runs the group.
 """
 
 from __future__ import annotations
 
-from .._errors import ConfigError, GroupExistsError, GroupNotFoundError, repr_of
-from .._types import NOTHING, EntryId, GroupKey, NodeId
-from ..storage import EVERY_NUMBER, GroupRecord, RecoveredGroup
+from collections.abc import Collection, Iterable
+from contextlib import nullcontext
+from typing import cast
+
+import trio
+
+from .._errors import (
+    ConfigError,
+    GroupExistsError,
+    GroupNotFoundError,
+    GroupStoppedError,
+    RaftError,
+    check_flag,
+    repr_of,
+)
+from .._machine import StateMachine
+from .._types import NOTHING, EntryId, GroupId, GroupKey, Member, NodeId
+from ..core import Configuration, GroupConfig
+from ..group import Driver, RaftGroup, defines
+from ..storage import EVERY_NUMBER, GroupRecord, MultiRaftStorage, RecoveredGroup
+from ._hosting import Hosting, check_machine
+from ._lease_promise import LeasePromise
+from ._peers import Peers
+from .placement._directory import PLACED_IDS
+
+
+class Admission:
+    """Creates, opens and removes the node's replicas on behalf of callers."""
+
+    def __init__(
+        self,
+        node_id: NodeId,
+        *,
+        storage: MultiRaftStorage,
+        hosting: Hosting,
+        peers: Peers,
+        promise: LeasePromise,
+    ) -> None:
+        self._node_id, self._storage, self._hosting = node_id, storage, hosting
+        self._peers, self._promise = peers, promise
+
+    def get(self, group_id: GroupId) -> RaftGroup:
+        """See `MultiRaftManager.get_group`."""
+        group = self._hosting.handles.get(group_id)
+        if group is not None:
+            return group
+        found = self._storage.recovered.get(group_id)
+        if found is None or found.tombstone is not None or group_id in self._hosting.reserved:
+            raise GroupNotFoundError(
+                f"group {group_id} is not on node {self._node_id}: call add_group first"
+            )
+        if not self._hosting.can_open(group_id) and found.failure is None:
+            text = (
+                f"group {group_id} is not open on node {self._node_id}: call add_group, or give"
+                " open_manager a machine_factory"
+            )
+            raise GroupNotFoundError(text)
+        self._hosting.open(found)
+        return self._hosting.handles[group_id]
+
+    async def add(
+        self,
+        group_id: GroupId,
+        machine: StateMachine | None,
+        members: Iterable[NodeId],
+        join: bool,
+        config: GroupConfig | None,
+        incarnation: int,
+    ) -> RaftGroup:
+        """See `MultiRaftManager.add_group`."""
+        # An id of the wrong type may not even be hashable. It is rejected below.
+        with self._hosting.opening(group_id) if type(group_id) is int else nullcontext():
+            return await self._add_group(group_id, machine, members, join, config, incarnation)
+
+    async def _add_group(
+        self,
+        group_id: GroupId,
+        machine: StateMachine | None,
+        members: Iterable[NodeId],
+        join: bool,
+        config: GroupConfig | None,
+        incarnation: int,
+    ) -> RaftGroup:
+        check_flag("join", join)
+        voters = None if join else frozenset(members)
+        if join and members:
+            raise ConfigError(
+                f"group {group_id} is either begun with `members` or joined: not both"
+            )
+        config = self._hosting.config if config is None else config
+        self._check_arguments(group_id, incarnation, voters, machine, config)
+        if group_id in PLACED_IDS and not self._hosting.class_of(group_id):
+            raise ConfigError(
+                f"ids from {PLACED_IDS.start} to {PLACED_IDS.stop - 1} belong to groups that the"
+                " cluster places: choose another one, or call create_group"
+            )
+        if self._hosting.is_stopping:
+            raise GroupStoppedError(group_id, RaftError(f"node {self._node_id} is stopping"))
+        key = GroupKey(group_id, incarnation)
+        if group_id in self._hosting.reserved:
+            raise GroupExistsError(
+                f"group {group_id} is being opened or removed on node {self._node_id} already"
+            )
+        if (group := self._hosting.opened.get(group_id)) is not None:
+            if machine is None and group.failure is None:
+                await trio.lowlevel.checkpoint()
+                check_matching(self._storage.recovered[group_id].record, key, voters)
+                if group_id in self._hosting.running:
+                    return self._hosting.handles[group_id]
+            # NB: a group that has stopped is refused too. What this process found on the disk at
+            # its start is older than what the group has written since.
+            raise GroupExistsError(
+                f"group {group_id} is open on node {self._node_id} already; one that stopped opens"
+                " at the node's next start"
+            )
+        with self._hosting.reserve(group_id):
+            await self._open_or_create(key, voters)
+            await self._hosting.check_log(group_id, config)
+            await self._promise.allow(config)
+            machine = self._hosting.make_machine(group_id) if machine is None else machine
+            return await self._start(group_id, machine, config)
+
+    async def open_placed(
+        self, key: GroupKey, class_name: str, founders: Collection[NodeId] | None
+    ) -> RaftGroup:
+        """Make this node's replica of a group that the cluster has placed, and run it.
+
+        Args:
+            founders: the members that begin the group. None: this node joins it.
+
+        Raises:
+            ConfigError: this node does not have the class, or knows no address of a founder.
+            RaftError: as `add_group`.
+        """
+        group_id = key.group_id
+        self._hosting.find_class(group_id, class_name)
+        voters = None if founders is None else frozenset(founders)
+        if voters is not None:
+            self._check_members(group_id, voters)
+        with self._hosting.opening(group_id), self._hosting.reserve(group_id):
+            await self._open_or_create(key, voters, class_name)
+            machine = self._hosting.make_machine(group_id)
+            return await self._start(group_id, machine, self._hosting.config)
+
+    async def remove(
+        self,
+        group_id: GroupId,
+        *,
+        force: bool = False,
+        incarnation: int | None = None,
+        replica: EntryId | None = None,
+    ) -> None:
+        """See `MultiRaftManager.remove_group`."""
+        check_flag("force", force)
+        found, group = self._storage.recovered.get(group_id), self._hosting.opened.get(group_id)
+        if found is not None and found.tombstone is not None:
+            # The first caller may have been cancelled. Write the tombstone again, so that it is
+            # durable before any caller hears that the group is gone.
+            await self._storage.remove_group(found.tombstone, found.barred)
+            await self._hosting.remove_files(group_id)
+        if found is None or (found.tombstone is not None and group is None):
+            raise GroupNotFoundError(f"group {group_id} is not on node {self._node_id}")
+        if found.tombstone is not None:
+            self._hosting.forget(group, group_id)
+            return
+        if not force and (found.record is None or self._node_id in self._voters(found, group)):
+            raise GroupExistsError(
+                f"node {self._node_id} is a voter of group {group_id}: change its members first."
+                " force=True removes it all the same, even if it is the last copy of the group"
+            )
+        key = removed_key(found, incarnation)
+        check_replica(found, replica)
+        with self._hosting.reserve(group_id):
+            if group is not None:
+                await group.stop()
+            await self._storage.remove_group(key, replica)
+            await self._hosting.remove_files(group_id)
+        self._hosting.forget(group, group_id)
+
+    def _voters(self, found: RecoveredGroup, group: Driver | None) -> frozenset[NodeId]:
+        if group is not None:
+            status = group.status()
+            return frozenset() if status.is_removed else status.voters | status.outgoing
+        history = found.durable.outline.configurations
+        configuration = history[-1][1] if history else cast(GroupRecord, found.record).configuration
+        return frozenset(configuration.voter_ids())
+
+    def _check_arguments(
+        self,
+        group_id: GroupId,
+        incarnation: int,
+        voters: frozenset[NodeId] | None,
+        machine: StateMachine | None,
+        config: GroupConfig,
+    ) -> None:
+        """Refuse arguments that would fail later, when the group is on the disk already."""
+        if type(group_id) is not int or not 0 <= group_id < 1 << 63:
+            raise ConfigError(
+                f"a group id is a whole number from 0 to 2**63 - 1, not {repr_of(group_id)}"
+            )
+        check_incarnation(incarnation)
+        if machine is not None or not self._hosting.can_open(group_id):
+            check_machine(group_id, machine)
+        if not isinstance(config, GroupConfig):
+            raise ConfigError(
+                f"the config of group {group_id} must be a GroupConfig, not {repr_of(config)}"
+            )
+        if voters is not None:
+            self._check_members(group_id, voters)
+        self._hosting.check_frames(group_id, config)
+
+    def _check_members(self, group_id: GroupId, voters: frozenset[NodeId]) -> None:
+        if not voters:
+            raise ConfigError(
+                f"group {group_id} needs `members` to begin with, or join=True if others have"
+                " begun it"
+            )
+        if any(type(node_id) is not int for node_id in voters):
+            raise ConfigError(
+                f"members of group {group_id} must be node ids, which are whole numbers, not"
+                f" {repr_of(set(voters))}"
+            )
+        if self._node_id not in voters:
+            raise ConfigError(
+                f"members of group {group_id} are {sorted(voters)}, without this node"
+                f" ({self._node_id})"
+            )
+        unknown = sorted(
+            node_id for node_id in voters - {self._node_id} if node_id not in self._peers
+        )
+        # A group that has begun may have lost these members since.
+        if unknown and self._hosting.key_of(group_id) is None:
+            raise ConfigError(
+                f"members {unknown} of group {group_id} have no address: name them in `addresses`"
+                " of open_manager"
+            )
+
+    async def _start(
+        self, group_id: GroupId, machine: StateMachine, config: GroupConfig
+    ) -> RaftGroup:
+        """Run a group that is on the disk."""
+        if not self._hosting.is_stopping:
+            await self._hosting.openings.wait()
+        found = self._storage.recovered[group_id]
+        self._hosting.place(found, machine)
+        if defines(machine, "store_state"):
+            # Opening a database may take a while. A second call finds it open.
+            await trio.to_thread.run_sync(machine.stored_index)
+        self._hosting.start(found, machine, config)
+        return self._hosting.handles[group_id]
+
+    async def _open_or_create(
+        self, key: GroupKey, voters: frozenset[NodeId] | None, class_name: str = ""
+    ) -> None:
+        """Make sure that the group is on the disk."""
+        found = self._storage.recovered.get(key.group_id)
+        if found is not None and found.failure is not None:
+            raise found.failure
+        if found is not None and found.record is not None:
+            check_matching(found.record, key, voters)
+            return
+        if voters is None:
+            record = GroupRecord(
+                key,
+                Member(self._node_id, barred(key, found)),
+                Configuration(()),
+                awaits_number=True,
+                class_name=class_name,
+            )
+        else:
+            founders = Configuration.bootstrap(voters)
+            record = GroupRecord(key, Member(self._node_id), founders, class_name=class_name)
+            if (
+                found is not None
+                and found.tombstone is not None
+                and key.incarnation <= found.tombstone.incarnation
+            ):
+                raise GroupExistsError(
+                    f"group {key.group_id} was removed here in incarnation"
+                    f" {found.tombstone.incarnation}: a new one needs"
+                    f" incarnation={found.tombstone.incarnation + 1} on all its members; join=True"
+                    " comes back to the one that is there"
+                )
+        await self._storage.create_group(record)
 
 
 def barred(key: GroupKey, found: RecoveredGroup | None) -> EntryId:

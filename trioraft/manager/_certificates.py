@@ -19,8 +19,8 @@ from ..transport import Credentials, PeerName, TlsConfig
 
 _log = logging.getLogger("trioraft.node")
 
-LOOK_SECONDS: Final = 10.0
-"""The time between two looks at the files. What has changed must look the same twice."""
+POLL_SECONDS: Final = 10.0
+"""The time between two looks at the files. What has changed must poll the same twice."""
 
 NOTICE_DAYS: Final = (30, 7, 1, 0)
 """How long before its end a certificate is announced. 0: it has expired."""
@@ -58,7 +58,7 @@ class Certificates:
     ) -> None:
         self._credentials, self._announcer, self._wall_clock = credentials, announcer, wall_clock
         self._reading = trio.Lock()
-        self._told: dict[object, int] = {}
+        self._announced: dict[object, int] = {}
 
     async def reload(self) -> None:
         """Read the files again, and use what they hold for new connections.
@@ -72,7 +72,7 @@ class Certificates:
         own = self._credentials.validities[0]
         end = time.strftime("%Y-%m-%d", time.gmtime(own.expires_at))
         _log.info("the certificates were read again: that of %s is good until %s", own.subject, end)
-        self.tell_expiry()
+        self.announce_expiry()
 
     async def watch(self) -> None:
         """Reload the files when they have changed, and announce what expires soon. Runs until
@@ -80,31 +80,31 @@ class Certificates:
 
         Files that were refused are tried again: a certificate may not be valid yet.
         """
-        look, refused = self._credentials.have_changed, ""
+        poll, rejection = self._credentials.have_changed, ""
         while True:
-            self.tell_expiry()
-            await trio.sleep(LOOK_SECONDS)
+            self.announce_expiry()
+            await trio.sleep(POLL_SECONDS)
             with giving_way():
-                has_changed = await trio.to_thread.run_sync(look, abandon_on_cancel=True)
-            if has_changed or refused:
-                told, refused = refused, ""
+                has_changed = await trio.to_thread.run_sync(poll, abandon_on_cancel=True)
+            if has_changed or rejection:
+                previous, rejection = rejection, ""
                 try:
                     await self.reload()
                 except ConfigError as error:
-                    refused = str(error)
-                    if refused != told:
-                        self._announcer.announce(CertificatesRefused(refused))
+                    rejection = str(error)
+                    if rejection != previous:
+                        self._announcer.announce(CertificatesRefused(rejection))
 
-    def tell_expiry(self) -> None:
+    def announce_expiry(self) -> None:
         """Announce each certificate once for each of `NOTICE_DAYS` that it has reached."""
-        told, self._told = self._told, {}
+        previous, self._announced = self._announced, {}
         for each in self._credentials.validities:
             left = each.expires_at - self._wall_clock()
             reached = [days for days in NOTICE_DAYS if left <= days * _DAY]
             if not reached:
                 continue
-            self._told[each] = reached[-1]
-            if told.get(each) != reached[-1]:
+            self._announced[each] = reached[-1]
+            if previous.get(each) != reached[-1]:
                 self._announcer.announce(
                     CertificateExpires(str(each.path), each.subject, each.expires_at, reached[-1])
                 )

@@ -1,53 +1,45 @@
-"""Which groups run on this node, and what they share as a crowd.
+"""Tracks which groups run on this node, and opens them lazily.
 
-A start of the node makes no task and no machine. A group that is found on the disk is one row in
-the storage's memory until a message, a caller or `add_group` needs it. Only then `machine_factory`
-makes its machine, and it starts.
-
-The parts in order:
+Starting a node creates no per-group task or state machine. A group on disk is only an entry in the
+storage's metadata index until a message, a caller or `add_group` needs it. Only then does
+`machine_factory` create its state machine.
 
 - `Hosting` opens, starts, finds and stops groups.
-- `Openings` lets callers open many groups, some in each pass of the event loop.
-- `WakingLines` starts many groups a few at a time, when the pulses of the peers name them.
-- `LeasePromise` remembers over a restart what the replicas of the node have promised.
-- `hand_over`, `leave_to_others` and `plan_balance` move the leadership of many groups to other
-  nodes.
+- `Openings` and `WakingLines` spread the work over several event loop passes when callers or node
+  heartbeats open thousands of groups at once.
 """
 
 from __future__ import annotations
 
-import logging
 import shutil
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
-import attrs
 import trio
 
-from .._errors import ConfigError, GroupStoppedError, RaftError, StorageError, check_flag, repr_of
+from .._errors import ConfigError, GroupStoppedError, RaftError, check_flag, repr_of
 from .._machine import StateMachine
-from .._types import GroupId, GroupKey, Millis, NodeId
+from .._types import GroupId, GroupKey, NodeId
 from ..core import GroupConfig
 from ..group import Driver, Host, LocalGroup, RaftGroup, Trouble, check_limit, defines
 from ..objects import ReplicatedDatabase, place_database
 from ..observe import GroupFailed
 from ..replicated import check_replicated, join_group
-from ..sessions import LoopGuard, Waiter
+from ..sessions import LoopGuard
 from ..storage import RecoveredGroup
-from ..wire import RECORD_HEADER_SIZE, PulseLine, RequestKind, encode_value
+from ..wire import RECORD_HEADER_SIZE, PulseLine
 from ._address_book import PeerRecords
 from ._config import NodeContext, PlacementConfig
+from ._lease_promise import LeasePromise as LeasePromise  # noqa: PLC0414, RUF100
 from ._versions import CodeVersions
 from .admin._checker import StateChecker
 from .admin._inquiry import Inquiries
 from .admin._startup import Startup
 from .placement._directory import DIRECTORY_CLASS, Directory
-
-_log = logging.getLogger("trioraft.node")
 
 
 class Hosting:
@@ -85,7 +77,7 @@ class Hosting:
         self._awaits_replay = given.config.ready_after_replay
         self.startup: Startup  # since `begin`, like the next one
         self.checker: StateChecker
-        self._home = LoopGuard()
+        self._guard = LoopGuard()
         self._host: Host | None = None
         self._nursery: trio.Nursery | None = None
 
@@ -139,7 +131,7 @@ class Hosting:
             if found.tombstone is None
         )
 
-    def damaged(self) -> Iterator[GroupId]:
+    def corrupt(self) -> Iterator[GroupId]:
         """Return the ids of all groups whose records on the disk are damaged."""
         return (
             group_id
@@ -236,10 +228,10 @@ class Hosting:
         """
         group = self.running.get(key.group_id)
         if group is None:
-            group = self._touch(key)
+            group = self._open_for_message(key)
         return group if group is not None and group.key == key else None
 
-    def _touch(self, key: GroupKey) -> Driver | None:
+    def _open_for_message(self, key: GroupKey) -> Driver | None:
         group_id = key.group_id
         if (
             self.is_stopping
@@ -395,8 +387,8 @@ class Hosting:
             raise GroupStoppedError(found.group_id)
         log = self._storage.get_log_storage(found.group_id)
         driver = Driver(found.record, found.durable, machine, log, config=config, host=self._host)
-        handle = RaftGroup(driver, self._home)
-        join_group(machine, LocalGroup(handle, driver, self._home))
+        handle = RaftGroup(driver, self._guard)
+        join_group(machine, LocalGroup(handle, driver, self._guard))
         self._versions.add(type(machine))
         self._host.counters.groups_touched += 1
         self._host.doubt(driver.id)  # it has no leader yet
@@ -458,13 +450,13 @@ class Openings:
     AT_ONCE: Final = 32
 
     def __init__(self, ring: Callable[[], None]) -> None:
-        self._ring, self._room = ring, self.AT_ONCE
+        self._ring, self._slots = ring, self.AT_ONCE
         self._waiting = trio.lowlevel.ParkingLot()
 
     async def wait(self) -> None:
         """Wait until the caller may open a group."""
-        if self._room:
-            self._room -= 1
+        if self._slots:
+            self._slots -= 1
             await trio.lowlevel.checkpoint_if_cancelled()
         else:
             self._ring()
@@ -474,7 +466,7 @@ class Openings:
         """Let the next callers open their groups; called in each pass while any wait. Return
         whether there are more.
         """
-        self._room = self.AT_ONCE - len(self._waiting.unpark(count=self.AT_ONCE))
+        self._slots = self.AT_ONCE - len(self._waiting.unpark(count=self.AT_ONCE))
         return bool(self._waiting)
 
     def close(self) -> None:
@@ -528,141 +520,3 @@ class WakingLines:
             elif time.perf_counter() >= end:
                 return True
         return False
-
-
-class LeasePromise:
-    """The longest promise that a replica of this node may have given a leader (`core/_reads.py`).
-
-    A promise must be kept by the next process too, under any settings. So the longest one is
-    on the disk before the first one of that length is given. It is replaced by that of the present
-    settings when all promises of earlier starts are over.
-
-    The largest command that the groups have allowed is written along with it.
-    """
-
-    def __init__(self, given: NodeContext, records: PeerRecords) -> None:
-        self._records, self._node_id = records, given.node_id
-        self._election_timeout = given.config.timing().election_timeout
-        before = records.find(given.node_id)
-        self._earlier = before.promised
-        self._present: Millis = 0
-        self._allowed = before.entry_bytes_max if given.storage.recovered else 0
-        self._written: tuple[Millis, int] | None = None  # what is allowed, as it is on the disk
-        self.bound_until: Final[Millis] = self._earlier + 1  # the clock of a node begins at 1
-        """Until when promises of earlier starts hold."""
-
-    async def allow(self, config: GroupConfig) -> None:
-        """Let replicas with this configuration promise and take what it allows.
-
-        Raises:
-            StorageError: it could not be written.
-        """
-        if config.lease_reads:
-            self._present = self._election_timeout
-        self._allowed = max(self._allowed, config.entry_bytes_max)
-        # NB: `add_group` comes here for each group. The records have a lock, which is held until
-        # all other tasks have run. So behind it, thousands of groups would be opened one by one.
-        if self._written != (self._present, self._allowed):
-            await self._write()
-
-    async def expire(self) -> None:
-        """Wait until the promises of earlier starts are over, and forget them."""
-        await trio.sleep(self._earlier / 1000)
-        self._earlier = 0
-        try:
-            await self._write()
-        except StorageError as error:
-            _log.warning(
-                "the next start of this node waits for longer than it need before it votes: %s",
-                error,
-            )
-
-    async def _write(self) -> None:
-        allowed = self._present, self._allowed
-        await self._records.change(
-            self._node_id,
-            lambda record: attrs.evolve(
-                record,
-                promised=max(self._earlier, self._present),
-                entry_bytes_max=self._allowed,
-            ),
-        )
-        self._written = allowed
-
-
-_AT_ONCE: Final = 256
-"""Groups that are handed over at once."""
-
-
-async def hand_over(moves: Mapping[Driver, NodeId | None]) -> list[GroupId]:
-    """Hand the leadership of each group to the node named, or to any node if that is None. Return
-    the groups that this node leads no longer. Takes at most an election timeout for each 256
-    groups.
-
-    *Cancellation:* transfers that have begun may go on.
-    """
-    done, items = list[GroupId](), list(moves.items())
-    for start in range(0, len(items), _AT_ONCE):
-        waiters = list[tuple[Driver, Waiter]]()
-        for group, target in items[start : start + _AT_ONCE]:
-            waiter = Waiter()
-            # NB: `forwarded` keeps the request from being passed on. If another node leads by now,
-            # its leadership is not this node's to hand over.
-            group.submit(RequestKind.TRANSFER, encode_value(target), waiter, forwarded=True)
-            waiters.append((group, waiter))
-        for group, waiter in waiters:
-            try:
-                await waiter.wait()
-            except RaftError:
-                continue  # this node goes on to lead the group: nothing is lost
-            done.append(group.id)
-    return done
-
-
-async def leave_to_others(groups: Iterable[Driver], patience: float) -> None:
-    """The node stops: hand the groups that it leads to other nodes that are live. Shielded from
-    cancellation, for `patience` seconds at most.
-    """
-    with trio.move_on_after(patience, shield=True):
-        await hand_over(
-            {group: None for group in groups if group.is_leader and len(group.status().voters) > 1}
-        )
-
-
-def plan_balance(
-    led: Mapping[GroupId, Sequence[NodeId]],
-    leaders: Mapping[NodeId, int],
-    me: NodeId,
-    prefer: Mapping[GroupId, Sequence[NodeId]],
-) -> dict[GroupId, NodeId]:
-    """Choose the groups that another node should lead, and for each the node.
-
-    A group goes to the first node that its preference names and that could lead it. Without a
-    preference, groups move from this node to the node that leads the fewest, until the difference
-    is at most one.
-
-    Args:
-        led: the groups that this node leads, each with the other nodes that could lead it.
-        leaders: how many groups each node leads, as far as this node knows.
-        prefer: nodes by group, the best first; groups may be missing.
-    """
-    counts, moves = dict(leaders), dict[GroupId, NodeId]()
-    for group_id in sorted(led):
-        others, wanted = led[group_id], list(prefer.get(group_id, ()))
-        better = [
-            node_id
-            for node_id in wanted[: wanted.index(me) if me in wanted else None]
-            if node_id in others
-        ]
-        if better:
-            target = better[0]
-        elif me in wanted or not others:
-            continue
-        else:
-            target = min(others, key=lambda node_id: (counts.get(node_id, 0), node_id))
-            if counts.get(me, 0) - counts.get(target, 0) < 2:
-                continue
-        moves[group_id] = target
-        counts[me] = counts.get(me, 0) - 1
-        counts[target] = counts.get(target, 0) + 1
-    return moves

@@ -1,56 +1,36 @@
-"""What users of a node call: `MultiRaftManager` opens, creates, finds and removes groups, reports
-on the node, and changes where other nodes are.
+"""`MultiRaftManager`, the public API of a node.
 
-`_admission` compares what callers ask for with what is on the disk.
+The manager mostly delegates to the node's parts (`NodeParts`): `Admission` for adding and removing
+groups, `Placement` for named groups, and `AddressBook` for the addresses of peers.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Final, TypeVar, cast
+from typing import TypeVar
 
 import attrs
 import trio
 
 from .._errors import (
     ConfigError,
-    GroupExistsError,
-    GroupNotFoundError,
-    GroupStoppedError,
     RaftError,
-    check_flag,
     class_of,
     repr_of,
 )
 from .._machine import StateMachine
-from .._types import EntryId, GroupId, GroupKey, Member, NodeId
-from ..core import Configuration, GroupConfig
-from ..group import Driver, RaftGroup, defines
+from .._types import EntryId, GroupId, NodeId
+from ..core import GroupConfig
+from ..group import RaftGroup
 from ..observe import Counters, SettingDiffers
-from ..sessions import LoopGuard
-from ..storage import GroupRecord, RecoveredGroup
-from ..transport import Identity, Receiver, Service
-from ._address_book import AddressBook
-from ._admission import (
-    barred,
-    check_incarnation,
-    check_matching,
-    check_replica,
-    removed_key,
-)
-from ._certificates import Certificates
-from ._clock import NodeClock
-from ._config import NodeContext
-from ._hosting import Hosting, LeasePromise, check_machine, hand_over, plan_balance
-from ._node import Node
-from ._peers import Peers, PeerStatus
-from ._router import Router
-from .admin._monitor import HealthMonitor
+from ._balance import hand_over, plan_balance
+from ._config import Rights
+from ._parts import ManagerBase, NodeParts
+from ._peers import PeerStatus
 from .admin._service import NodeService
-from .placement._directory import PLACED_IDS, PlacedGroup
+from .placement._directory import PlacedGroup
 from .placement._placement import Placement
 from .placement._plan import PlannedMove
 
@@ -94,41 +74,13 @@ class NodeStatus:
     """Bytes of entries that all groups hold in memory, roughly."""
 
 
-class MultiRaftManager:
+class MultiRaftManager(ManagerBase):
     """Runs any number of Raft groups in this process. Made by `open_manager`."""
 
     def __init__(
-        self,
-        given: NodeContext,
-        *,
-        node: Node,
-        router: Router,
-        book: AddressBook,
-        peers: Peers,
-        clock: NodeClock,
-        hosting: Hosting,
-        promise: LeasePromise,
-        lookout: HealthMonitor,
-        certificates: Certificates | None,
+        self, parts: NodeParts, clients: Mapping[str, Rights], placement: Placement | None
     ) -> None:
-        record = given.record
-        self.identity: Final = Identity(
-            record.cluster_id,
-            record.node_id,
-            record.store_id,
-            record.incarnation,
-            given.settings(),
-        )
-        self.receiver: Final[Receiver] = router
-        """Takes what arrives at a listener."""
-        self.service: Final[Service] = NodeService(self, given.clients)
-        """Answers callers that are no nodes."""
-        self._node, self._storage, self._peers, self._clock = node, given.storage, peers, clock
-        self._book, self._forget_store = book, router.forget_store
-        self._hosting, self._promise, self._lookout = hosting, promise, lookout
-        self._certificates = certificates
-        self._home = LoopGuard()
-        self._placement = None if given.placement is None else Placement(self, given.placement)
+        super().__init__(parts, NodeService(self, clients), placement)
         self.bound_addresses: tuple[str, ...] = ()
         """Where the node listens, with the ports that were bound."""
 
@@ -139,21 +91,21 @@ class MultiRaftManager:
     @property
     def groups(self) -> Mapping[GroupId, RaftGroup]:
         """All groups opened in this process, including those that stopped by themselves."""
-        return MappingProxyType(self._hosting.handles)
+        return MappingProxyType(self._parts.hosting.handles)
 
     @property
     def group_ids(self) -> list[GroupId]:
         """All groups that this node has a replica of, opened or not, in ascending order."""
-        return sorted(self._hosting.on_disk())
+        return sorted(self._parts.hosting.on_disk())
 
     @property
     def addresses(self) -> Mapping[NodeId, str]:
         """The addresses of all nodes that this node knows."""
-        return MappingProxyType(self._book.addresses())
+        return MappingProxyType(self._parts.book.addresses())
 
     @property
     def counters(self) -> Counters:
-        return self._node.counters
+        return self._parts.node.counters
 
     def get_group(self, group_id: GroupId) -> RaftGroup:
         """Return a group. A group that is on this node's disk and not open yet is opened, with a
@@ -167,22 +119,7 @@ class MultiRaftManager:
                 stopping.
             RaftError: the group cannot be opened.
         """
-        group = self._hosting.handles.get(group_id)
-        if group is not None:
-            return group
-        found = self._storage.recovered.get(group_id)
-        if found is None or found.tombstone is not None or group_id in self._hosting.reserved:
-            raise GroupNotFoundError(
-                f"group {group_id} is not on node {self.node_id}: call add_group first"
-            )
-        if not self._hosting.can_open(group_id) and found.failure is None:
-            text = (
-                f"group {group_id} is not open on node {self.node_id}: call add_group, or give"
-                " open_manager a machine_factory"
-            )
-            raise GroupNotFoundError(text)
-        self._hosting.open(found)
-        return self._hosting.handles[group_id]
+        return self._parts.admission.get(group_id)
 
     def open(self, group_id: GroupId, kind: type[T]) -> T:
         """Return the replicated object of a group on this node, as `Cluster.open` does for a
@@ -207,20 +144,22 @@ class MultiRaftManager:
             cluster_id=identity.cluster_id,
             store_id=identity.store_id,
             incarnation=identity.incarnation,
-            groups=len(self._hosting.running),
-            leading=sum(group.is_leader for group in self._hosting.running.values()),
+            groups=len(self._parts.hosting.running),
+            leading=sum(group.is_leader for group in self._parts.hosting.running.values()),
             failed=tuple(
                 sorted(
-                    group.id for group in self._hosting.opened.values() if group.failure is not None
+                    group.id
+                    for group in self._parts.hosting.opened.values()
+                    if group.failure is not None
                 )
             ),
-            peers=self._peers.status(self._clock.now()),
-            differences=self._peers.differences(),
-            sync_count=self._storage.sync_count,
-            sync_age=self._storage.sync_age(),
-            sync_method=self._storage.sync_method,
-            has_room=self._storage.has_room,
-            log_memory=self._node.log_memory,
+            peers=self._parts.peer_status(),
+            differences=self._parts.peers.differences(),
+            sync_count=self._parts.storage.sync_count,
+            sync_age=self._parts.storage.sync_age(),
+            sync_method=self._parts.storage.sync_method,
+            has_room=self._parts.storage.has_room,
+            log_memory=self._parts.node.log_memory,
         )
 
     async def mark_ready(self) -> None:
@@ -230,10 +169,10 @@ class MultiRaftManager:
 
         *Cancellation:* nothing has changed.
         """
-        self._home.check()
+        self._guard.check()
         await trio.lowlevel.checkpoint()
-        self._hosting.startup.override()
-        self._lookout.chronicle.changed()
+        self._parts.hosting.startup.override()
+        self._parts.monitor.chronicle.changed()
 
     async def add_group(
         self,
@@ -282,58 +221,10 @@ class MultiRaftManager:
 
         *Cancellation:* a new group may have been created on disk; calling again opens it.
         """
-        self._home.check()
-        # An id of the wrong type may not even be hashable. It is rejected below.
-        with self._hosting.opening(group_id) if type(group_id) is int else nullcontext():
-            return await self._add_group(group_id, machine, members, join, config, incarnation)
-
-    async def _add_group(
-        self,
-        group_id: GroupId,
-        machine: StateMachine | None,
-        members: Iterable[NodeId],
-        join: bool,
-        config: GroupConfig | None,
-        incarnation: int,
-    ) -> RaftGroup:
-        check_flag("join", join)
-        voters = None if join else frozenset(members)
-        if join and members:
-            raise ConfigError(
-                f"group {group_id} is either begun with `members` or joined: not both"
-            )
-        config = self._hosting.config if config is None else config
-        self._check_arguments(group_id, incarnation, voters, machine, config)
-        if group_id in PLACED_IDS and not self._hosting.class_of(group_id):
-            raise ConfigError(
-                f"ids from {PLACED_IDS.start} to {PLACED_IDS.stop - 1} belong to groups that the"
-                " cluster places: choose another one, or call create_group"
-            )
-        if self._hosting.is_stopping:
-            raise GroupStoppedError(group_id, RaftError(f"node {self.node_id} is stopping"))
-        key = GroupKey(group_id, incarnation)
-        if group_id in self._hosting.reserved:
-            raise GroupExistsError(
-                f"group {group_id} is being opened or removed on node {self.node_id} already"
-            )
-        if (group := self._hosting.opened.get(group_id)) is not None:
-            if machine is None and group.failure is None:
-                await trio.lowlevel.checkpoint()
-                check_matching(self._storage.recovered[group_id].record, key, voters)
-                if group_id in self._hosting.running:
-                    return self._hosting.handles[group_id]
-            # NB: a group that has stopped is refused too. What this process found on the disk at
-            # its start is older than what the group has written since.
-            raise GroupExistsError(
-                f"group {group_id} is open on node {self.node_id} already; one that stopped opens"
-                " at the node's next start"
-            )
-        with self._hosting.reserve(group_id):
-            await self._open_or_create(key, voters)
-            await self._hosting.check_log(group_id, config)
-            await self._promise.allow(config)
-            machine = self._hosting.make_machine(group_id) if machine is None else machine
-            return await self._start(group_id, machine, config)
+        self._guard.check()
+        return await self._parts.admission.add(
+            group_id, machine, members, join, config, incarnation
+        )
 
     async def remove_group(
         self,
@@ -368,32 +259,10 @@ class MultiRaftManager:
         *Cancellation:* the group may be stopped and removed, or stopped and there again at the next
         start.
         """
-        self._home.check()
-        check_flag("force", force)
-        found, group = self._storage.recovered.get(group_id), self._hosting.opened.get(group_id)
-        if found is not None and found.tombstone is not None:
-            # The first caller may have been cancelled. Write the tombstone again, so that it is
-            # durable before any caller hears that the group is gone.
-            await self._storage.remove_group(found.tombstone, found.barred)
-            await self._hosting.remove_files(group_id)
-        if found is None or (found.tombstone is not None and group is None):
-            raise GroupNotFoundError(f"group {group_id} is not on node {self.node_id}")
-        if found.tombstone is not None:
-            self._hosting.forget(group, group_id)
-            return
-        if not force and (found.record is None or self.node_id in self._voters(found, group)):
-            raise GroupExistsError(
-                f"node {self.node_id} is a voter of group {group_id}: change its members first."
-                " force=True removes it all the same, even if it is the last copy of the group"
-            )
-        key = removed_key(found, incarnation)
-        check_replica(found, replica)
-        with self._hosting.reserve(group_id):
-            if group is not None:
-                await group.stop()
-            await self._storage.remove_group(key, replica)
-            await self._hosting.remove_files(group_id)
-        self._hosting.forget(group, group_id)
+        self._guard.check()
+        await self._parts.admission.remove(
+            group_id, force=force, incarnation=incarnation, replica=replica
+        )
 
     async def balance_leaders(
         self, prefer: Mapping[GroupId, Sequence[NodeId]] | None = None
@@ -414,44 +283,24 @@ class MultiRaftManager:
 
         *Cancellation:* some groups may have been handed over.
         """
-        self._home.check()
+        self._guard.check()
         prefer = prefer or {}
         if not all(map(_are_node_ids, prefer.values())):
             raise ConfigError("prefer is a list of node ids by group")
         await trio.lowlevel.checkpoint()
         led, leaders = dict[GroupId, list[NodeId]](), Counter[NodeId]()
-        for group in self._hosting.running.values():
+        for group in self._parts.hosting.running.values():
             if group.leader is not None:
                 leaders[group.leader] += 1
             if group.is_leader:
                 led[group.id] = group.successors()
         moves = plan_balance(led, leaders, self.node_id, prefer)
         done = await hand_over(
-            {self._hosting.running[group_id]: target for group_id, target in moves.items()}
+            {self._parts.hosting.running[group_id]: target for group_id, target in moves.items()}
         )
         return {group_id: moves[group_id] for group_id in done}
 
     # --- groups that the cluster places -----------------------------------------------------------
-
-    @property
-    def placement(self) -> Placement:
-        """What this node does for groups that the cluster places.
-
-        Raises:
-            ConfigError: it takes no part.
-        """
-        if self._placement is None:
-            raise ConfigError(
-                f"node {self.node_id} takes no part in placement: give open_manager `placement`, or"
-                " ask another node"
-            )
-        return self._placement
-
-    def name_of(self, group_id: GroupId) -> str | None:
-        """Return the name of a group that the cluster has placed, as far as this node knows; None:
-        it has none.
-        """
-        return None if self._placement is None else self._placement.name_of(group_id)
 
     async def create_group(
         self, name: str, kind: type[StateMachine] | str, *, replicas: int = 3
@@ -480,7 +329,7 @@ class MultiRaftManager:
 
         *Cancellation:* the group may exist, or come to exist; calling again returns it.
         """
-        self._home.check()
+        self._guard.check()
         return await self.placement.create(name, kind, replicas)
 
     async def resize_group(self, name: str, *, replicas: int) -> None:
@@ -497,7 +346,7 @@ class MultiRaftManager:
 
         *Cancellation:* the group may get the members all the same.
         """
-        self._home.check()
+        self._guard.check()
         await self.placement.resize(name, replicas)
 
     async def find_group(self, name: str) -> PlacedGroup:
@@ -509,7 +358,7 @@ class MultiRaftManager:
 
         *Cancellation:* nothing is left behind.
         """
-        self._home.check()
+        self._guard.check()
         return await self.placement.find(name)
 
     async def list_groups(self) -> list[PlacedGroup]:
@@ -520,7 +369,7 @@ class MultiRaftManager:
 
         *Cancellation:* nothing is left behind.
         """
-        self._home.check()
+        self._guard.check()
         return await self.placement.list_groups()
 
     async def delete_group(self, name: str) -> None:
@@ -533,7 +382,7 @@ class MultiRaftManager:
 
         *Cancellation:* the group may be deleted.
         """
-        self._home.check()
+        self._guard.check()
         await self.placement.delete(name)
 
     async def plan(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
@@ -550,7 +399,7 @@ class MultiRaftManager:
 
         *Cancellation:* nothing is left behind.
         """
-        self._home.check()
+        self._guard.check()
         return await self.placement.plan(without)
 
     async def rebalance(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
@@ -567,7 +416,7 @@ class MultiRaftManager:
 
         *Cancellation:* the moves may be made all the same.
         """
-        self._home.check()
+        self._guard.check()
         return await self.placement.rebalance(without)
 
     # --- nodes ------------------------------------------------------------------------------------
@@ -594,18 +443,18 @@ class MultiRaftManager:
 
         *Cancellation:* the address may be in force, here and on other nodes.
         """
-        self._home.check()
+        self._guard.check()
         self._check_runs()
-        await self._book.set(node_id, address)
-        addresses = self._book.addresses()
-        for other in addresses.keys() & self._peers:
+        await self._parts.book.set(node_id, address)
+        addresses = self._parts.book.addresses()
+        for other in addresses.keys() & self._parts.peers:
             if (
                 other != node_id
                 and addresses[other] == addresses.get(node_id)
-                and not self._peers.is_live(other)
-                and not self._hosting.has_group_with(other)
+                and not self._parts.peers.is_live(other)
+                and not self._parts.hosting.has_group_with(other)
             ):
-                await self._book.forget(other)
+                await self._parts.book.forget(other)
 
     async def forget_node(self, node_id: NodeId) -> None:
         """Forget where a node is that is gone for good, so that it is dialled no more. Call it on
@@ -623,9 +472,9 @@ class MultiRaftManager:
 
         *Cancellation:* the node may be forgotten; call again.
         """
-        self._home.check()
+        self._guard.check()
         self._check_forgettable(node_id, "they have to reach it")
-        await self._book.forget(node_id)
+        await self._parts.book.forget(node_id)
 
     async def forget_store(self, node_id: NodeId) -> None:
         """Forget which disk belongs to a node, because the disk was replaced. The next disk that is
@@ -648,9 +497,9 @@ class MultiRaftManager:
 
         *Cancellation:* the store may be forgotten; call again.
         """
-        self._home.check()
+        self._guard.check()
         self._check_forgettable(node_id, "with an empty disk it would break what it promised them")
-        await self._forget_store(node_id)
+        await self._parts.router.forget_store(node_id)
 
     async def reload_certificates(self) -> None:
         """Read the files of `tls` again, now. New connections use what they hold; open ones go on
@@ -662,17 +511,17 @@ class MultiRaftManager:
 
         *Cancellation:* either the old or the new certificates are in use.
         """
-        self._home.check()
-        if self._certificates is None:
+        self._guard.check()
+        if self._parts.certificates is None:
             raise ConfigError(f"node {self.node_id} has no certificates: give open_manager `tls`")
-        await self._certificates.reload()
+        await self._parts.certificates.reload()
 
     def _check_forgettable(self, node_id: NodeId, reason: str) -> None:
         """Refuse to forget something of a node that is unknown, or that groups rely on."""
         self._check_runs()
-        if node_id not in self._peers and not self._book.has_forgotten(node_id):
+        if node_id not in self._parts.peers and not self._parts.book.has_forgotten(node_id):
             raise ConfigError(f"node {repr_of(node_id)} is no peer of node {self.node_id}")
-        having = self._hosting.groups_with(node_id)
+        having = self._parts.hosting.groups_with(node_id)
         if having:
             shown = ", ".join(map(str, having[:10])) + (", ..." if having[10:] else "")
             raise ConfigError(
@@ -681,137 +530,8 @@ class MultiRaftManager:
             )
 
     def _check_runs(self) -> None:
-        if self._hosting.is_stopping:
+        if self._parts.hosting.is_stopping:
             raise RaftError(f"node {self.node_id} is stopping")
-
-    def _voters(self, found: RecoveredGroup, group: Driver | None) -> frozenset[NodeId]:
-        if group is not None:
-            status = group.status()
-            return frozenset() if status.is_removed else status.voters | status.outgoing
-        history = found.durable.outline.configurations
-        configuration = history[-1][1] if history else cast(GroupRecord, found.record).configuration
-        return frozenset(configuration.voter_ids())
-
-    def _check_arguments(
-        self,
-        group_id: GroupId,
-        incarnation: int,
-        voters: frozenset[NodeId] | None,
-        machine: StateMachine | None,
-        config: GroupConfig,
-    ) -> None:
-        """Refuse arguments that would fail later, when the group is on the disk already."""
-        if type(group_id) is not int or not 0 <= group_id < 1 << 63:
-            raise ConfigError(
-                f"a group id is a whole number from 0 to 2**63 - 1, not {repr_of(group_id)}"
-            )
-        check_incarnation(incarnation)
-        if machine is not None or not self._hosting.can_open(group_id):
-            check_machine(group_id, machine)
-        if not isinstance(config, GroupConfig):
-            raise ConfigError(
-                f"the config of group {group_id} must be a GroupConfig, not {repr_of(config)}"
-            )
-        if voters is not None:
-            self._check_members(group_id, voters)
-        self._hosting.check_frames(group_id, config)
-
-    def _check_members(self, group_id: GroupId, voters: frozenset[NodeId]) -> None:
-        if not voters:
-            raise ConfigError(
-                f"group {group_id} needs `members` to begin with, or join=True if others have"
-                " begun it"
-            )
-        if any(type(node_id) is not int for node_id in voters):
-            raise ConfigError(
-                f"members of group {group_id} must be node ids, which are whole numbers, not"
-                f" {repr_of(set(voters))}"
-            )
-        if self.node_id not in voters:
-            raise ConfigError(
-                f"members of group {group_id} are {sorted(voters)}, without this node"
-                f" ({self.node_id})"
-            )
-        strangers = sorted(
-            node_id for node_id in voters - {self.node_id} if node_id not in self._peers
-        )
-        # A group that has begun may have lost these members since.
-        if strangers and self._hosting.key_of(group_id) is None:
-            raise ConfigError(
-                f"members {strangers} of group {group_id} have no address: name them in `addresses`"
-                " of open_manager"
-            )
-
-    async def open_placed(
-        self, key: GroupKey, class_name: str, founders: Collection[NodeId] | None
-    ) -> RaftGroup:
-        """Make this node's replica of a group that the cluster has placed, and run it.
-
-        Args:
-            founders: the members that begin the group. None: this node joins it.
-
-        Raises:
-            ConfigError: this node does not have the class, or knows no address of a founder.
-            RaftError: as `add_group`.
-        """
-        self._home.check()
-        group_id = key.group_id
-        self._hosting.find_class(group_id, class_name)
-        voters = None if founders is None else frozenset(founders)
-        if voters is not None:
-            self._check_members(group_id, voters)
-        with self._hosting.opening(group_id), self._hosting.reserve(group_id):
-            await self._open_or_create(key, voters, class_name)
-            machine = self._hosting.make_machine(group_id)
-            return await self._start(group_id, machine, self._hosting.config)
-
-    async def _start(
-        self, group_id: GroupId, machine: StateMachine, config: GroupConfig
-    ) -> RaftGroup:
-        """Run a group that is on the disk."""
-        if not self._hosting.is_stopping:
-            await self._hosting.openings.wait()
-        found = self._storage.recovered[group_id]
-        self._hosting.place(found, machine)
-        if defines(machine, "store_state"):
-            # Opening a database may take a while. A second call finds it open.
-            await trio.to_thread.run_sync(machine.stored_index)
-        self._hosting.start(found, machine, config)
-        return self._hosting.handles[group_id]
-
-    async def _open_or_create(
-        self, key: GroupKey, voters: frozenset[NodeId] | None, class_name: str = ""
-    ) -> None:
-        """Make sure that the group is on the disk."""
-        found = self._storage.recovered.get(key.group_id)
-        if found is not None and found.failure is not None:
-            raise found.failure
-        if found is not None and found.record is not None:
-            check_matching(found.record, key, voters)
-            return
-        if voters is None:
-            record = GroupRecord(
-                key,
-                Member(self.node_id, barred(key, found)),
-                Configuration(()),
-                awaits_number=True,
-                class_name=class_name,
-            )
-        else:
-            founders = Configuration.bootstrap(voters)
-            record = GroupRecord(key, Member(self.node_id), founders, class_name=class_name)
-            if (
-                found is not None
-                and found.tombstone is not None
-                and key.incarnation <= found.tombstone.incarnation
-            ):
-                raise GroupExistsError(
-                    f"group {key.group_id} was removed here in incarnation"
-                    f" {found.tombstone.incarnation}: a new one needs"
-                    f" incarnation={found.tombstone.incarnation + 1} on all its members; join=True"
-                    " comes back to the one that is there"
-                )
-        await self._storage.create_group(record)
 
 
 def _are_node_ids(nodes: object) -> bool:

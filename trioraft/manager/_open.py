@@ -27,6 +27,7 @@ from ..observe import Announcer, Counters, Instrument
 from ..sessions import LoopGuard
 from ..storage import MultiRaftStorage
 from ..transport import (
+    Identity,
     MultiplexedTransport,
     RpcServer,
     RpcServerConfig,
@@ -36,6 +37,8 @@ from ..transport import (
 )
 from ..wire import check_cluster_id
 from ._address_book import AddressBook, KnownStores, PeerRecords, check_addresses
+from ._admission import Admission
+from ._balance import transfer_before_shutdown
 from ._certificates import Certificates, read_certificates
 from ._clock import NodeClock
 from ._config import (
@@ -47,20 +50,23 @@ from ._config import (
     check_clients,
 )
 from ._forwards import Forwards
-from ._hosting import Hosting, LeasePromise, leave_to_others
+from ._hosting import Hosting
+from ._lease_promise import LeasePromise
 from ._manager import MultiRaftManager
 from ._node import Node
+from ._parts import NodeParts
 from ._peers import Peers
 from ._router import Router
 from ._ticker import Alarm, DeadlineQueue, DiskWatch, Elections, LoopWatch, run_ticker
 from ._versions import CodeVersions
 from .admin._monitor import HealthMonitor
+from .placement._placement import Placement
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
 
 
-class Parts:
+class NodeRuntime:
     """The parts of one node. Each is made here and given the others that it needs."""
 
     def __init__(self, given: NodeContext, providers: trio.Nursery) -> None:
@@ -93,7 +99,7 @@ class Parts:
             self._certificates = Certificates(given.credentials, given.announcer)
         self._book = AddressBook(given, peer_records, peers=self._peers, nursery=providers)
         due_at_pulse = set[GroupId]()
-        self._lookout = HealthMonitor(self._hosting, due_at_pulse, given.announcer)
+        self._monitor = HealthMonitor(self._hosting, due_at_pulse, given.announcer)
         self._node = Node(
             given,
             self._running,
@@ -104,7 +110,7 @@ class Parts:
             forwards=self._forwards,
             book=self._book,
             promise=self._promise,
-            lookout=self._lookout,
+            lookout=self._monitor,
             due_at_pulse=due_at_pulse,
             versions=versions,
         )
@@ -124,18 +130,34 @@ class Parts:
 
     def manager(self, groups: trio.Nursery) -> MultiRaftManager:
         self._hosting.begin(self._node, groups)
-        return MultiRaftManager(
-            self._given,
+        given, record = self._given, self._given.record
+        parts = NodeParts(
+            identity=Identity(
+                record.cluster_id,
+                record.node_id,
+                record.store_id,
+                record.incarnation,
+                given.settings(),
+            ),
+            storage=given.storage,
+            clock=self._clock,
             node=self._node,
             router=self._router,
-            book=self._book,
             peers=self._peers,
-            clock=self._clock,
+            book=self._book,
             hosting=self._hosting,
-            promise=self._promise,
-            lookout=self._lookout,
+            admission=Admission(
+                given.node_id,
+                storage=given.storage,
+                hosting=self._hosting,
+                peers=self._peers,
+                promise=self._promise,
+            ),
+            monitor=self._monitor,
             certificates=self._certificates,
         )
+        placement = None if given.placement is None else Placement(parts, given.placement)
+        return MultiRaftManager(parts, given.clients, placement)
 
     async def start_providers(
         self, manager: MultiRaftManager, server: RpcServerConfig | None
@@ -154,8 +176,8 @@ class Parts:
         self._book.dial()
         self._providers.start_soon(self._book.tell)
         self._providers.start_soon(self._given.announcer.log_latest)
-        self._providers.start_soon(self._lookout.run)
-        self._providers.start_soon(self._lookout.look_at_busy)
+        self._providers.start_soon(self._monitor.run)
+        self._providers.start_soon(self._monitor.sample_busy_groups)
         if server is not None:
             listener = RpcServer(server, manager, self._given.credentials)
             manager.bound_addresses = tuple(await start(listener.serve))
@@ -179,18 +201,18 @@ class Parts:
             due_at_pulse=self._node.due_at_pulse,
         )
 
-    async def leave_to_others(self) -> None:
+    async def transfer_before_shutdown(self) -> None:
         """The node is about to stop: hand the groups that it leads to other nodes that are live."""
-        patience = min(self._config.shutdown_timeout, self._timing.election_timeout / 1000)
-        await leave_to_others(list(self._running.values()), patience)
+        timeout = min(self._config.shutdown_timeout, self._timing.election_timeout / 1000)
+        await transfer_before_shutdown(list(self._running.values()), timeout)
 
-    def answer_rest(self) -> None:
+    def fail_pending_forwards(self) -> None:
         """Answer the requests that still wait for other nodes, also if the groups ended with an
         error: no caller may wait for ever.
         """
         self._forwards.close()
 
-    async def say_goodbye(self) -> None:
+    async def announce_shutdown(self) -> None:
         """The groups have stopped. Let the live peers hear it, so that they elect new leaders at
         once and not only after a silence.
         """
@@ -314,22 +336,22 @@ async def open_manager(
                 clients=check_clients(clients or {}),
                 placement=placement,
             )
-            parts = Parts(given, providers)
+            runtime = NodeRuntime(given, providers)
             try:
                 async with trio.open_nursery() as groups:
-                    manager = parts.manager(groups)
-                    await parts.start_providers(manager, server)
+                    manager = runtime.manager(groups)
+                    await runtime.start_providers(manager, server)
                     if placement is not None:
                         await manager.placement.start(groups)
                     try:
                         yield manager
                     except BaseException as error:  # noqa: BLE001, ASYNC103  # re-raised below, where no nursery wraps it in a group
                         body_error = error
-                    await parts.leave_to_others()
+                    await runtime.transfer_before_shutdown()
                     groups.cancel_scope.cancel()
             finally:
-                parts.answer_rest()
-            await parts.say_goodbye()
+                runtime.fail_pending_forwards()
+            await runtime.announce_shutdown()
             providers.cancel_scope.cancel()
     except BaseExceptionGroup as errors:
         if body_error is None or _is_cancellation(body_error):

@@ -65,18 +65,18 @@ class CodeVersions:
         self._announce(peer, self._own)
 
     def _announce(self, peer: NodeId, names: Iterable[str]) -> None:
-        told = [ClassVersion(self._incarnation, self._own[name], name) for name in names]
-        if told and self._understands(peer):
-            self._transport.send_vote(peer, [Envelope(NO_GROUP, each) for each in told])
+        announcements = [ClassVersion(self._incarnation, self._own[name], name) for name in names]
+        if announcements and self._understands(peer):
+            self._transport.send_vote(peer, [Envelope(NO_GROUP, each) for each in announcements])
 
     def _understands(self, peer: NodeId) -> bool:
         return min(self._peers.level_of(each) or 0 for each in (peer, self._node_id)) >= _LEVEL
 
-    def hear(self, peer: NodeId, told: ClassVersion) -> None:
+    def hear(self, peer: NodeId, announcement: ClassVersion) -> None:
         """Record an announcement of a peer."""
         incarnation, versions = self._announced.get(peer, (0, {}))
-        if told.incarnation == incarnation:
-            _raise_version(versions, told.name, told.version)
+        if announcement.incarnation == incarnation:
+            _raise_version(versions, announcement.name, announcement.version)
 
     def of_node(self, node_id: NodeId) -> Mapping[str, int]:
         """Return the versions that a node has announced last, by class name."""

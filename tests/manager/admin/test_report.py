@@ -27,7 +27,7 @@ from trioraft.group import Driver, Trouble, Waiter
 from trioraft.manager import group_report, group_rows, node_report
 from trioraft.manager._hosting import Hosting
 from trioraft.manager.admin._inquiry import Inquiries
-from trioraft.manager.admin._monitor import ANSWER_AGE_MAX, Chronicle, HealthMonitor
+from trioraft.manager.admin._monitor import REPORT_AGE_MAX, Chronicle, HealthMonitor
 from trioraft.observe import Announcer, Counters, PeerLiveness, RoleChanged
 from trioraft.storage import DiskCall
 from trioraft.wire import RequestKind, encode_value
@@ -50,7 +50,7 @@ async def is_named(node: SimNode, title: str, text: str = "") -> None:
             re.search(title, each["title"]) and re.search(text, each["text"]) for each in problems
         )
 
-    await eventually(is_there, ANSWER_AGE_MAX + 1)
+    await eventually(is_there, REPORT_AGE_MAX + 1)
 
 
 async def is_well(node: SimNode) -> None:
@@ -221,7 +221,7 @@ async def test_a_machine_that_is_too_slow(autojump_clock: trio.testing.MockClock
         applier._paces = (0.2, 0.2)  # seconds for a command
         for _ in range(40):
             leader.group().hand_over(RequestKind.COMMAND, encode_value("x"), Waiter())
-        leader.group().driver.turn(leader.up._clock.now())
+        leader.group().driver.turn(leader.up._parts.clock.now())
         assert "commands behind, for" in str(leader.group().explain())
 
 
@@ -286,17 +286,17 @@ async def test_thousands_of_groups_in_doubt_have_their_turn_in_time(
 ) -> None:
     troubles: dict[int, Trouble | None] = dict.fromkeys(range(10_000), Trouble.NO_LEADER)
     hosting = SimpleNamespace(
-        damaged=list, find_trouble=troubles.get, inquiries=Inquiries({}, cast(Any, None))
+        corrupt=list, find_trouble=troubles.get, inquiries=Inquiries({}, cast(Any, None))
     )
     lookout = HealthMonitor(cast(Hosting, hosting), (), Announcer(Counters()))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lookout.run)
         for group_id in troubles:
             lookout.doubt(group_id)
-        await trio.sleep(ANSWER_AGE_MAX)
+        await trio.sleep(REPORT_AGE_MAX)
         assert len(lookout.troubled) == len(troubles)
         troubles.clear()
-        await trio.sleep(ANSWER_AGE_MAX)
+        await trio.sleep(REPORT_AGE_MAX)
         assert lookout.troubled == {}
         nursery.cancel_scope.cancel()
 
@@ -347,14 +347,14 @@ async def test_nothing_happens_while_all_is_well_and_no_one_asks(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster() as cluster:
-        await eventually(lambda: not cluster.nodes[1].up._lookout._in_doubt)
+        await eventually(lambda: not cluster.nodes[1].up._parts.monitor._suspects)
         looks: list[object] = []
-        look: Callable[..., None] = type(cluster.nodes[1].up._lookout)._look_at_some
+        look: Callable[..., None] = type(cluster.nodes[1].up._parts.monitor)._poll_batch
 
         def note(*arguments: object) -> None:
             looks.append(arguments)
             look(*arguments)
 
-        monkeypatch.setattr(type(cluster.nodes[1].up._lookout), "_look_at_some", note)
+        monkeypatch.setattr(type(cluster.nodes[1].up._parts.monitor), "_poll_batch", note)
         await trio.sleep(10)
         assert len(looks) <= len(cluster.nodes)  # the last one before the lookout sleeps

@@ -20,7 +20,7 @@ from tests.manager.cluster import (
     running_cluster,
 )
 from trioraft.manager import node_report, why_not_ready
-from trioraft.manager.admin._startup import PATIENCE
+from trioraft.manager.admin._startup import STALL_TIMEOUTS
 
 FAILED = "group 1 failed to open or to replay its log: see the status"
 
@@ -48,7 +48,7 @@ async def propose(cluster: Cluster, *commands: str) -> None:
         await propose_until_done(lambda command=command: leader.group().propose(command))
 
 
-async def is_ever_ready(node: SimNode, seconds: float = PATIENCE + 2) -> bool:
+async def is_ever_ready(node: SimNode, seconds: float = STALL_TIMEOUTS + 2) -> bool:
     """Probe as fast as messages arrive at first, and then more slowly."""
     start = trio.current_time()
     while trio.current_time() < start + seconds:
@@ -178,7 +178,7 @@ async def test_a_later_failure_is_in_the_status_only(
         await trio.sleep(5)
         with pytest.raises(trioraft.OutcomeUnknownError):
             await propose(cluster, "old")
-        await trio.sleep(PATIENCE + 2)
+        await trio.sleep(STALL_TIMEOUTS + 2)
         assert sum(node.group().failure is not None for node in cluster.running()) >= 2
         for node in cluster.running():
             assert why_not_ready(node.up) is None
@@ -196,7 +196,7 @@ async def test_a_group_without_a_quorum_does_not_block_the_release_that_repairs_
             await cluster.nodes[other].group().driver.stop()
         cluster.machine = CannotApply
         await cluster.start(3)
-        assert not await is_ever_ready(node, PATIENCE - 1)
+        assert not await is_ever_ready(node, STALL_TIMEOUTS - 1)
         assert await is_ever_ready(node, 3)
         # It still counts if the replay fails once there is a quorum.
         await cluster.quit(1)

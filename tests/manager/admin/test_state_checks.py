@@ -115,7 +115,7 @@ async def test_a_large_state_is_checked_too_and_holds_up_no_small_one(
         await large.put("set")
         await eventually(lambda: bool(node.group().status().warnings))
         assert node.group().driver.state_check.size_class == 2
-        node.up._hosting.checker._queues[2].charge(10)  # as a state of some hundred MB would
+        node.up._parts.hosting.checker._queues[2].charge(10)  # as a state of some hundred MB would
         await large.put("good")
         await small.put("set")
         await trio.sleep(SECONDS)
@@ -230,7 +230,7 @@ async def test_idle_groups_are_not_checked_even_with_a_warning(
             for owner, name in (
                 (StateChecker, "look"),
                 (StateCheck, "run"),
-                (HealthMonitor, "_look_at_some"),
+                (HealthMonitor, "_poll_batch"),
             ):
                 patch.setattr(owner, name, lambda _, name=name: calls.append(name))
             await trio.sleep(30)

@@ -19,6 +19,7 @@ from ...group import RaftGroup, driver_of
 from ...storage import SnapshotReader
 from ...transport import SendPiece
 from ...wire import encode_value
+from .._parts import parts_of
 
 if TYPE_CHECKING:
     from .._manager import MultiRaftManager
@@ -70,7 +71,7 @@ async def send_backup(
             "node": manager.node_id,
             "time": int(time.time() * 1000),
             "incarnation": group.key.incarnation,
-            "class": manager._hosting.class_of(group_id),
+            "class": parts_of(manager).hosting.class_of(group_id),
             "snapshot": [at.index, at.term],
             "size": reader.size,
             "offset": offset,

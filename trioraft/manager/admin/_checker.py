@@ -24,7 +24,7 @@ from ...replicated import Query, Replicated
 INTERVAL: Final = 1.0
 """Seconds from the use of a group to its check, if the budget allows."""
 
-_LOOKS_MAX: Final = 1000
+_GROUPS_MAX: Final = 1000
 """Groups whose warnings are looked at in one interval."""
 
 _SAMPLES_MAX: Final = 512
@@ -115,16 +115,16 @@ class StateChecker(Instrument):
 
     def look(self) -> None:
         """Look for warnings in the groups that were used, and queue the checks of their states."""
-        for driver in list(islice(self._used, _LOOKS_MAX)):
+        for driver in list(islice(self._used, _GROUPS_MAX)):
             del self._used[driver]
             if (check := driver.state_check) is None or driver.leadership.has_stopped:
                 continue
             check.arm()
             if check.is_due and not check.is_running:
                 self._queues[check.size_class].put(driver)
-            self._look_for_warnings(driver)
+            self._check_warnings(driver)
 
-    def _look_for_warnings(self, driver: Driver) -> None:
+    def _check_warnings(self, driver: Driver) -> None:
         try:
             if any(find_warnings(driver)):
                 self._host.doubt(driver.key.group_id)
@@ -134,8 +134,8 @@ class StateChecker(Instrument):
     async def run(self) -> None:
         """Run until cancelled."""
         async with trio.open_nursery() as nursery:
-            for queue, patience in zip(self._queues, _HANGING_SECONDS, strict=True):
-                nursery.start_soon(self._serve, queue, patience)
+            for queue, timeout in zip(self._queues, _HANGING_SECONDS, strict=True):
+                nursery.start_soon(self._serve, queue, timeout)
             while True:
                 if not self._used:
                     self._has_uses = trio.Event()
@@ -143,7 +143,7 @@ class StateChecker(Instrument):
                 await trio.sleep(INTERVAL)
                 self.look()
 
-    async def _serve(self, queue: _Queue, patience: float) -> None:
+    async def _serve(self, queue: _Queue, timeout: float) -> None:
         while True:
             driver = await queue.get()
             check = driver.state_check
@@ -152,7 +152,7 @@ class StateChecker(Instrument):
             check.is_running, done = True, trio.Event()
             # As a task of the group, the check ends before the group has stopped.
             driver.start_soon(self._check, driver, check, done)
-            with trio.move_on_after(patience):
+            with trio.move_on_after(timeout):
                 await done.wait()
 
     async def _check(self, driver: Driver, check: StateCheck, done: trio.Event) -> None:
@@ -163,7 +163,7 @@ class StateChecker(Instrument):
             check.is_running = False
             done.set()
         self._queues[check.size_class].charge(seconds)
-        self._look_for_warnings(driver)
+        self._check_warnings(driver)
         if check.is_due and check.size_class > size_class:
             self._queues[check.size_class].put(driver)
         elif check.is_due:

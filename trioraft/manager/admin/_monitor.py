@@ -5,12 +5,12 @@
   or its callers wait and nothing moves. Events and groups say so (`HealthMonitor.doubt`). A group
   that is
   in doubt is looked at again and again, until it is well. All of them have had their turn within
-  `ANSWER_AGE_MAX`, and so much may an answer be out of date. A group that only has a warning may
+  `REPORT_AGE_MAX`, and so much may an answer be out of date. A group that only has a warning may
   stay like that for months, so it is checked again only while reports are being made.
 - **Who leads**, counted from the changes of roles.
 - **The latest events** (`Chronicle`), numbered. Each reader has a place in them, and no queue of
   its own. So a slow reader costs nothing, and sees by the numbers what it has missed.
-- **The stages of a write** (`Stages`). Now and then, one proposal of one busy group is followed
+- **The stages of a write** (`WriteLatency`). At times, one proposal of one busy group is followed
   with the eyes only: how long until it is durable here, committed, and applied. Nothing is added to
   the way of a proposal.
 
@@ -46,16 +46,16 @@ from ...observe import (
 )
 from .._hosting import Hosting
 
-ANSWER_AGE_MAX: Final = 3.0
+REPORT_AGE_MAX: Final = 3.0
 """Seconds after which a report knows of a group that is in trouble, or is well again."""
 
 _INTERVAL: Final = 0.1
 """Seconds between two looks at groups that are in doubt."""
-_LOOKS: Final = 12
+_POLLS_PER_SWEEP: Final = 12
 """After so many looks, each group that is in doubt has been looked at. NB: a group may change just
-after its turn, so two such rounds have to fit into `ANSWER_AGE_MAX`.
+after its turn, so two such rounds have to fit into `REPORT_AGE_MAX`.
 """
-_PORTION_MIN: Final = 256
+_BATCH_MIN: Final = 256
 """So many groups are looked at each time, even if fewer would do."""
 _BUSY: Final = 4
 """So many busy groups are looked at as well, although nothing speaks against them."""
@@ -87,7 +87,7 @@ class _Burst:
 
     since: float
     count: int = 0
-    left_out: int = 0
+    suppressed: int = 0
     latest: Event | None = None
 
 
@@ -117,14 +117,14 @@ class Chronicle:
             burst = self._bursts[type(event)] = _Burst(now)
         burst.count += 1
         if burst.count > self.BURST_MAX:
-            burst.left_out, burst.latest = burst.left_out + 1, event
+            burst.suppressed, burst.latest = burst.suppressed + 1, event
         else:
             self._write(event)
 
     @property
     def has_rest(self) -> bool:
         """Whether events were left out that `flush` has yet to tell of."""
-        return any(burst.left_out for burst in self._bursts.values())
+        return any(burst.suppressed for burst in self._bursts.values())
 
     def flush(self) -> None:
         """Tell how many events were left out in the bursts that are over."""
@@ -132,7 +132,7 @@ class Chronicle:
             if trio.current_time() >= burst.since + 1:
                 del self._bursts[kind]
                 if burst.latest is not None:
-                    self._write(burst.latest, burst.left_out - 1)
+                    self._write(burst.latest, burst.suppressed - 1)
 
     def _write(self, event: Event, more: int = 0) -> None:
         self.last += 1
@@ -177,11 +177,11 @@ class Stage:
     longest: float
 
 
-class Stages:
+class WriteLatency:
     """How long the writes of this leader took lately, by samples."""
 
     KEPT: Final = 60
-    _PATIENCE: Final = 1.0
+    _SAMPLE_TIMEOUT: Final = 1.0
     """Seconds. A write that takes longer is no sample: it is trouble."""
 
     def __init__(self) -> None:
@@ -219,7 +219,7 @@ class Stages:
             for place, reached in enumerate(progress()):
                 if reached >= index and passed[place] is None:
                     passed[place] = elapsed
-            if elapsed > self._PATIENCE:
+            if elapsed > self._SAMPLE_TIMEOUT:
                 return
             # NB: each look costs a step of this task. So the pauses grow with what is measured.
             await trio.sleep(max(0.001, elapsed / 8))
@@ -228,7 +228,7 @@ class Stages:
 
 
 @attrs.frozen
-class Found:
+class GroupProblem:
     """A group that is in trouble."""
 
     trouble: Trouble
@@ -247,23 +247,23 @@ class HealthMonitor(Instrument):
         self._hosting, self._busy, self._announcer = hosting, busy, announcer
         announcer.add(self)
         self.chronicle: Final = Chronicle()
-        self.stages: Final = Stages()
-        self.troubled: Final[dict[GroupId, Found]] = {}
+        self.stages: Final = WriteLatency()
+        self.troubled: Final[dict[GroupId, GroupProblem]] = {}
         self.leading: Final[Counter[NodeId]] = Counter()
         """How many of the groups that run here each node leads, as far as this node knows."""
         self.behind: dict[NodeId, int] = {}
         """How many committed entries the members of busy groups lack at the most, by node."""
         self._leaders: dict[GroupId, NodeId] = {}
-        self._in_doubt = set(hosting.damaged())
+        self._suspects = set(hosting.corrupt())
         self._warned = set[GroupId]()  # troubled, but not in doubt until the next report
-        self._round: list[GroupId] = []
-        self._portion = 0
+        self._sweep: list[GroupId] = []
+        self._batch_size = 0
         self._watched_until = -math.inf
         self._called, self._is_asked = trio.Event(), trio.Event()
 
     def doubt(self, group_id: GroupId) -> None:
         """Look at a group until it is well."""
-        self._in_doubt.add(group_id)
+        self._suspects.add(group_id)
         self._called.set()
 
     def watch(self) -> None:
@@ -273,11 +273,11 @@ class HealthMonitor(Instrument):
         self._watched_until = trio.current_time() + _WATCHED_SECONDS
         self._is_asked.set()
         if self._warned:
-            self._in_doubt |= self._warned
+            self._suspects |= self._warned
             self._warned.clear()
             self._called.set()
-        if self._in_doubt:
-            self._look_at_some()
+        if self._suspects:
+            self._poll_batch()
 
     # --- what happens -----------------------------------------------------------------------------
 
@@ -314,14 +314,14 @@ class HealthMonitor(Instrument):
         """Look at the groups in doubt until cancelled."""
         while True:
             self._called = trio.Event()
-            if not (self._in_doubt or self.chronicle.has_rest):
+            if not (self._suspects or self.chronicle.has_rest):
                 await self._called.wait()
             await trio.sleep(_INTERVAL)
             with self._logging_errors():
                 self.chronicle.flush()
-                self._look_at_some()
+                self._poll_batch()
 
-    async def look_at_busy(self) -> None:
+    async def sample_busy_groups(self) -> None:
         """While reports are made, follow a write of a busy group each second, and see whether all
         members of some busy groups keep up. Runs until cancelled.
         """
@@ -352,25 +352,25 @@ class HealthMonitor(Instrument):
         except Exception as error:  # noqa: BLE001  # a broken observer must not stop the node
             self._announcer.log_failure("lookout", "a look at the groups failed", error)
 
-    def _look_at_some(self) -> None:
-        if not self._round:
-            self._round = list(self._in_doubt)
-            self._portion = max(_PORTION_MIN, len(self._round) // _LOOKS + 1)
-        looked_at, self._round = self._round[: self._portion], self._round[self._portion :]
+    def _poll_batch(self) -> None:
+        if not self._sweep:
+            self._sweep = list(self._suspects)
+            self._batch_size = max(_BATCH_MIN, len(self._sweep) // _POLLS_PER_SWEEP + 1)
+        batch, self._sweep = self._sweep[: self._batch_size], self._sweep[self._batch_size :]
         now, before = trio.current_time(), len(self.troubled)
-        for group_id in looked_at:
+        for group_id in batch:
             trouble = self._hosting.find_trouble(group_id)
             self._warned.discard(group_id)
             if trouble is None:
-                self._in_doubt.discard(group_id)
+                self._suspects.discard(group_id)
                 self.troubled.pop(group_id, None)
             elif (known := self.troubled.get(group_id)) is None or known.trouble is not trouble:
                 since = now if known is None or known.trouble.is_warning else known.since
-                self.troubled[group_id] = Found(trouble, since)
+                self.troubled[group_id] = GroupProblem(trouble, since)
             since = now if trouble is None else self.troubled[group_id].since
             self._hosting.inquiries.follow(group_id, trouble, now - since)
             if trouble is not None and trouble.is_warning:
-                self._in_doubt.discard(group_id)
+                self._suspects.discard(group_id)
                 self._warned.add(group_id)
         if len(self.troubled) != before:
             self.chronicle.changed()

@@ -27,6 +27,7 @@ from ..._errors import GroupNotFoundError, explain, name_nodes
 from ..._types import GroupId, NodeId
 from ...group import Driver, Trouble
 from ...replicated import Replicated
+from .._parts import NodeParts, parts_of
 from .._peers import PeerStatus
 from ._memory import find_shortage
 from ._monitor import Chronicle
@@ -44,18 +45,19 @@ Report: TypeAlias = dict[str, Any]
 _SHOWN: Final = 20
 """So many troubled groups are in the report of a node."""
 
-_PASSING: Final = 3.0
+_FAILURE_AFTER: Final = 3.0
 """Seconds for which groups without an answer are a warning, and no failure yet."""
 
 
 def node_report(manager: MultiRaftManager) -> Report:
     """Describe a node: is all well, what is wrong, and how it does."""
-    lookout, hosting, storage = manager._lookout, manager._hosting, manager._storage
+    parts = parts_of(manager)
+    monitor, hosting, storage = parts.monitor, parts.hosting, parts.storage
     hosting.checker.look()
-    lookout.watch()
-    peers = manager._peers.status(manager._clock.now())
-    problems = list(_problems(manager, peers))
-    kinds = Counter(found.trouble.value for found in lookout.troubled.values())
+    monitor.watch()
+    peers = parts.peer_status()
+    problems = list(_problems(parts, peers))
+    kinds = Counter(found.trouble.value for found in monitor.troubled.values())
     identity, age = manager.identity, storage.sync_age()
     return {
         "version": REPORT_VERSION,
@@ -68,26 +70,26 @@ def node_report(manager: MultiRaftManager) -> Report:
             "listens_at": list(manager.bound_addresses),
         },
         "is_well": not problems,
-        "headline": problems[0] if problems else _say_all_is_well(manager, peers),
+        "headline": problems[0] if problems else _healthy_headline(parts, peers),
         "problems": problems,
-        "nodes": _nodes(manager, peers),
+        "nodes": _nodes(parts, peers),
         "groups": {
             "open": len(hosting.opened),
-            "led_here": lookout.leading[identity.node_id],
-            "without_leader": len(hosting.running) - lookout.leading.total(),
+            "led_here": monitor.leading[identity.node_id],
+            "without_leader": len(hosting.running) - monitor.leading.total(),
             "troubled": dict(sorted(kinds.items())),
         },
         "troubled": group_rows(manager, troubled=True, count=_SHOWN),
         "disk": {
-            "state": _disk_state(manager),
+            "state": _disk_state(parts),
             "write_waits": _finite(age),
             "syncs": storage.sync_count,
             "sync_method": storage.sync_method,
-            "log_memory": manager._node.log_memory,
+            "log_memory": parts.node.log_memory,
         },
         "latency": {
-            "samples": len(lookout.stages),
-            **{name: attrs.asdict(stage) for name, stage in lookout.stages.summary().items()},
+            "samples": len(monitor.stages),
+            **{name: attrs.asdict(stage) for name, stage in monitor.stages.summary().items()},
         },
         "snapshots": [
             {
@@ -97,10 +99,10 @@ def node_report(manager: MultiRaftManager) -> Report:
                 "done": move.done,
                 "size": move.size,
             }
-            for move in manager._node.snapshot_traffic.moves()
+            for move in parts.node.snapshot_traffic.moves()
         ],
         "counters": attrs.asdict(manager.counters),
-        "last_event": lookout.chronicle.last,
+        "last_event": monitor.chronicle.last,
     }
 
 
@@ -110,16 +112,17 @@ def group_rows(
     """List groups of this node in the order of their ids.
 
     Args:
-        troubled: only those that are in trouble, as of some seconds ago (`ANSWER_AGE_MAX`).
+        troubled: only those that are in trouble, as of some seconds ago (`REPORT_AGE_MAX`).
         after: only groups with a higher id: the last one of the page before.
     """
-    known, recovered = manager._lookout.troubled, manager._storage.recovered
+    parts = parts_of(manager)
+    known, recovered = parts.monitor.troubled, parts.storage.recovered
     following = sorted(
         group_id for group_id in (known if troubled else recovered) if group_id > after
     )
     # NB: looking up what was recovered costs more than an id. So only those that are shown are.
     found = (each for each in following if troubled or recovered[each].tombstone is None)
-    return [_row(manager, group_id) for group_id in islice(found, count)]
+    return [_row(parts, group_id, manager.name_of(group_id)) for group_id in islice(found, count)]
 
 
 def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
@@ -128,14 +131,18 @@ def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
     Raises:
         GroupNotFoundError: it has none.
     """
-    found = manager._storage.recovered.get(group_id)
+    parts = parts_of(manager)
+    found = parts.storage.recovered.get(group_id)
     if found is None or found.tombstone is not None:
-        raise GroupNotFoundError(f"group {group_id} is not on node {manager.node_id}")
-    row, group = _row(manager, group_id), manager._hosting.opened.get(group_id)
+        raise GroupNotFoundError(f"group {group_id} is not on node {parts.node_id}")
+    row, group = (
+        _row(parts, group_id, manager.name_of(group_id)),
+        parts.hosting.opened.get(group_id),
+    )
     if group is None:
         return row
-    status, peers = group.status(), manager._peers.status(manager._clock.now())
-    versions = manager._node.versions.announced(group)
+    status, peers = group.status(), parts.peer_status()
+    versions = parts.node.versions.announced(group)
     return row | {
         "incarnation": status.incarnation,
         "feature_level": status.feature_level,
@@ -154,11 +161,11 @@ def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
                 "node": node_id,
                 "replica": str(replica),
                 "votes": node_id in status.voters | status.outgoing,
-                "is_live": node_id == manager.node_id or (node_id in peers and peers[node_id].live),
+                "is_live": node_id == parts.node_id or (node_id in peers and peers[node_id].live),
                 "code_version": versions.get(node_id),
                 "match_index": status.match.get(node_id),
                 "applied_index": status.applied_index
-                if node_id == manager.node_id
+                if node_id == parts.node_id
                 else status.applied.get(node_id),
             }
             for node_id, replica in sorted(status.replicas.items())
@@ -170,10 +177,10 @@ def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
     }
 
 
-def _row(manager: MultiRaftManager, group_id: GroupId) -> Report:
-    group = manager._hosting.opened.get(group_id)
+def _row(parts: NodeParts, group_id: GroupId, name: str | None) -> Report:
+    group = parts.hosting.opened.get(group_id)
     row: Report = {"group": group_id, "role": None, "term": None, "leader": None}
-    if (name := manager.name_of(group_id)) is not None:
+    if name is not None:
         row["name"] = name
     if group is not None:
         status = group.status()
@@ -187,21 +194,21 @@ def _row(manager: MultiRaftManager, group_id: GroupId) -> Report:
             "applied_index": status.applied_index,
             "warnings": list(status.warnings),
         }
-    row["trouble"] = _trouble(manager, group_id, group)
+    row["trouble"] = _trouble(parts, group_id, group)
     return row
 
 
-def _trouble(manager: MultiRaftManager, group_id: GroupId, group: Driver | None) -> Report | None:
+def _trouble(parts: NodeParts, group_id: GroupId, group: Driver | None) -> Report | None:
     if group is not None:
         trouble = group.find_problem()
         text = None if trouble is None else group.describe_problem(trouble)
     else:
-        failure = manager._hosting.failure_of(group_id)
+        failure = parts.hosting.failure_of(group_id)
         trouble = None if failure is None else Trouble.STOPPED
         text = None if failure is None else f"the group cannot be opened: {explain(failure)}"
     if trouble is None:
         return None
-    known = manager._lookout.troubled.get(group_id)
+    known = parts.monitor.troubled.get(group_id)
     return {
         "kind": trouble.value,
         "text": text,
@@ -212,29 +219,30 @@ def _trouble(manager: MultiRaftManager, group_id: GroupId, group: Driver | None)
 
 def chronicle_of(manager: MultiRaftManager) -> Chronicle:
     """Return the latest events of a node."""
-    return manager._lookout.chronicle
+    return parts_of(manager).monitor.chronicle
 
 
 def why_not_live(manager: MultiRaftManager) -> str | None:
     """Say why nothing but a new start of the process can help this node; None: it goes on."""
-    return "the log has failed" if _disk_state(manager) == "failed" else None
+    return "the log has failed" if _disk_state(parts_of(manager)) == "failed" else None
 
 
 def why_not_ready(manager: MultiRaftManager) -> str | None:
     """Say why requests should go to other nodes for now; None: this node takes part."""
-    if manager._hosting.is_stopping:
+    parts = parts_of(manager)
+    if parts.hosting.is_stopping:
         return "the node is stopping"
-    if (disk := _disk_state(manager)) != "works":
+    if (disk := _disk_state(parts)) != "works":
         return f"the disk: {disk}"
-    if _is_cut_off(manager, manager._peers.status(manager._clock.now())):
+    if _is_isolated(parts, parts.peer_status()):
         return "no other node is heard"
-    return manager._hosting.startup.why_not_ready()
+    return parts.hosting.startup.why_not_ready()
 
 
-def _is_cut_off(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> bool:
+def _is_isolated(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> bool:
     """Whether this node hears none of its peers, and has groups that need them."""
     return not any(peer.live for peer in peers.values()) and any(
-        map(manager._hosting.has_group_with, peers)
+        map(parts.hosting.has_group_with, peers)
     )
 
 
@@ -255,8 +263,8 @@ def _problem(kind: str, title: str, text: str, *, is_failure: bool = False) -> R
     }
 
 
-def _say_all_is_well(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> Report:
-    groups, nodes = len(manager._hosting.running), len(peers) + 1
+def _healthy_headline(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Report:
+    groups, nodes = len(parts.hosting.running), len(peers) + 1
     text = (
         f"{_count(groups, 'group')} {'answers' if groups == 1 else 'answer'}, and"
         f" {_count(nodes, 'node')} {'is' if nodes == 1 else 'are'} up"
@@ -264,12 +272,12 @@ def _say_all_is_well(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus])
     return {"title": "All is well", "text": _sentence(text)}
 
 
-def _problems(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> Iterator[Report]:
+def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Report]:
     """Say what is wrong, the worst first."""
-    me, disk = manager.node_id, _disk_state(manager)
+    me, disk = parts.node_id, _disk_state(parts)
     if disk != "works":
         yield _problem(f"disk-{disk}", *_describe_disk(me, disk), is_failure=True)
-    is_alone = len(peers) > 1 and _is_cut_off(manager, peers)
+    is_alone = len(peers) > 1 and _is_isolated(parts, peers)
     if is_alone:
         title = f"Node {me} hears no other node"
         text = (
@@ -277,8 +285,8 @@ def _problems(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> Ite
             " docs/backup.md has the way back"
         )
         yield _problem("alone", title, text, is_failure=True)
-    yield from _group_problems(manager, "groups-stuck")
-    if stopped := manager._hosting.startup.stopped:
+    yield from _group_problems(parts, "groups-stuck")
+    if stopped := parts.hosting.startup.stopped:
         text = (
             f"group {min(stopped)} failed to open or to replay its log after the start, so"
             " /health/ready fails: if this node runs a new release, roll it back. To continue"
@@ -287,20 +295,20 @@ def _problems(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> Ite
         yield _problem("not-ready", f"Node {me} is not ready", text, is_failure=True)
     for node_id, peer in sorted(peers.items()):
         if not peer.live and not is_alone:
-            yield _problem("node", *_describe_silence(manager, node_id, peer))
-    yield from _group_problems(manager, "groups-impaired")
-    yield from _node_warnings(manager)
+            yield _problem("node", *_describe_unreachable(parts, node_id, peer))
+    yield from _group_problems(parts, "groups-impaired")
+    yield from _node_warnings(parts)
     for kind in _WARNING_KINDS.values():
-        yield from _group_problems(manager, kind)
+        yield from _group_problems(parts, kind)
 
 
-def _node_warnings(manager: MultiRaftManager) -> Iterator[Report]:
+def _node_warnings(parts: NodeParts) -> Iterator[Report]:
     """Yield the warnings that concern the node as a whole."""
     if (shortage := find_shortage()) is not None:
-        yield _problem("memory", f"Node {manager.node_id} is running out of memory", shortage)
-    for difference in manager._peers.differences():
+        yield _problem("memory", f"Node {parts.node_id} is running out of memory", shortage)
+    for difference in parts.peers.differences():
         yield _problem("settings", "Nodes have different settings", str(difference))
-    yield from _software_differences(manager)
+    yield from _software_differences(parts)
 
 
 _WARNING_KINDS: Final = {
@@ -324,19 +332,19 @@ def _kind_of(trouble: Trouble) -> str:
     return _WARNING_KINDS.get(trouble, "groups-impaired" if trouble.is_bearable else "groups-stuck")
 
 
-def _group_problems(manager: MultiRaftManager, kind: str) -> Iterator[Report]:
+def _group_problems(parts: NodeParts, kind: str) -> Iterator[Report]:
     """Sum up the groups with one kind of problem. The one that has had it for longest says why."""
     troubles = [trouble for trouble in Trouble if _kind_of(trouble) == kind]
     found = {
         group_id: found.since
-        for group_id, found in manager._lookout.troubled.items()
+        for group_id, found in parts.monitor.troubled.items()
         if found.trouble in troubles
     }
     # Some may be well by now, which the next look at them will notice.
     for group_id in heapq.nsmallest(
         _SHOWN, found, key=lambda group_id: (found[group_id], group_id)
     ):
-        trouble = _trouble(manager, group_id, manager._hosting.opened.get(group_id))
+        trouble = _trouble(parts, group_id, parts.hosting.opened.get(group_id))
         if trouble is not None and Trouble(trouble["kind"]) in troubles:
             break
     else:
@@ -346,26 +354,24 @@ def _group_problems(manager: MultiRaftManager, kind: str) -> Iterator[Report]:
     if count > 1:
         text = f"group {group_id}: {text}"
     # An ordinary change of leaders is over before that.
-    is_failure = not trouble["answers"] and trio.current_time() - found[group_id] >= _PASSING
+    is_failure = not trouble["answers"] and trio.current_time() - found[group_id] >= _FAILURE_AFTER
     yield _problem(kind, f"{who} {_GROUP_TITLES[kind][count > 1]}", text, is_failure=is_failure)
 
 
-def _describe_silence(
-    manager: MultiRaftManager, node_id: NodeId, peer: PeerStatus
-) -> tuple[str, str]:
-    patience = manager._node.timing.election_timeout / 1000
-    if peer.silence < patience / 2:  # its pulses come, and it is not live all the same
+def _describe_unreachable(parts: NodeParts, node_id: NodeId, peer: PeerStatus) -> tuple[str, str]:
+    timeout = parts.node.timing.election_timeout / 1000
+    if peer.silence < timeout / 2:  # its pulses come, and it is not live all the same
         if math.isinf(peer.sync_age):
             return _describe_disk(node_id, "failed")
-        if peer.sync_age >= patience:
+        if peer.sync_age >= timeout:
             return _describe_disk(node_id, "slow")
         title = f"Node {node_id} does not hear this node"
         return title, "its own messages arrive here: look at the network between the two"
     title = f"Node {node_id} is silent"
-    if not manager._hosting.has_group_with(node_id):
+    if not parts.hosting.has_group_with(node_id):
         text = "no group of this node needs it. If it is gone for good: trioraft forget-node"
         return title, f"{text} {node_id}"
-    if (refusal := manager._node.why_refused([node_id])) is not None:
+    if (refusal := parts.node.why_refused([node_id])) is not None:
         return title, refusal
     if math.isinf(peer.silence):
         heard = "it was not heard since this node started"
@@ -374,14 +380,14 @@ def _describe_silence(
     return title, f"{heard}: start it, or look at the network"
 
 
-def _disk_state(manager: MultiRaftManager) -> str:
+def _disk_state(parts: NodeParts) -> str:
     """Return ``works``, ``full``, ``slow`` or ``failed``."""
-    age = manager._storage.sync_age()
+    age = parts.storage.sync_age()
     if math.isinf(age):
         return "failed"
-    if manager._storage.is_full:
+    if parts.storage.is_full:
         return "full"
-    return "slow" if age * 1000 >= manager._node.timing.election_timeout else "works"
+    return "slow" if age * 1000 >= parts.node.timing.election_timeout else "works"
 
 
 def _describe_disk(node_id: NodeId, state: str) -> tuple[str, str]:
@@ -404,10 +410,10 @@ def _describe_disk(node_id: NodeId, state: str) -> tuple[str, str]:
 # --- parts of the report --------------------------------------------------------------------------
 
 
-def _nodes(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> list[Report]:
-    leading, addresses = manager._lookout.leading, manager.addresses
-    own = {"is_live": _disk_state(manager) != "failed", "silence": 0.0, "round_trip": 0.0}
-    rows: dict[NodeId, Report] = {manager.node_id: own}
+def _nodes(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> list[Report]:
+    leading, addresses = parts.monitor.leading, parts.book.addresses()
+    own = {"is_live": _disk_state(parts) != "failed", "silence": 0.0, "round_trip": 0.0}
+    rows: dict[NodeId, Report] = {parts.node_id: own}
     for node_id, peer in peers.items():
         rows[node_id] = {
             "is_live": peer.live,
@@ -417,21 +423,21 @@ def _nodes(manager: MultiRaftManager, peers: dict[NodeId, PeerStatus]) -> list[R
     return [
         {
             "node": node_id,
-            "is_this": node_id == manager.node_id,
+            "is_this": node_id == parts.node_id,
             **row,
             "leads": leading[node_id],
-            "behind": manager._lookout.behind.get(node_id, 0),
+            "behind": parts.monitor.behind.get(node_id, 0),
             "address": addresses.get(node_id),
-            **_software(manager, node_id),
+            **_software(parts, node_id),
         }
         for node_id, row in sorted(rows.items())
     ]
 
 
-def _software(manager: MultiRaftManager, node_id: NodeId) -> Report:
+def _software(parts: NodeParts, node_id: NodeId) -> Report:
     """Return the versions that a node announced last. Those that are unknown are None."""
-    settings = manager._peers.settings_of(node_id)
-    classes = manager._node.versions.of_node(node_id)
+    settings = parts.peers.settings_of(node_id)
+    classes = parts.node.versions.of_node(node_id)
     return {
         "feature_level": settings and settings.feature_level,
         "python": settings and _dotted(settings.python),
@@ -441,13 +447,13 @@ def _software(manager: MultiRaftManager, node_id: NodeId) -> Report:
 
 
 def _dotted(version: int) -> str | None:
-    parts = version // 1_000_000, version // 1_000 % 1_000, version % 1_000
-    return ".".join(map(str, parts)) if version else None
+    digits = version // 1_000_000, version // 1_000 % 1_000, version % 1_000
+    return ".".join(map(str, digits)) if version else None
 
 
-def _software_differences(manager: MultiRaftManager) -> Iterator[Report]:
+def _software_differences(parts: NodeParts) -> Iterator[Report]:
     """Warn of interpreters and SQLite libraries that may apply one command in different ways."""
-    rows = {each: _software(manager, each) for each in (manager.node_id, *manager._peers)}
+    rows = {each: _software(parts, each) for each in (parts.node_id, *parts.peers)}
     for key, name in (("sqlite", "SQLite"), ("python", "Python")):
         nodes = defaultdict[str, list[NodeId]](list)
         for node_id, row in sorted(rows.items()):

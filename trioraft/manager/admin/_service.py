@@ -39,6 +39,7 @@ from ...sessions import OWNERS_LEVEL, check_entry, command_of, encode_open, is_o
 from ...transport import Caller, Reply, SendPiece
 from ...wire import Ask, RequestKind
 from .._config import Right, Rights
+from .._parts import parts_of
 from ..placement._directory import DIRECTORY, PlacedGroup
 from ._backup import send_backup
 from ._report import ROWS_MAX, group_report, group_rows, node_report
@@ -308,11 +309,11 @@ async def _tail(
 def _group_of(manager: MultiRaftManager, group_id: GroupId, incarnation: int | None) -> RaftGroup:
     group = manager.get_group(group_id)
     if incarnation not in {None, group.key.incarnation}:
-        raise _begun_anew(manager, group, GroupKey(group_id, incarnation or 0))
+        raise _recreated_error(manager, group, GroupKey(group_id, incarnation or 0))
     return group
 
 
-def _begun_anew(manager: MultiRaftManager, group: RaftGroup, wanted: GroupKey) -> RaftError:
+def _recreated_error(manager: MultiRaftManager, group: RaftGroup, wanted: GroupKey) -> RaftError:
     return GroupNotFoundError(
         f"group {group.id} was begun anew: node {manager.node_id} has {group.key}, and not {wanted}"
     )
@@ -369,7 +370,7 @@ METHODS: Final[dict[str, Method]] = {
     "tail": Method(_tail, "query", of_group=True),
 }
 
-_ASKED: Final[dict[RequestKind, Right]] = {
+_REQUEST_RIGHTS: Final[dict[RequestKind, Right]] = {
     RequestKind.SESSION: "command",
     RequestKind.QUERY: "query",
 }
@@ -424,7 +425,7 @@ class NodeService:
     def _find(self, caller: Caller, request: Ask) -> tuple[RaftGroup, bytes]:
         """Return the group that a request may go to, and what it gets."""
         key, kind, payload = request.group, request.kind, request.payload
-        right = _ASKED.get(kind)
+        right = _REQUEST_RIGHTS.get(kind)
         if right is None:
             raise ConfigError(f"a client cannot ask a group for {kind.name}")
         if caller.name is not None:
@@ -434,7 +435,7 @@ class NodeService:
         group = self._manager.get_group(key.group_id)
         machine = _replicated(group)
         if group.key != key:
-            raise _begun_anew(self._manager, group, key)
+            raise _recreated_error(self._manager, group, key)
         if kind is not RequestKind.SESSION:
             return group, payload
         check_entry(payload)  # a client must not name an owner itself
@@ -448,7 +449,7 @@ class NodeService:
                     f" {group.config.entry_bytes_max}"
                 )
             # NB: a replica stops at a command that it does not know, and so would all others.
-            announced = partial(self._manager._node.versions.announced, group)
+            announced = partial(parts_of(self._manager).node.versions.announced, driver_of(group))
             if (name := check_call(machine, command, announced)) and caller.name is not None:
                 self._check_rights(caller.name, f"{name}()", "operate", key.group_id)
         if caller.name is not None and driver_of(group).leader_supports(OWNERS_LEVEL):
@@ -473,7 +474,7 @@ class NodeService:
     def _check_group(self, group_id: Any) -> None:
         if type(group_id) is not int:
             raise ConfigError(f"a group id is a number, not {repr_of(group_id)}")
-        found = self._manager._storage.recovered.get(group_id)
+        found = parts_of(self._manager).storage.recovered.get(group_id)
         if found is None or found.tombstone is not None:
             raise GroupNotFoundError(
                 f"group {group_id} is not on node {self._manager.node_id}: `trioraft groups` lists"

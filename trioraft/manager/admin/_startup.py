@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from .._hosting import Hosting
 
 # In election timeouts without progress.
-PATIENCE: Final = 10
+STALL_TIMEOUTS: Final = 10
 """For groups without a leader, and for groups on the disk that wait for `add_group`."""
 _WAKING_MAX: Final = 60
 """For groups on the disk that a peer would open, counted from the first contact with a peer.
@@ -196,7 +196,7 @@ class Startup(Instrument):
                     target < _UNKNOWN and group.leader is not None
                 ):
                     return f"group {group_id} is replaying its log"
-                elif self._is_within(PATIENCE, self._moved_at):
+                elif self._is_within(STALL_TIMEOUTS, self._moved_at):
                     return f"group {group_id} is waiting for a leader to confirm its log"
         finally:
             for group_id in replayed:
@@ -204,7 +204,7 @@ class Startup(Instrument):
         return None
 
     def _why_not_opened(self) -> str | None:
-        if not self._is_within(PATIENCE, self._moved_at):
+        if not self._is_within(STALL_TIMEOUTS, self._moved_at):
             return None
         interval = self._host.timing.heartbeat_interval
         may_wake = (

@@ -236,8 +236,8 @@ class Directory(Replicated):
             if incarnation > row["incarnation"]:  # it was begun anew, by a recovery or a restore
                 row["incarnation"] = incarnation
                 for member in row["nodes"]:
-                    self._look(member, group_id)
-            self._look(node_id, group_id)
+                    self._add_todo(member, group_id)
+            self._add_todo(node_id, group_id)
             is_anew = not incarnation and node_id not in row["unbegun"]
             self._change(group_id, anew=[node_id] if is_anew else [])
         for group_id in differing:
@@ -310,7 +310,7 @@ class Directory(Replicated):
         }
         for node_id in nodes:
             self.nodes[node_id]["load"] += 1
-            self._look(node_id, group_id)
+            self._add_todo(node_id, group_id)
         self._change(group_id)
         return group_id
 
@@ -348,7 +348,7 @@ class Directory(Replicated):
             self.nodes[node_id]["load"] -= 1
         for node_id in self.nodes:
             if node_id in nodes or group_id in self.todo.get(node_id, {}):
-                self._look(node_id, group_id)
+                self._add_todo(node_id, group_id)
 
     @command
     def move(
@@ -444,7 +444,7 @@ class Directory(Replicated):
 
     # --- parts of commands ------------------------------------------------------------------------
 
-    def _look(self, node_id: NodeId, group_id: GroupId) -> None:
+    def _add_todo(self, node_id: NodeId, group_id: GroupId) -> None:
         self.todo.setdefault(node_id, {})[group_id] = self.context.index
 
     def _strike_founders(self, group_id: GroupId, begun: Collection[NodeId]) -> None:
@@ -482,7 +482,7 @@ class Directory(Replicated):
         for node_id, change in ((out, -1), (into, 1)):
             if node_id is not None and node_id in self.nodes:
                 self.nodes[node_id]["load"] += change
-                self._look(node_id, group_id)
+                self._add_todo(node_id, group_id)
 
 
 def _no_group(name: str) -> str:

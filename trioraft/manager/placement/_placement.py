@@ -70,7 +70,7 @@ from ._directory import (
 from ._plan import PlannedMove, Planner
 
 if TYPE_CHECKING:
-    from .._manager import MultiRaftManager
+    from .._parts import NodeParts
 
 _log = logging.getLogger("trioraft.node")
 
@@ -95,27 +95,28 @@ nodes have been silent.
 """
 
 
-_PASSING: Final = {"change_pending", "joint_in_progress", "learner_behind", "term_not_begun"}
+_TRANSIENT: Final = {"change_pending", "joint_in_progress", "learner_behind", "term_not_begun"}
 """Kinds of refusals that are over soon."""
 
 
 class Placement:
     """The part that a node takes in placement."""
 
-    def __init__(self, manager: MultiRaftManager, config: PlacementConfig) -> None:
-        self._manager, self._config = manager, config
-        self._me: Final = manager.node_id
-        self._hosting, self._peers = manager._hosting, manager._peers
-        self._election_timeout = manager._node.timing.election_timeout / 1000
+    def __init__(self, parts: NodeParts, config: PlacementConfig) -> None:
+        self._config, self._admission = config, parts.admission
+        self._node, self._storage = parts.node, parts.storage
+        self._me: Final = parts.node_id
+        self._hosting, self._peers = parts.hosting, parts.peers
+        self._election_timeout = parts.node.timing.election_timeout / 1000
         self._repeats = Repeats(trio.lowlevel.current_clock().current_time)
         self._group: RaftGroup | None = None
         self._nursery: trio.Nursery | None = None
-        self._under_way = set[GroupId]()
+        self._in_flight = set[GroupId]()
         """Groups whose members this node is changing."""
         # What follows is only of use while this node leads the directory.
         self._silent_since = dict[NodeId, float]()
         self._returned = dict[NodeId, int]()
-        self._looked_at = -math.inf
+        self._checked_at = -math.inf
         self._moves = list[PlannedMove]()
         self._purpose: object = None
         """What the moves are for: if that changes, there is another plan."""
@@ -127,9 +128,9 @@ class Placement:
     async def create(self, name: str, kind: type[StateMachine] | str, replicas: int) -> PlacedGroup:
         """See `MultiRaftManager.create_group`."""
         class_name = kind if isinstance(kind, str) else self._class_name(kind)
-        _check_wish(name, class_name, replicas)
+        _check_request(name, class_name, replicas)
         directory, group = await self._wait_directory()
-        deadline = trio.current_time() + self._manager._node.forward_timeout
+        deadline = trio.current_time() + self._node.forward_timeout
         group_id = None
         while group_id is None:
             try:
@@ -148,7 +149,7 @@ class Placement:
 
     async def resize(self, name: str, replicas: int) -> None:
         """See `MultiRaftManager.resize_group`."""
-        _check_wish(name, "", replicas)
+        _check_request(name, "", replicas)
         directory, _ = await self._wait_directory()
         await directory.upgrade()
         await directory.resize(name, replicas)
@@ -170,9 +171,9 @@ class Placement:
     async def plan(self, without: Iterable[NodeId]) -> list[PlannedMove]:
         """See `MultiRaftManager.plan`."""
         directory, leaving = await self._caught_up(), {*without}
-        if strangers := sorted(leaving - directory.nodes.keys(), key=repr_of):
+        if unknown := sorted(leaving - directory.nodes.keys(), key=repr_of):
             known = ", ".join(map(str, sorted(directory.nodes)))
-            raise ConfigError(f"nodes {strangers} take no part in placement: these do: {known}")
+            raise ConfigError(f"nodes {unknown} take no part in placement: these do: {known}")
         planner = Planner(directory, self._live(), leaving=leaving)
         return list(islice(planner.moves(is_balancing=True), MOVES_MAX))
 
@@ -237,10 +238,10 @@ class Placement:
             ConfigError: a node that begins the directory has no address.
             StorageError: the replica could not be made.
         """
-        storage = self._manager._storage
+        storage = self._storage
         if DIRECTORY in self._hosting.on_disk():
             try:
-                self._group = self._manager.get_group(DIRECTORY)
+                self._group = self._admission.get(DIRECTORY)
             except RaftError as error:  # the groups that are here go on without it
                 _log.error("node %d takes no part in placement: %s", self._me, explain(error))
             else:
@@ -250,7 +251,7 @@ class Placement:
         begins = self._me in self._config.directory and DIRECTORY not in storage.recovered
         founders = self._config.directory if begins else None
         key = GroupKey(DIRECTORY)
-        self._group = await self._manager.open_placed(key, DIRECTORY_CLASS, founders)
+        self._group = await self._admission.open_placed(key, DIRECTORY_CLASS, founders)
         nursery.start_soon(self._run, self._group)
 
     async def _run(self, group: RaftGroup) -> None:
@@ -263,7 +264,7 @@ class Placement:
                 except NotLeaderError:
                     pass  # it was removed from the directory: register again
                 except RaftError as error:
-                    self._complain("directory", error)
+                    self._log_failure("directory", error)
                 except Exception:  # noqa: BLE001  # a mistake here must not end the groups
                     _log.exception("placement on node %d has failed, and begins again", self._me)
                 await trio.sleep(self._election_timeout)
@@ -275,17 +276,17 @@ class Placement:
         pause = _PAUSE_MIN
         while True:
             applied = _applied(group)
-            is_busy = await self._look()
+            is_busy = await self._reconcile()
             if group.is_leader:
                 is_busy |= await self._lead(group)
             with trio.move_on_after(pause if is_busy else math.inf) as waiting:
                 await group.wait_applied(applied + 1)
             pause = min(2 * pause, _PAUSE_MAX) if waiting.cancelled_caught else _PAUSE_MIN
 
-    def _complain(self, subject: object, error: Exception) -> None:
+    def _log_failure(self, subject: object, error: Exception) -> None:
         """Log why a step could not be made. It is made again, and most reasons pass."""
         if isinstance(error, NotLeaderError | OutcomeUnknownError) or (
-            isinstance(error, ChangeRefusedError) and error.kind in _PASSING
+            isinstance(error, ChangeRefusedError) and error.kind in _TRANSIENT
         ):
             return
         text = "placement: %s: %s"
@@ -295,7 +296,7 @@ class Placement:
 
     async def _register(self, group: RaftGroup) -> None:
         """Tell the directory of this process, and wait until this node follows the directory."""
-        known = self._manager._storage.recovered
+        known = self._storage.recovered
         facts: dict[str, Any] = {
             "node_id": self._me,
             "classes": sorted(each.__name__ for each in self._config.objects),
@@ -322,7 +323,7 @@ class Placement:
             if not self._peers.is_live(peer):
                 continue
             waiter = Waiter()
-            self._manager._node.forward(peer, group.key, RequestKind.COMMAND, command, waiter)
+            self._node.forward(peer, group.key, RequestKind.COMMAND, command, waiter)
             with trio.move_on_after(self._election_timeout):
                 try:
                     await waiter.wait()
@@ -338,10 +339,10 @@ class Placement:
         directory, hosting, me = self._directory, self._hosting, self._me
         found, differing, strays = dict[GroupId, int](), list[GroupId](), list[GroupId]()
         here = set[GroupId]()
-        for number, group_id in enumerate(list(self._manager._storage.recovered), 1):
+        for number, group_id in enumerate(list(self._storage.recovered), 1):
             if number % _AT_ONCE == 0:  # a node may have very many groups
                 await trio.lowlevel.checkpoint()
-            on_disk = self._manager._storage.recovered[group_id]
+            on_disk = self._storage.recovered[group_id]
             record = on_disk.record
             if on_disk.tombstone is None:
                 here.add(group_id)
@@ -369,7 +370,7 @@ class Placement:
         if found or differing:
             await directory.compare(me, found, differing)
 
-    async def _look(self) -> bool:
+    async def _reconcile(self) -> bool:
         """Do what this node and the groups that it leads have to do. Return whether something is
         left.
         """
@@ -379,7 +380,7 @@ class Placement:
         for start in range(0, len(items), _AT_ONCE):
             async with trio.open_nursery() as nursery:
                 for group_id, mark in items[start : start + _AT_ONCE]:
-                    nursery.start_soon(self._attend, group_id, mark, done)
+                    nursery.start_soon(self._reconcile_replica, group_id, mark, done)
         is_busy = len(done) < len(items)
         for group_id, change in list(directory.changing.items()):
             if group_id not in self._hosting.opened and self._hosting.key_of(group_id) is None:
@@ -388,53 +389,55 @@ class Placement:
             row = directory.groups[group_id]
             if not row["has_begun"]:
                 self._campaign(group_id, row)
-            if group_id not in self._under_way and self._leads(group_id):
-                self._under_way.add(group_id)
+            if group_id not in self._in_flight and self._leads(group_id):
+                self._in_flight.add(group_id)
                 cast(trio.Nursery, self._nursery).start_soon(self._settle, group_id, row, change)
         if done:
             await directory.report(self._me, done, {})
         return is_busy
 
-    async def _attend(self, group_id: GroupId, mark: Mark, done: dict[GroupId, Mark]) -> None:
+    async def _reconcile_replica(
+        self, group_id: GroupId, mark: Mark, done: dict[GroupId, Mark]
+    ) -> None:
         try:
             if await self._open_or_remove(group_id, self._directory.groups.get(group_id)):
                 done[group_id] = mark
         except Exception as error:  # noqa: BLE001  # the class of the group may raise anything: the others go on
-            self._complain(f"group {group_id}", error)
+            self._log_failure(f"group {group_id}", error)
 
     async def _open_or_remove(self, group_id: GroupId, row: GroupRow | None) -> bool:
         """Have a replica of a group if there should be one here, and none if there should be none.
         Return whether it is so.
         """
-        manager, found = self._manager, self._manager._storage.recovered.get(group_id)
+        found = self._storage.recovered.get(group_id)
         is_here = found is not None and found.tombstone is None
         if row is None:
             if is_here:
-                await manager.remove_group(group_id, force=True)
+                await self._admission.remove(group_id, force=True)
             return True
         if self._me not in row["nodes"]:
-            if is_here and not await self._is_left_out(group_id):
+            if is_here and not await self._is_removed(group_id):
                 return False
             if is_here:
-                await manager.remove_group(group_id, force=True)
+                await self._admission.remove(group_id, force=True)
             return True
         if found is not None and found.record is not None:
             record = found.record
             if record.key.incarnation >= row["incarnation"] or not record.awaits_number:
                 return True
-            await manager.remove_group(group_id, force=True)  # it never had anything
+            await self._admission.remove(group_id, force=True)  # it never had anything
         elif is_here:
             return True  # it is damaged, which the node reports
         key = GroupKey(group_id, row["incarnation"])
         # A node with a tombstone of the group has had a replica before.
         begins = self._me in row["unbegun"] and found is None
         founders = row["founders"] if begins else None
-        await manager.open_placed(key, row["class_name"], founders)
+        await self._admission.open_placed(key, row["class_name"], founders)
         return True
 
-    async def _is_left_out(self, group_id: GroupId) -> bool:
+    async def _is_removed(self, group_id: GroupId) -> bool:
         """Whether a replica knows that it is no member of its group."""
-        group = self._manager.get_group(group_id)
+        group = self._admission.get(group_id)
         status = group.status()
         if status.is_removed or not status.voters:
             return True
@@ -454,9 +457,9 @@ class Placement:
         group = self._hosting.handles.get(group_id)
         if group is None and self._hosting.key_of(group_id) is not None:
             try:
-                group = self._manager.get_group(group_id)
+                group = self._admission.get(group_id)
             except Exception as error:  # noqa: BLE001  # the class of the group may raise anything: the others go on
-                self._complain(f"group {group_id}", error)
+                self._log_failure(f"group {group_id}", error)
         return group is not None and group.is_leader
 
     def _campaign(self, group_id: GroupId, row: GroupRow) -> None:
@@ -482,7 +485,7 @@ class Placement:
             if change["is_silent"] and out is not None and self._peers.is_live(out):
                 await directory.take_back(group_id, mark)
                 return
-            group = self._manager.get_group(group_id)
+            group = self._admission.get(group_id)
             await group.read_barrier()  # it answers
             if not row["has_begun"]:
                 await self._choose_version(group, row["class_name"])
@@ -492,15 +495,15 @@ class Placement:
             await directory.report(self._me, {}, {group_id: mark})
         except RaftError as error:
             if group_id in directory.groups:
-                self._complain(f"group {group_id}", error)
+                self._log_failure(f"group {group_id}", error)
         finally:
-            self._under_way.discard(group_id)
+            self._in_flight.discard(group_id)
 
     async def _choose_version(self, group: RaftGroup, class_name: str) -> None:
         """Bring a new group to the newest version that every node with its class has, because the
         group may move to any of them. A node whose version is unknown counts as version 1.
         """
-        versions = self._manager._node.versions
+        versions = self._node.versions
         version = min(
             (
                 versions.of_node(node_id).get(class_name, 1)
@@ -516,7 +519,7 @@ class Placement:
                 await upgrade_to(machine, version, force=False)
             except failures as error:
                 # A migration that fails would fail at each retry, and the group would never begin.
-                self._complain(f"group {group.id} stays at version 1", error)
+                self._log_failure(f"group {group.id} stays at version 1", error)
 
     # --- the leader of the directory --------------------------------------------------------------
 
@@ -544,9 +547,9 @@ class Placement:
         if self._config.replace_after is None:
             return frozenset()
         now, nodes = trio.current_time(), self._directory.nodes
-        if now - self._looked_at > _GAP_MAX:
+        if now - self._checked_at > _GAP_MAX:
             self._silent_since.clear()
-        self._looked_at = now
+        self._checked_at = now
         for node_id, row in nodes.items():
             if node_id in live or self._returned.get(node_id) != row["returned"]:
                 self._silent_since.pop(node_id, None)
@@ -577,11 +580,11 @@ class Placement:
             wanted = _VOTERS_MIN
         voters |= {*fit[: max(0, wanted - len(voters))]}
         learners = {each for each in nodes if each in live or each not in unfit} - voters - former
-        is_so = voters == status.voters and learners == status.learners
-        if is_so and not status.outgoing:
+        is_current = voters == status.voters and learners == status.learners
+        if is_current and not status.outgoing:
             return True
-        if DIRECTORY not in self._under_way:
-            self._under_way.add(DIRECTORY)
+        if DIRECTORY not in self._in_flight:
+            self._in_flight.add(DIRECTORY)
             cast(trio.Nursery, self._nursery).start_soon(
                 self._change_directory, group, voters, learners
             )
@@ -593,9 +596,9 @@ class Placement:
         try:
             await group.change_membership(voters=voters, learners=learners)
         except RaftError as error:
-            self._complain("directory", error)
+            self._log_failure("directory", error)
         finally:
-            self._under_way.discard(DIRECTORY)
+            self._in_flight.discard(DIRECTORY)
 
     async def _move(
         self, group: RaftGroup, live: frozenset[NodeId], gone: frozenset[NodeId]
@@ -627,7 +630,7 @@ def _applied(group: RaftGroup) -> int:
     return driver_of(group).applier.applied_index
 
 
-def _check_wish(name: object, class_name: object, replicas: object) -> None:
+def _check_request(name: object, class_name: object, replicas: object) -> None:
     if type(name) is not str or not name.isprintable() or not 1 <= len(name) <= 200:
         raise ConfigError(
             f"the name of a group is a text of 1 to 200 characters, not {repr_of(name)}"
