@@ -87,7 +87,7 @@ async def test_a_backup_does_not_write_through_a_link(tmp_path: Path, link: Any)
 
 async def test_mark_ready() -> None:
     async with open_node() as (manager, address):
-        manager._hosting.startup.not_opened(1, KeyError())
+        manager._parts.hosting.startup.not_opened(1, KeyError())
         assert trioraft.manager.why_not_ready(manager) is not None
         assert (await command("mark-ready", "--node", address)).code == 0
         assert trioraft.manager.why_not_ready(manager) is None

@@ -386,7 +386,7 @@ async def test_a_failing_disk_is_told_to_the_caller_and_tried_again_by_those_who
             await trio.sleep(5)
             cluster.nodes[2].disk.hook = None
             await eventually(lambda: everybody_says(cluster, 3, "127.0.0.1:9001"))
-            assert cluster.nodes[2].up._storage.peers[3].address == "127.0.0.1:9001"
+            assert cluster.nodes[2].up._parts.storage.peers[3].address == "127.0.0.1:9001"
 
 
 async def test_no_more_nodes_are_taken_from_others_than_the_book_holds(
@@ -395,7 +395,7 @@ async def test_no_more_nodes_are_taken_from_others_than_the_book_holds(
     monkeypatch.setattr(_address_book, "ADDRESSES_MAX", 5)
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
-            book = cluster.nodes[1].up._book
+            book = cluster.nodes[1].up._parts.book
             for node_id in range(4, 20):
                 book.hear(2, NodeAddress(node_id, 1, address_of(node_id)))
             await trio.sleep(5)
@@ -411,7 +411,7 @@ async def test_an_absurd_time_does_not_end_all_later_statements(
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         await eventually(lambda: all_live(cluster))
-        cluster.nodes[1].up._book.hear(2, NodeAddress(3, (1 << 63) - 1, "127.0.0.1:1"))
+        cluster.nodes[1].up._parts.book.hear(2, NodeAddress(3, (1 << 63) - 1, "127.0.0.1:1"))
         await trio.sleep(5)
         assert "node 2 told of node 3 is not taken: its time cannot be right" in caplog.text
         await cluster.nodes[1].up.set_address(3, NEW)

@@ -87,7 +87,7 @@ async def test_forgetting_a_store_that_is_still_there_costs_a_new_connection(
             assert not sees(cluster, 1, 3)
             await eventually(lambda: sees(cluster, 1, 3) and sees(cluster, 3, 1), seconds=3)
             assert (
-                cluster.nodes[1].up._storage.peers[3].store_id
+                cluster.nodes[1].up._parts.storage.peers[3].store_id
                 == cluster.nodes[3].up.identity.store_id
             )
 
@@ -108,7 +108,7 @@ async def test_the_store_of_a_member_is_not_forgotten(
                 trioraft.ConfigError, match=r"12 groups of node 1: 1, 2, .*10, \.\.\."
             ):
                 await manager.forget_store(3)
-            assert manager._storage.peers[3].store_id is not None
+            assert manager._parts.storage.peers[3].store_id is not None
 
 
 @pytest.mark.parametrize("node_id", [1, 9, "2", None])
@@ -168,7 +168,7 @@ async def test_a_store_is_forgotten_while_it_waits_to_be_remembered(
             await eventually(lambda: sees(cluster, 1, 2) and sees(cluster, 2, 1))
             await trio.sleep(5)
             assert (
-                cluster.nodes[1].up._storage.peers[2].store_id
+                cluster.nodes[1].up._parts.storage.peers[2].store_id
                 == cluster.nodes[2].up.identity.store_id
             )
             nursery.cancel_scope.cancel()

@@ -349,7 +349,7 @@ async def test_reload_without_certificates_says_so() -> None:
 async def test_changed_files_are_taken_without_a_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(_certificates, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(_certificates, "POLL_SECONDS", 0.01)
     caplog.set_level(logging.INFO)
     mint, events = Mint(tmp_path), Events()
     tls = mint.make(1)
@@ -375,7 +375,7 @@ async def test_refused_files_are_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A certificate may be valid a moment later, when nothing changes the files."""
-    monkeypatch.setattr(_certificates, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(_certificates, "POLL_SECONDS", 0.01)
     mint, events = Mint(tmp_path), Events()
     tls = mint.make(1)
     faults = iter([ConfigError("not valid yet")] * 3)
@@ -404,8 +404,8 @@ def test_the_end_of_a_certificate_is_announced(tmp_path: Path) -> None:
     told, texts = [], []
     for day in range(92):
         clock["now"] += 0 if day == 0 else days
-        certificates.tell_expiry()
-        certificates.tell_expiry()
+        certificates.announce_expiry()
+        certificates.announce_expiry()
         told += [(day, event.days) for event in events.of(CertificateExpires)]
         texts += [str(event) for event in events.of(CertificateExpires)]
         events.seen.clear()

@@ -11,7 +11,7 @@ import trio.testing
 
 import trioraft
 from trioraft import GroupConfig, PeerLiveness, TransferRefusedError
-from trioraft.manager._hosting import hand_over, plan_balance
+from trioraft.manager._balance import hand_over, plan_balance
 
 from .cluster import Cluster, SimNode, eventually, propose_until_done, running_cluster
 

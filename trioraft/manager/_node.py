@@ -53,7 +53,7 @@ from ._clock import NodeClock
 from ._config import NodeContext
 from ._dispatcher import Dispatcher
 from ._forwards import Forwards
-from ._hosting import LeasePromise
+from ._lease_promise import LeasePromise
 from ._peers import Peers
 from ._router import REFUSALS, reaches
 from ._snapshot_traffic import NodeSnapshotTraffic
