@@ -141,7 +141,7 @@ async def test_certificates_may_be_for_commands_or_for_queries_alone(mint: Mint)
                     if is_allowed:
                         assert await call() in (None, "x")
                     else:
-                        with pytest.raises(NotAllowedError, match="needs: give it that right"):
+                        with pytest.raises(NotAllowedError, match="requires: grant it"):
                             await call()
         with pytest.raises(NotAllowedError, match="'lost' has no right to do anything"):
             async with connect([address], cluster_id="test", tls=mint.make("lost")):
@@ -207,7 +207,7 @@ async def test_the_command_shows_its_certificate(mint: Mint) -> None:
         assert (ran.code, ran.err) == (0, "")
         ran = await ask("transfer", "7", "--certificates", str(mint.make("new").certificate.parent))
         assert ran.code == 2
-        assert "give it that right by `clients` of open_manager" in ran.err
+        assert "grant it in `clients` of open_manager" in ran.err
         ran = await ask("status")
         assert (ran.code, "name the directory with yours by --certificates" in ran.err) == (2, True)
         ran = await ask("status", "--certificates", "/nowhere")

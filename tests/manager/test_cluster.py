@@ -71,7 +71,7 @@ async def test_MG_12_a_failing_machine_stops_its_group_and_no_other(
                 await leader.group(1).propose("later")
             for n in range(20):
                 await propose_until_done(lambda n=n: leader.group(2).propose(n))  # type: ignore[misc]  # the default binds it now
-            with pytest.raises(trioraft.GroupExistsError, match="next start"):
+            with pytest.raises(trioraft.GroupExistsError, match="after the node restarts"):
                 await leader.up.add_group(1, Journal(), members={1, 2, 3})
 
 

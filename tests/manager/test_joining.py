@@ -195,5 +195,5 @@ async def test_a_damaged_group_that_was_removed_without_its_number_never_comes_b
             damage(damaged, b"the last")
             await cluster.start(damaged.node_id)
             await damaged.up.remove_group(1, force=True, incarnation=1)
-            with pytest.raises(GroupExistsError, match="was not told which replica"):
+            with pytest.raises(GroupExistsError, match="was called without `replica`"):
                 await cluster.join(damaged.node_id)

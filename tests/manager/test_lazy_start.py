@@ -190,7 +190,7 @@ async def test_a_factory_that_raises_costs_its_group_only(
             with pytest.raises(OSError, match="no database"):
                 manager.get_group(7)
             await manager.get_group(8).wait_leader()
-        async with node(disk, machine_factory=lambda group_id: "no machine") as manager:
+        async with node(disk, machine_factory=lambda group_id: "no state machine") as manager:
             with pytest.raises(trioraft.ConfigError, match="group 8 must be an instance"):
                 manager.get_group(8)
 

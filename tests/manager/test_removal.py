@@ -62,7 +62,7 @@ async def test_nobody_opens_a_group_that_hangs_while_its_removal_stops_it(
                     nursery.start_soon(remove, 2)
                     for arguments in ({}, {"machine": Journal()}, {"incarnation": 2}):
                         with pytest.raises(
-                            trioraft.GroupExistsError, match="is being opened or removed"
+                            trioraft.GroupExistsError, match="is already being opened or removed"
                         ):
                             await manager.add_group(7, members={1}, **arguments)
                     await trio.testing.wait_all_tasks_blocked()
@@ -121,7 +121,9 @@ async def test_a_group_that_a_cancelled_removal_has_stopped_is_not_given_out_as_
             with trio.move_on_after(0):
                 await manager.remove_group(7, force=True)
             await trio.sleep(pause)
-            with pytest.raises(trioraft.GroupExistsError, match="opens at the node's next start"):
+            with pytest.raises(
+                trioraft.GroupExistsError, match="reopened only after the node restarts"
+            ):
                 await manager.add_group(7, members={1})
             await manager.remove_group(7, force=True)
             assert manager.group_ids == []
@@ -139,9 +141,9 @@ async def test_a_number_is_named_of_a_damaged_replica_only(
         with trio.fail_after(60):
             group = await manager.add_group(7, members={1})
             await group.wait_leader()
-            with pytest.raises(trioraft.ConfigError, match="not damaged"):
+            with pytest.raises(trioraft.ConfigError, match="not corrupt"):
                 await manager.remove_group(7, force=True, replica=trioraft.EntryId(1, 5))
-            with pytest.raises(trioraft.ConfigError, match="is an EntryId"):
+            with pytest.raises(trioraft.ConfigError, match="must be an EntryId"):
                 await manager.remove_group(7, force=True, replica="5@1")
             assert await group.propose("nothing has happened") == 1
             await manager.remove_group(7, force=True)

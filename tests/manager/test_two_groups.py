@@ -127,7 +127,9 @@ async def test_callers_on_both_sides_hear_the_reason(
         assert "remove both, and begin one" in told(cluster, 1)[0]
         for node_id in (1, 2):
             await cluster.nodes[node_id].up.remove_group(1, force=True)
-            with pytest.raises(trioraft.GroupExistsError, match="a new one needs incarnation=2"):
+            with pytest.raises(
+                trioraft.GroupExistsError, match="to re-create it, pass incarnation=2"
+            ):
                 await cluster.nodes[node_id].up.add_group(1, members={1, 2, 3})
         for node in cluster.nodes.values():
             await node.up.add_group(1, members={1, 2, 3}, incarnation=2)

@@ -40,7 +40,7 @@ async def main() -> None:
             await trio.sleep(100)  # until the curve is long enough
             await browser.photograph(f"{DOCS}/page-well.webp")
             await cluster.crash(2, 3)
-            await browser.wait_text("cannot answer", 20)
+            await browser.wait_text("unavailable", 20)
             await trio.sleep(8)
             await browser.resize(1200, 500, dark=True)
             await trio.sleep(1)

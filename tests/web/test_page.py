@@ -104,9 +104,9 @@ async def test_the_page_names_what_goes_wrong() -> None:
                 )
                 await browser.wait_text("Group 2 is healthy")
 
-                await check(browser, "Node 3 is silent", lambda: silent_node(cluster))
+                await check(browser, "Node 3 is unreachable", lambda: silent_node(cluster))
                 await check(browser, "The disk of node 1 is full", lambda: full_disk(cluster))
-                hanging = "Group 1 cannot answer\n\nThe state machine of node 1 has come no further"
+                hanging = "Group 1 is unavailable\n\nThe state machine of node 1"
                 await check(browser, hanging, lambda: hanging_machine(cluster))
                 port = url.rstrip("/").rpartition(":")[2]
                 assert browser.complaints == []

@@ -173,8 +173,11 @@ async def test_a_node_whose_groups_need_no_other_is_ready_alone(
         site = Site(cluster.nodes[1].up)
         assert ask(site, "/health/ready").status == 200
         second, third = value_of(ask(site, "/status"))["problems"]
-        assert (second["title"], third["title"]) == ("Node 2 is silent", "Node 3 is silent")
-        assert second["text"].endswith("If it is gone for good: trioraft forget-node 2.")
+        assert (second["title"], third["title"]) == (
+            "Node 2 is unreachable",
+            "Node 3 is unreachable",
+        )
+        assert second["text"].endswith("If it is permanently gone, run: trioraft forget-node 2.")
 
 
 async def test_a_look_at_busy_groups_that_fails_does_not_stop_the_node(
@@ -193,7 +196,7 @@ async def test_a_look_at_busy_groups_that_fails_does_not_stop_the_node(
             ask(site, "/status")
             await leader.group().propose("x")
             await trio.sleep(0.1)
-        assert "a look at the groups failed" in caplog.text
+        assert "the health monitor failed" in caplog.text
         assert value_of(ask(site, "/status"))["is_well"]
 
 

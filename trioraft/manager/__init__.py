@@ -1,54 +1,48 @@
-"""The node: it runs any number of Raft groups and holds what they share.
+"""A node: runs any number of Raft groups and owns the resources that they share.
 
-The groups of a node share one transport, one listener, one log on disk, one clock and one view of
-which peers are live. This package makes these parts, connects them, and starts and stops the
-groups. `open_manager` is the way in.
+All groups of a node share one transport, one listener, one write-ahead log, one clock and one view
+of peer liveness. `open_manager` is the entry point.
 
-**The task tree.** `open_manager` opens two nurseries, one inside the other. The outer one has the
-tasks that serve all groups. The inner one has the groups, and ends first::
+**Task tree.** `open_manager` opens two nested nurseries. The outer one holds the *providers*, which
+serve all groups. The inner one holds the groups, and ends first::
 
-    providers    storage.serve         writes what the groups have queued, one sync for all of them
-                 transport.serve       sends to the peers
-                 RpcServer.serve       reads from the peers
-                 AddressBook.tell      tells the peers where nodes are
-                 run_ticker            deadlines of groups, pulses, liveness, timeouts of requests
-                 HealthMonitor.run           looks at groups that may be in trouble, for reports
-      groups     RaftGroup             a task only while the group has work that takes time
+    providers    GroupScheduler.run    steps the groups that have input
+                 storage.serve         writes the groups' entries, with one sync for all of them
+                 transport.serve       sends batches to peers
+                 RpcServer.serve       receives from peers and clients
+                 run_ticker            deadlines, node heartbeats, liveness, request timeouts
+                 ...                   address updates, the health monitor, certificate reloads
+      groups     one nursery per group that has long-running work; none for an idle group
 
-**The way of a message.** A connection of the listener reads a frame and calls `Router.messages`.
-The router finds the group of each message (`Hosting.find`) and puts the message into the inbox of
-that group. It does so for the whole frame before any group runs. Later the driver of the group has
-its turn: it steps the message into the core, and hands what the core wants to the log and to
-the `Dispatcher`. That collects the messages of a round for the transport, or puts them on the next
-pulse to their peer.
+**Messages.** The listener passes each received batch to the `Router`, which finds each message's
+group (`Hosting.find`) and delivers it. The scheduler then steps the group's driver, which feeds the
+message to the Raft core and passes the output to the log and the `Dispatcher`. The dispatcher
+batches outgoing messages per peer, or piggybacks them on the next node heartbeat.
 
-**The way of a request.** A caller may ask a replica that does not lead. Its node then numbers the
-request (`Forwards.add`) and sends it to the leader's node. There the router hands it to the group
-with a `RemoteToken`, which sends the answer back.
+**Forwarded requests.** A follower numbers a caller's request (`Forwards.add`) and sends it to the
+leader's node. The router there submits it with a `RemoteToken`, which sends the result back.
 
 **Invariants:**
 
-1. A message never creates a group. It may only start one that is on this node's disk.
-2. A request is sent to another node once. If its answer may be lost, its outcome is unknown.
-3. A peer is heard only once its store id is on this node's disk: a node with a wiped disk must not
-   speak for the node that it was.
-4. No pulse and no tick loops over all groups. An idle group costs no task, no timer and no message;
-   one that has not been needed since the start has no machine either.
-5. When a node stops, its groups stop first, and each caller gets an answer.
+1. A message never creates a group. It can only open one that is on this node's disk.
+2. A request is forwarded at most once. If the response may be lost, its outcome is unknown.
+3. A peer's Raft messages are accepted only once its store id is durable here, so that a node with a
+   wiped disk cannot act as its former self.
+4. No heartbeat or tick loops over all groups. An idle group has no task, timer or messages, and an
+   unopened group has no state machine either.
+5. At shutdown, the groups stop first, and every pending call returns or raises.
 
-**How to read the files:** `_open` (how the parts are made, started and stopped), `_manager` (what
-users call, with the checks in `_admission`), `_hosting` (which groups run), `_node` (what goes out,
-and what comes in). Then the parts: `_peers` (pulse and liveness), `_ticker` (time), `_forwards`
-(requests), `_address_book` (where nodes are, and which disk is theirs), `_service` (what callers
-that are no nodes may ask), `_certificates` (whose files may change), `_snapshot_traffic`,
-`_backup`, `_config`.
+**Files:**
 
-Groups that the cluster places have three files: `_directory` (what should be), `_plan` (what should
-move) and `_placement` (the task that does it). Last, what the node tells of itself: `_monitor`
-(what it remembers for that) and `_report`.
-
-**Not here:** the Raft protocol (`core`), the tasks of a group with its state machine and snapshots
-(`group`), connections (`transport`), files (`storage`).
+- Public API: `_open` (startup and shutdown), `_manager`, `_config`. `_parts` holds `NodeParts`,
+  through which the manager and the subpackages reach everything else.
+- Groups: `_admission` (adding and removing), `_hosting` (running), `_balance` (bulk leadership
+  transfers), `_lease_promise`, `_versions` (application code versions).
+- Traffic: `_node` (the node as its groups see it), `_router` (incoming), `_dispatcher` (outgoing),
+  `_forwards`, `_snapshot_traffic`.
+- Peers and time: `_peers` (node heartbeats and liveness), `_address_book`, `_certificates`,
+  `_clock`, `_ticker`.
+- `admin/`: status, health checks, backups and the client service. `placement/`: named groups.
 """
 
 from ._config import (

@@ -59,8 +59,8 @@ class Admission:
             )
         if not self._hosting.can_open(group_id) and found.failure is None:
             text = (
-                f"group {group_id} is not open on node {self._node_id}: call add_group, or give"
-                " open_manager a machine_factory"
+                f"group {group_id} is not open on node {self._node_id}: call add_group, or pass a"
+                " machine_factory to open_manager"
             )
             raise GroupNotFoundError(text)
         self._hosting.open(found)
@@ -92,22 +92,20 @@ class Admission:
         check_flag("join", join)
         voters = None if join else frozenset(members)
         if join and members:
-            raise ConfigError(
-                f"group {group_id} is either begun with `members` or joined: not both"
-            )
+            raise ConfigError(f"group {group_id}: pass `members` or join=True, not both")
         config = self._hosting.config if config is None else config
         self._check_arguments(group_id, incarnation, voters, machine, config)
         if group_id in PLACED_IDS and not self._hosting.class_of(group_id):
             raise ConfigError(
-                f"ids from {PLACED_IDS.start} to {PLACED_IDS.stop - 1} belong to groups that the"
-                " cluster places: choose another one, or call create_group"
+                f"ids from {PLACED_IDS.start} to {PLACED_IDS.stop - 1} are reserved for named"
+                " groups: choose another id, or call create_group"
             )
         if self._hosting.is_stopping:
             raise GroupStoppedError(group_id, RaftError(f"node {self._node_id} is stopping"))
         key = GroupKey(group_id, incarnation)
         if group_id in self._hosting.reserved:
             raise GroupExistsError(
-                f"group {group_id} is being opened or removed on node {self._node_id} already"
+                f"group {group_id} is already being opened or removed on node {self._node_id}"
             )
         if (group := self._hosting.opened.get(group_id)) is not None:
             if machine is None and group.failure is None:
@@ -115,11 +113,11 @@ class Admission:
                 check_matching(self._storage.recovered[group_id].record, key, voters)
                 if group_id in self._hosting.running:
                     return self._hosting.handles[group_id]
-            # NB: a group that has stopped is refused too. What this process found on the disk at
-            # its start is older than what the group has written since.
+            # NB: a stopped group is rejected too, because the state recovered at startup is older
+            # than what the group has written since.
             raise GroupExistsError(
-                f"group {group_id} is open on node {self._node_id} already; one that stopped opens"
-                " at the node's next start"
+                f"group {group_id} is already open on node {self._node_id}; a stopped group can be"
+                " reopened only after the node restarts"
             )
         with self._hosting.reserve(group_id):
             await self._open_or_create(key, voters)
@@ -131,14 +129,14 @@ class Admission:
     async def open_placed(
         self, key: GroupKey, class_name: str, founders: Collection[NodeId] | None
     ) -> RaftGroup:
-        """Make this node's replica of a group that the cluster has placed, and run it.
+        """Create and start the local replica of a named group.
 
         Args:
-            founders: the members that begin the group. None: this node joins it.
+            founders: the initial voters, or None to join an existing group.
 
         Raises:
-            ConfigError: this node does not have the class, or knows no address of a founder.
-            RaftError: as `add_group`.
+            ConfigError: this node does not have the class, or an initial voter has no address.
+            RaftError: as for `MultiRaftManager.add_group`.
         """
         group_id = key.group_id
         self._hosting.find_class(group_id, class_name)
@@ -162,8 +160,8 @@ class Admission:
         check_flag("force", force)
         found, group = self._storage.recovered.get(group_id), self._hosting.opened.get(group_id)
         if found is not None and found.tombstone is not None:
-            # The first caller may have been cancelled. Write the tombstone again, so that it is
-            # durable before any caller hears that the group is gone.
+            # An earlier caller may have been cancelled. Write the tombstone again, so that it is
+            # durable before anyone is told that the group is gone.
             await self._storage.remove_group(found.tombstone, found.barred)
             await self._hosting.remove_files(group_id)
         if found is None or (found.tombstone is not None and group is None):
@@ -174,7 +172,7 @@ class Admission:
         if not force and (found.record is None or self._node_id in self._voters(found, group)):
             raise GroupExistsError(
                 f"node {self._node_id} is a voter of group {group_id}: change its members first."
-                " force=True removes it all the same, even if it is the last copy of the group"
+                " force=True removes it anyway, even if it is the last copy of the group"
             )
         key = removed_key(found, incarnation)
         check_replica(found, replica)
@@ -201,10 +199,10 @@ class Admission:
         machine: StateMachine | None,
         config: GroupConfig,
     ) -> None:
-        """Refuse arguments that would fail later, when the group is on the disk already."""
+        """Reject invalid arguments before anything is written to disk."""
         if type(group_id) is not int or not 0 <= group_id < 1 << 63:
             raise ConfigError(
-                f"a group id is a whole number from 0 to 2**63 - 1, not {repr_of(group_id)}"
+                f"a group id must be an integer from 0 to 2**63 - 1, not {repr_of(group_id)}"
             )
         check_incarnation(incarnation)
         if machine is not None or not self._hosting.can_open(group_id):
@@ -220,12 +218,12 @@ class Admission:
     def _check_members(self, group_id: GroupId, voters: frozenset[NodeId]) -> None:
         if not voters:
             raise ConfigError(
-                f"group {group_id} needs `members` to begin with, or join=True if others have"
-                " begun it"
+                f"group {group_id} needs `members` to bootstrap it, or join=True if it exists on"
+                " other nodes"
             )
         if any(type(node_id) is not int for node_id in voters):
             raise ConfigError(
-                f"members of group {group_id} must be node ids, which are whole numbers, not"
+                f"members of group {group_id} must be node ids, which are integers, not"
                 f" {repr_of(set(voters))}"
             )
         if self._node_id not in voters:
@@ -236,23 +234,23 @@ class Admission:
         unknown = sorted(
             node_id for node_id in voters - {self._node_id} if node_id not in self._peers
         )
-        # A group that has begun may have lost these members since.
+        # An existing group may have removed these initial voters since.
         if unknown and self._hosting.key_of(group_id) is None:
             raise ConfigError(
-                f"members {unknown} of group {group_id} have no address: name them in `addresses`"
+                f"members {unknown} of group {group_id} have no address: add them to `addresses`"
                 " of open_manager"
             )
 
     async def _start(
         self, group_id: GroupId, machine: StateMachine, config: GroupConfig
     ) -> RaftGroup:
-        """Run a group that is on the disk."""
+        """Start a group that is on disk."""
         if not self._hosting.is_stopping:
             await self._hosting.openings.wait()
         found = self._storage.recovered[group_id]
         self._hosting.place(found, machine)
         if defines(machine, "store_state"):
-            # Opening a database may take a while. A second call finds it open.
+            # Opening a database can be slow, so do it in a thread. Later calls find it open.
             await trio.to_thread.run_sync(machine.stored_index)
         self._hosting.start(found, machine, config)
         return self._hosting.handles[group_id]
@@ -260,7 +258,7 @@ class Admission:
     async def _open_or_create(
         self, key: GroupKey, voters: frozenset[NodeId] | None, class_name: str = ""
     ) -> None:
-        """Make sure that the group is on the disk."""
+        """Create the group's record on disk, or check that the existing one matches."""
         found = self._storage.recovered.get(key.group_id)
         if found is not None and found.failure is not None:
             raise found.failure
@@ -285,31 +283,30 @@ class Admission:
             ):
                 raise GroupExistsError(
                     f"group {key.group_id} was removed here in incarnation"
-                    f" {found.tombstone.incarnation}: a new one needs"
-                    f" incarnation={found.tombstone.incarnation + 1} on all its members; join=True"
-                    " comes back to the one that is there"
+                    f" {found.tombstone.incarnation}: to re-create it, pass"
+                    f" incarnation={found.tombstone.incarnation + 1} on all its members; to rejoin"
+                    " it, pass join=True"
                 )
         await self._storage.create_group(record)
 
 
 def barred(key: GroupKey, found: RecoveredGroup | None) -> EntryId:
-    """Return the highest replica number of this group that must not be used again on this node.
+    """Return the highest replica number of this group that this node must not reuse.
 
     Raises:
-        GroupExistsError: a later incarnation was removed here, or every number is barred.
+        GroupExistsError: a later incarnation was removed here, or all numbers are barred.
     """
     if found is None or found.tombstone is None or found.tombstone.incarnation < key.incarnation:
         return NOTHING
     if found.tombstone.incarnation > key.incarnation:
         raise GroupExistsError(
             f"group {key.group_id} was removed here in incarnation {found.tombstone.incarnation}:"
-            " join that, or a later one"
+            " join that incarnation or a later one"
         )
     if found.barred == EVERY_NUMBER:
         raise GroupExistsError(
-            f"group {key.group_id} was damaged when it was removed here, and `remove_group` was not"
-            " told which replica it was: this node cannot come back to incarnation"
-            f" {key.incarnation} of it"
+            f"group {key.group_id} was corrupt when it was removed here, and `remove_group` was"
+            f" called without `replica`: this node cannot rejoin incarnation {key.incarnation}"
         )
     return found.barred
 
@@ -317,18 +314,18 @@ def barred(key: GroupKey, found: RecoveredGroup | None) -> EntryId:
 def check_matching(
     record: GroupRecord | None, key: GroupKey, voters: frozenset[NodeId] | None
 ) -> None:
-    """Check that a group on the disk is the one that the caller asked for.
+    """Check that the group on disk is the one that the caller asked for.
 
-    A group that a recovery or a restore began anew goes on for the program as it was: the program
-    names the incarnation and the members of before.
+    A group re-created by a forced recovery or a restore always matches, so that the application can
+    keep passing its original incarnation and members.
 
     Raises:
-        GroupExistsError: it is another one; the text says in what.
+        GroupExistsError: it is a different group. The message says how.
     """
     if record is None:
         raise GroupExistsError(
-            f"group {key.group_id} has stopped and is being removed, for a caller that left: call"
-            " remove_group again"
+            f"group {key.group_id} has stopped, but its removal was interrupted: call remove_group"
+            " again"
         )
     if record.key.is_drawn and not key.is_drawn:
         return
@@ -341,36 +338,35 @@ def check_matching(
         return
     if not record.configuration.voters:
         raise GroupExistsError(
-            f"group {record.key.group_id} was joined, and not begun with members: open it with"
+            f"group {record.key.group_id} was joined, not bootstrapped, on this node: open it with"
             " join=True"
         )
     if record.configuration.voters != voters:
         raise GroupExistsError(
             f"group {key.group_id} was created with members {sorted(record.configuration.voters)},"
-            f" not {sorted(voters)}: open it with the members it began with, and change them by"
+            f" not {sorted(voters)}: open it with its initial members, and change them with"
             " `change_membership`"
         )
 
 
 def removed_key(found: RecoveredGroup, incarnation: int | None) -> GroupKey:
-    """Return which incarnation of a group is to be removed.
+    """Return the key of the incarnation to remove.
 
     Raises:
-        ConfigError: damage has made it unreadable, and the caller has not named it.
-        GroupNotFoundError: the caller has named another one than the one that is here.
+        ConfigError: the stored incarnation is unreadable, and the caller gave none.
+        GroupNotFoundError: the caller's incarnation does not match the stored one.
     """
     own = None if found.record is None else found.record.key
     if incarnation is None:
         if own is None:
             raise ConfigError(
-                f"group {found.group_id} is damaged, and which incarnation it was cannot be read:"
-                " pass the newest that add_group was ever called with, which is incarnation=1"
-                " unless you gave another"
+                f"group {found.group_id} is corrupt, and its incarnation cannot be read: pass the"
+                " highest one ever given to add_group, which is incarnation=1 by default"
             )
         return own
     check_incarnation(incarnation)
-    # The damaged part may belong to a later replica than the one that can be read, so a later
-    # incarnation may be named.
+    # The corrupt records may belong to a later replica than the readable ones, so a later
+    # incarnation is allowed.
     if own is not None and (
         incarnation < own.incarnation or (incarnation > own.incarnation and found.failure is None)
     ):
@@ -381,19 +377,19 @@ def removed_key(found: RecoveredGroup, incarnation: int | None) -> GroupKey:
 
 
 def check_replica(found: RecoveredGroup, replica: EntryId | None) -> None:
-    """Refuse a replica number where none is needed: a caller who names one has mistaken the node or
-    the group.
+    """Reject a replica number where none is needed, since the caller has probably mistaken the node
+    or the group.
     """
     if replica is None:
         return
     if not isinstance(replica, EntryId):
         raise ConfigError(
-            "a replica number is an EntryId, as `RaftGroup.status` of another member has it in"
-            f" `replicas`, not {repr_of(replica)}"
+            "`replica` must be an EntryId, from `replicas` in another member's `RaftGroup.status`,"
+            f" not {repr_of(replica)}"
         )
     if found.failure is None:
         raise ConfigError(
-            f"group {found.group_id} is not damaged, and knows its own replica number: remove it"
+            f"group {found.group_id} is not corrupt and knows its own replica number: remove it"
             " without `replica`"
         )
 
@@ -401,5 +397,5 @@ def check_replica(found: RecoveredGroup, replica: EntryId | None) -> None:
 def check_incarnation(incarnation: int) -> None:
     if type(incarnation) is not int or not 1 <= incarnation < 1 << 32:
         raise ConfigError(
-            f"an incarnation is a whole number from 1 to 2**32 - 1, not {repr_of(incarnation)}"
+            f"an incarnation must be an integer from 1 to 2**32 - 1, not {repr_of(incarnation)}"
         )

@@ -14,37 +14,37 @@ from ..sessions import Waiter
 from ..wire import RequestKind, encode_value
 
 _AT_ONCE: Final = 256
-"""Groups that are handed over at once."""
+"""The maximum number of concurrent leadership transfers."""
 
 
 async def hand_over(moves: Mapping[Driver, NodeId | None]) -> list[GroupId]:
-    """Hand the leadership of each group to the node named, or to any node if that is None. Return
-    the groups that this node leads no longer. Takes at most an election timeout for each 256
-    groups.
+    """Transfer each group's leadership to the given node, or to any node if that is None.
 
-    *Cancellation:* transfers that have begun may go on.
+    Returns the groups that were transferred. Takes at most one election timeout per 256 groups.
+
+    *Cancellation:* transfers already started may complete.
     """
     done, items = list[GroupId](), list(moves.items())
     for start in range(0, len(items), _AT_ONCE):
         waiters = list[tuple[Driver, Waiter]]()
         for group, target in items[start : start + _AT_ONCE]:
             waiter = Waiter()
-            # NB: `forwarded` keeps the request from being passed on. If another node leads by now,
-            # its leadership is not this node's to hand over.
+            # NB: `forwarded` stops the request from being forwarded. If another node leads by now,
+            # its leadership must be left alone.
             group.submit(RequestKind.TRANSFER, encode_value(target), waiter, forwarded=True)
             waiters.append((group, waiter))
         for group, waiter in waiters:
             try:
                 await waiter.wait()
             except RaftError:
-                continue  # this node goes on to lead the group: nothing is lost
+                continue  # harmless: this node remains the leader
             done.append(group.id)
     return done
 
 
 async def transfer_before_shutdown(groups: Iterable[Driver], timeout: float) -> None:
-    """The node stops: hand the groups that it leads to other nodes that are live. Shielded from
-    cancellation, for `timeout` seconds at most.
+    """Transfer this node's leaderships to live peers at shutdown. Shielded from cancellation for up
+    to `timeout` seconds.
     """
     with trio.move_on_after(timeout, shield=True):
         await hand_over(
@@ -58,16 +58,15 @@ def plan_balance(
     me: NodeId,
     prefer: Mapping[GroupId, Sequence[NodeId]],
 ) -> dict[GroupId, NodeId]:
-    """Choose the groups that another node should lead, and for each the node.
+    """Choose which leaderships to transfer, and to which nodes.
 
-    A group goes to the first node that its preference names and that could lead it. Without a
-    preference, groups move from this node to the node that leads the fewest, until the difference
-    is at most one.
+    A group goes to its first preferred node that is eligible. Groups without a preference move to
+    the node with the fewest leaderships, until the counts differ by at most one.
 
     Args:
-        led: the groups that this node leads, each with the other nodes that could lead it.
-        leaders: how many groups each node leads, as far as this node knows.
-        prefer: nodes by group, the best first; groups may be missing.
+        led: the groups that this node leads, each with its eligible successors.
+        leaders: the number of groups that each node is known to lead.
+        prefer: preferred leaders for some of the groups, best first.
     """
     counts, moves = dict(leaders), dict[GroupId, NodeId]()
     for group_id in sorted(led):

@@ -1,6 +1,4 @@
-"""The certificates of a node while it runs: it takes new files by itself, and tells in good time
-when a certificate expires.
-"""
+"""Loads a node's certificates, reloads them when the files change, and warns before they expire."""
 
 from __future__ import annotations
 
@@ -20,19 +18,19 @@ from ..transport import Credentials, PeerName, TlsConfig
 _log = logging.getLogger("trioraft.node")
 
 POLL_SECONDS: Final = 10.0
-"""The time between two looks at the files. What has changed must poll the same twice."""
+"""The polling interval. A change counts once two consecutive polls see the same files."""
 
 NOTICE_DAYS: Final = (30, 7, 1, 0)
-"""How long before its end a certificate is announced. 0: it has expired."""
+"""Days before expiry at which to warn. 0 means expired."""
 
 _DAY: Final = 86400
 
 
 async def read_certificates(tls: TlsConfig, cluster_id: str, node_id: NodeId) -> Credentials:
-    """Read the certificates with which a node starts.
+    """Load the node's certificates at startup.
 
     Raises:
-        ConfigError: they are none, or not those of this node.
+        ConfigError: they are invalid or belong to another node.
     """
     if not isinstance(tls, TlsConfig):
         raise ConfigError("`tls` must be a TlsConfig")
@@ -41,7 +39,7 @@ async def read_certificates(tls: TlsConfig, cluster_id: str, node_id: NodeId) ->
     wanted = PeerName.of_node(cluster_id, node_id)
     if credentials.name != wanted:
         raise ConfigError(
-            f"the certificate in {tls.certificate} is that of {credentials.name}, and this is"
+            f"the certificate in {tls.certificate} belongs to {credentials.name}, but this is"
             f" {wanted}"
         )
     return credentials
@@ -61,7 +59,7 @@ class Certificates:
         self._announced: dict[object, int] = {}
 
     async def reload(self) -> None:
-        """Read the files again, and use what they hold for new connections.
+        """Reload the files and use them for new connections.
 
         Raises:
             ConfigError: see `Credentials.reload`.
@@ -71,14 +69,15 @@ class Certificates:
                 await trio.to_thread.run_sync(self._credentials.reload, abandon_on_cancel=True)
         own = self._credentials.validities[0]
         end = time.strftime("%Y-%m-%d", time.gmtime(own.expires_at))
-        _log.info("the certificates were read again: that of %s is good until %s", own.subject, end)
+        _log.info(
+            "certificates reloaded: the certificate of %s is valid until %s", own.subject, end
+        )
         self.announce_expiry()
 
     async def watch(self) -> None:
-        """Reload the files when they have changed, and announce what expires soon. Runs until
-        cancelled.
+        """Reload changed files and warn about upcoming expiry, until cancelled.
 
-        Files that were refused are tried again: a certificate may not be valid yet.
+        Rejected files are retried, because a certificate may not be valid yet.
         """
         poll, rejection = self._credentials.have_changed, ""
         while True:
@@ -96,7 +95,7 @@ class Certificates:
                         self._announcer.announce(CertificatesRefused(rejection))
 
     def announce_expiry(self) -> None:
-        """Announce each certificate once for each of `NOTICE_DAYS` that it has reached."""
+        """Emit one event per certificate for each `NOTICE_DAYS` threshold that it crosses."""
         previous, self._announced = self._announced, {}
         for each in self._credentials.validities:
             left = each.expires_at - self._wall_clock()

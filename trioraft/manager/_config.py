@@ -1,4 +1,4 @@
-"""Settings of one node, the rights of its clients, and all that it is made of (`NodeContext`)."""
+"""Node settings, client rights, and the inputs from which a node is built (`NodeContext`)."""
 
 from __future__ import annotations
 
@@ -27,84 +27,81 @@ if TYPE_CHECKING:
 
 @attrs.frozen(kw_only=True)
 class MultiRaftConfig:
-    """Settings of a node. They should be equal on all nodes of a cluster; a rolling restart may
-    change them. Durations are in seconds.
+    """Node settings. Durations are in seconds.
+
+    Use the same values on all nodes. They can be changed with a rolling restart.
     """
 
     heartbeat_interval: float = attrs.field(default=0.1, validator=seconds(0.001, 60))
-    """H: in each interval a node sends one pulse to each peer, for all groups together."""
+    """H: how often a node sends each peer a node heartbeat, which covers all groups."""
 
     election_timeout: float = attrs.field(default=1.0, validator=seconds(0.005, 600))
-    """E: a replica that hears no leader starts an election after a time drawn anew from [E, 2E). E
-    must be at least 5 H, and should be more than the round trip plus the sync time of the slowest
-    node.
+    """E: a replica that hears from no leader starts an election after a random time in [E, 2E). E
+    must be at least 5 H, and should exceed the slowest node's round trip plus its sync time.
     """
 
     forward_timeout: float = attrs.field(default=10.0, validator=seconds(0.01, 3600))
-    """`propose` and `read` return or raise within this time, wherever the leader is; the error says
-    what keeps the answer. The replica that has a request gives up on it a little earlier, so that
-    its reason reaches the caller in time.
+    """`propose` and `read` return or raise within this time, wherever the leader is. The replica
+    that holds the request times out slightly earlier, so that the error can tell the caller why.
     """
 
     forwards_max: int = attrs.field(default=65536, validator=whole(1, 1 << 20))
-    """Requests that may wait for an answer of one other node. Further ones are refused with
-    `BusyError`.
-    """
+    """The maximum number of pending forwarded requests per peer. Further ones raise `BusyError`."""
 
     apply_threads: int = attrs.field(default=40, validator=whole(1, 4096))
-    """Worker threads that the blocking machines of all groups share."""
+    """The number of worker threads shared by all blocking state machines."""
 
     snapshot_threads: int = attrs.field(default=8, validator=whole(1, 4096))
-    """Worker threads that the machines of all groups share for their snapshots. A machine that
-    hangs keeps its thread.
+    """The number of worker threads shared by all groups for snapshots. A hung state machine keeps
+    its thread.
     """
 
     snapshot_retry_interval: float = attrs.field(default=5.0, validator=seconds(0.01, 3600))
-    """Time until the next try after a snapshot could not be taken, or was refused by a peer. It
-    doubles with each failure in a row, up to 64 times the value.
+    """The delay before retrying a snapshot that failed or that a peer rejected. It doubles with
+    each consecutive failure, up to 64 times this value.
     """
 
     snapshot_streams_max: int = attrs.field(default=4, validator=whole(1, 1024))
-    """Snapshots that this node sends at once. It receives as many at once. Further ones wait."""
+    """The maximum number of concurrent snapshot transfers in each direction. Others wait."""
 
     snapshot_streams_per_peer_max: int = attrs.field(default=2, validator=whole(1, 1024))
-    """Snapshots that this node sends at once to one peer. They count towards
-    `snapshot_streams_max`. Each has a connection of its own: for more than 3, raise
-    `max_connections_per_addr` of the transport and of the peers' listeners too.
+    """The maximum number of concurrent snapshot transfers to one peer, within
+    `snapshot_streams_max`. Each uses its own connection, so for more than 3, also raise
+    `max_connections_per_addr` on the transport and on the peers' listeners.
     """
 
     snapshot_bandwidth: int = attrs.field(default=64 << 20, validator=whole(1 << 10, 1 << 40))
-    """Bytes per second that this node sends of all snapshots together."""
+    """The limit on this node's total outgoing snapshot traffic, in bytes per second."""
 
     snapshot_piece_bytes: int = attrs.field(default=256 << 10, validator=whole(1 << 10, 1 << 20))
-    """Bytes of a snapshot that one frame carries. At a low bandwidth frames carry less, so that all
-    streams keep moving.
+    """Snapshot bytes per frame. At a low bandwidth, frames are smaller so that all transfers keep
+    progressing.
     """
 
     log_memory_bytes_max: int = attrs.field(default=256 << 20, validator=whole(0, 1 << 40))
-    """Bytes of log entries that all groups together keep in memory. Beyond this limit, the groups
-    that have been quiet for longest drop the entries that they can read back from the disk.
+    """The memory budget for the log entries of all groups, in bytes. Above it, the least recently
+    active groups evict entries that they can read back from disk.
     """
 
     shutdown_timeout: float = attrs.field(default=5.0, validator=seconds(0, 600))
-    """Limit for each of three steps of a stop: other nodes take over the groups that this node
-    leads (at most one election timeout), a blocking machine finishes its batch, and the peers
+    """The timeout for each of three shutdown steps: transferring leaderships (at most one election
+    timeout), letting blocking state machines finish their batch, and waiting for peers to
     acknowledge that the groups have stopped.
     """
 
     ready_after_replay: bool = attrs.field(default=True, validator=truth)
-    """After a start, ``/health/ready`` fails until the open groups have replayed their committed
-    logs, and keeps failing if one of them stopped on the way. False: it ignores the groups.
+    """Whether ``/health/ready`` fails after a start until the open groups have replayed their
+    committed logs, and keeps failing if one of them stops during the replay.
     """
 
     def __attrs_post_init__(self) -> None:
         self.timing()
 
     def timing(self) -> Timing:
-        """Return the two intervals in milliseconds, as the core takes them.
+        """Return the heartbeat interval and election timeout in milliseconds, for the Raft core.
 
         Raises:
-            ConfigError: E is below 5 H.
+            ConfigError: E is less than 5 H.
         """
         return Timing(
             heartbeat_interval=round(self.heartbeat_interval * 1000),
@@ -131,17 +128,17 @@ def _check_objects(_instance: object, _attribute: object, value: Any) -> None:
             inspect.signature(each).bind()
         except TypeError as error:
             raise ConfigError(
-                f"each class of `objects` is called without arguments, and {each.__name__}() needs"
-                f" some ({error}): derive a class whose `__init__` gives them"
+                f"each class in `objects` is instantiated without arguments, but {each.__name__}()"
+                f" requires some ({error}): use a subclass whose `__init__` supplies them"
             ) from None
     names = [each.__name__ for each in value]
     if len({*names}) < len(names):
-        raise ConfigError(f"objects has two classes of one name: {', '.join(sorted(names))}")
+        raise ConfigError(f"objects has two classes with the same name: {', '.join(sorted(names))}")
 
 
 def _check_directory(_instance: object, _attribute: object, value: Any) -> None:
     if not (isinstance(value, tuple) and value and len({*value}) == len(value)):
-        raise ConfigError(f"directory must be a list of different node ids, not {repr_of(value)}")
+        raise ConfigError(f"directory must be a list of distinct node ids, not {repr_of(value)}")
     for node_id in value:
         checked_node(node_id)
 
@@ -153,43 +150,38 @@ def _check_replace_after(instance: object, attribute: attrs.Attribute[Any], valu
 
 @attrs.frozen(kw_only=True)
 class PlacementConfig:
-    """How a node takes part in the placement of groups: `open_manager(placement=...)`. `directory`
-    and `replace_after` should be equal on all nodes.
+    """Enables named groups on a node: ``open_manager(placement=...)``.
+
+    Use the same `directory` and `replace_after` on all nodes.
     """
 
     objects: tuple[type[StateMachine], ...] = attrs.field(
         converter=_as_tuple, validator=_check_objects
     )
-    """The classes of which this node can run groups. Each is called without arguments. The nodes
-    know a class by its name, so a class must keep its name.
+    """The classes of the groups that this node can host. Each is instantiated without arguments.
+    Nodes identify a class by its name, so do not rename it.
     """
 
     directory: tuple[NodeId, ...] = attrs.field(converter=_as_tuple, validator=_check_directory)
-    """The nodes that begin the directory of groups, three or five of them. It counts only at the
-    first start of the cluster. Later the directory has as many voters, and chooses them itself.
+    """The initial voters of the group directory, normally three or five nodes. The ids matter only
+    at the cluster's first start. After that, the directory chooses that many voters itself.
     """
 
     replace_after: float | None = attrs.field(default=None, validator=_check_replace_after)
-    """Seconds after which a silent node is replaced in its groups. None: never by itself."""
+    """Seconds after which an unreachable node is replaced in its groups. None disables this."""
 
     groups_max: int = attrs.field(default=10_000, validator=whole(0, 1 << 20))
-    """How many groups the cluster may place on this node."""
+    """The maximum number of named groups on this node."""
 
 
 MachineFactory: TypeAlias = Callable[[GroupId], StateMachine]
-"""Makes the machine of a group. Called on the event loop when the group is first needed in a
-process, so it must be quick.
+"""Creates a group's state machine. It is called on the event loop when the group is first needed,
+so it must be fast.
 """
 
 
 Right: TypeAlias = Literal["read", "operate", "query", "command"]
-"""What a client may do:
-
-- ``read``: see how the node and its groups are, but no data of users.
-- ``operate``: change members and leaders, take snapshots and backups.
-- ``query``: call the queries of replicated objects, and follow their logs.
-- ``command``: call their commands.
-"""
+"""A permission for clients. See `Rights.may`."""
 
 
 def _as_set(values: Any) -> Any:
@@ -198,46 +190,46 @@ def _as_set(values: Any) -> Any:
 
 @attrs.frozen
 class Rights:
-    """What a client may do, by the name in its certificate:
-    ``open_manager(clients={"ops": Rights({"read", "operate"})})``. Without rights of its own, a
-    client may read. To shut out a client whose certificate was stolen, give it ``Rights(())``.
+    """A client's permissions, assigned by the name in its certificate:
+    ``open_manager(clients={"ops": Rights({"read", "operate"})})``.
+
+    An unlisted client has only ``read``. To lock out a stolen certificate, assign ``Rights(())``.
     """
 
     may: frozenset[Right] = attrs.field(default=frozenset({"read"}), converter=_as_set)
-    """``read``: see how the node and its groups are, but no data of users. ``operate``: change
-    members and leaders, take snapshots and backups. ``query`` and ``command``: call the queries and
-    the commands of replicated objects.
+    """``read``: view node and group status, but no application data. ``operate``: change membership
+    and leadership, and take snapshots and backups. ``query``: call queries of replicated objects
+    and follow their logs. ``command``: call their commands.
     """
     groups: frozenset[GroupId] | None = attrs.field(default=None, converter=_as_set)
-    """The only groups that the client may ask about. It may not ask about the node then. None: all.
-    """
+    """Restricts the client to these groups, and denies it node-wide requests. None allows all."""
 
     @may.validator
     def _check_may(self, _attribute: object, value: object) -> None:
         if not isinstance(value, frozenset) or not value <= {*get_args(Right)}:
             known = ", ".join(map(repr, get_args(Right)))
-            raise ConfigError(f"`may` is a set of {known}, not {repr_of(value)}")
+            raise ConfigError(f"`may` must be a set of {known}, not {repr_of(value)}")
 
     @groups.validator
     def _check_groups(self, _attribute: object, value: object) -> None:
         if value is not None and not (
             isinstance(value, frozenset) and all(type(each) is int for each in value)
         ):
-            raise ConfigError(f"`groups` is a set of group ids or None, not {repr_of(value)}")
+            raise ConfigError(f"`groups` must be a set of group ids or None, not {repr_of(value)}")
 
 
 def check_clients(clients: Mapping[str, Rights]) -> Mapping[str, Rights]:
-    """Return what a user has given as `clients`, or raise `ConfigError`."""
+    """Validate and copy the `clients` argument, or raise `ConfigError`."""
     for name, rights in clients.items():
         if type(name) is not str or not isinstance(rights, Rights):
-            text = f"`clients` has Rights by name, not {repr_of(rights)} for {repr_of(name)}"
+            text = f"`clients` must map names to Rights, not {repr_of(name)} to {repr_of(rights)}"
             raise ConfigError(text)
     return dict(clients)
 
 
 @attrs.frozen(kw_only=True)
 class NodeContext:
-    """What a node is made of: its user's choices, and its identity as its disk has it."""
+    """The inputs from which a node is built: the user's arguments and the stored node identity."""
 
     record: NodeRecord
     storage: MultiRaftStorage
@@ -258,9 +250,9 @@ class NodeContext:
         return self.record.node_id
 
     def settings(self) -> Settings:
-        """Return what the other nodes are told of the settings of this one."""
+        """Return the settings that this node announces to its peers."""
         timing, group = self.config.timing(), self.group_config
-        # NB: the log may have larger entries than this node takes now, and peers may need them.
+        # NB: the log may hold entries above the current limit, and peers may still need them.
         payload = max(self.transport.payload_bytes_max, ENTRY_BYTES_LIMIT)
         return Settings(
             heartbeat_interval=timing.heartbeat_interval,

@@ -43,7 +43,7 @@ from .placement._directory import DIRECTORY_CLASS, Directory
 
 
 class Hosting:
-    """The groups of a node."""
+    """Opens, tracks and stops the groups of a node."""
 
     def __init__(
         self,
@@ -52,37 +52,34 @@ class Hosting:
         versions: CodeVersions,
         ring: Callable[[], None],
     ) -> None:
-        """
-        Args:
-            ring: has `openings.let_some_in` called soon.
-        """
+        """`ring` schedules a call of `openings.let_some_in`."""
         self._storage, self._versions = given.storage, versions
         self._payload_bytes_max = given.transport.payload_bytes_max
         self._allowed_before = records.find(given.node_id).entry_bytes_max
         self._machine_factory = given.machine_factory
         self._classes = classes_of(given.placement)
         self.config: Final = given.group_config
-        """The configuration of groups that are opened without one of their own."""
+        """The default group configuration."""
         self.running: Final[dict[GroupId, Driver]] = {}
         self.opened: Final[dict[GroupId, Driver]] = {}
-        """All groups opened in this process, including those that stopped by themselves."""
+        """All groups opened in this process, including those that stopped with an error."""
         self.handles: Final[dict[GroupId, RaftGroup]] = {}
         """The user-facing handle of each group in `opened`."""
         self.reserved: Final[Counter[GroupId]] = Counter()
-        """Groups that are being opened or removed at this moment. No message starts them."""
+        """Groups that are currently being opened or removed. Messages must not start them."""
         self.openings: Final = Openings(ring)
         self._unusable: dict[GroupId, Exception] = {}
-        # Why the last attempt of a caller to open a group failed. A caller may try again.
+        # The error of a caller's last attempt to open each group. Callers may retry.
         self._rejected: dict[GroupId, Exception] = {}
         self._awaits_replay = given.config.ready_after_replay
-        self.startup: Startup  # since `begin`, like the next one
+        self.startup: Startup  # set by `begin`, as is `checker`
         self.checker: StateChecker
         self._guard = LoopGuard()
         self._host: Host | None = None
         self._nursery: trio.Nursery | None = None
 
     def begin(self, host: Host, nursery: trio.Nursery) -> None:
-        """Groups can run from now on, until `nursery` is cancelled."""
+        """Allow groups to run in `nursery` until it is cancelled."""
         self.inquiries = Inquiries(self.running, host)
         self._host, self._nursery = host, nursery
         self.startup = Startup(self, host, is_awaited=self._awaits_replay)
@@ -92,7 +89,7 @@ class Hosting:
         nursery.start_soon(self.checker.run)
 
     async def _close_groups(self) -> None:
-        """Close all groups when the node stops. Most of them have no task that would do it."""
+        """Close all groups when the node stops. Idle groups have no task that could do so."""
         try:
             await trio.sleep_forever()
         finally:
@@ -103,7 +100,7 @@ class Hosting:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether no group can start: the node is stopping, or has not begun."""
+        """Whether groups cannot start, because the node is stopping or has not started."""
         return self._nursery is None or self._nursery.cancel_scope.cancel_called
 
     @property
@@ -111,20 +108,19 @@ class Hosting:
         return self._machine_factory is not None
 
     def class_of(self, group_id: GroupId) -> str:
-        """Return the name of the class of a group that the cluster has placed; empty: it was made
-        by `add_group`.
-        """
+        """Return a named group's class name, or "" for a group created by `add_group`."""
         found = self._storage.recovered.get(group_id)
         return "" if found is None or found.record is None else found.record.class_name
 
     def can_open(self, group_id: GroupId) -> bool:
-        """Whether there is something that makes the machine of a group. A class that is missing is
-        an error that `open` raises.
+        """Return whether this node can create the group's state machine without `add_group`.
+
+        True for any named group. If its class is missing, `open` raises.
         """
         return self.has_factory or bool(self.class_of(group_id))
 
     def on_disk(self) -> Iterator[GroupId]:
-        """Return the ids of all groups that this node has a replica of, damaged ones included."""
+        """Yield the ids of all groups with a replica on this node, including corrupt ones."""
         return (
             group_id
             for group_id, found in self._storage.recovered.items()
@@ -132,7 +128,7 @@ class Hosting:
         )
 
     def corrupt(self) -> Iterator[GroupId]:
-        """Return the ids of all groups whose records on the disk are damaged."""
+        """Yield the ids of all groups whose records on disk are corrupt."""
         return (
             group_id
             for group_id, found in self._storage.recovered.items()
@@ -140,37 +136,35 @@ class Hosting:
         )
 
     def key_of(self, group_id: GroupId) -> GroupKey | None:
-        """Return which group of that id is on this node; None: there is none, or it is damaged."""
+        """Return a local group's key, or None if it is missing or its record is unreadable."""
         found = self._storage.recovered.get(group_id)
         return None if found is None or found.record is None else found.record.key
 
     def groups_with(self, node_id: NodeId) -> list[GroupId]:
-        """Return the groups of this node that have `node_id` as a member, as far as this node
-        knows, in ascending order. The groups need not run.
-        """
+        """Return the sorted ids of local groups, open or not, that list `node_id` as a member."""
         return sorted(
             group_id for group_id in self.on_disk() if node_id in self.members_of(group_id)
         )
 
     def has_group_with(self, node_id: NodeId) -> bool:
-        """Return whether `groups_with` would return any group. Stops at the first one."""
+        """Return whether any local group lists `node_id` as a member."""
         return any(node_id in self.members_of(group_id) for group_id in self.on_disk())
 
     def members_of(self, group_id: GroupId) -> Collection[NodeId]:
-        """Return the members of a group of this node, as far as this node knows."""
+        """Return a group's members according to its local replica."""
         group = self.opened.get(group_id)
         if group is not None:
             return group.members()
         found = self._storage.recovered[group_id]
         if found.record is None:
-            return ()  # a damaged group does not run, so it counts no votes
+            return ()  # a corrupt group does not run, so it counts no votes
         history = found.durable.outline.configurations
         configuration = history[-1][1] if history else found.record.configuration
         return configuration.members()
 
     @contextmanager
     def reserve(self, group_id: GroupId) -> Iterator[None]:
-        """Keep messages from starting the group while the block runs."""
+        """Prevent messages from starting the group while the block runs."""
         self.reserved[group_id] += 1
         try:
             yield
@@ -181,8 +175,10 @@ class Hosting:
 
     @contextmanager
     def opening(self, group_id: GroupId) -> Iterator[None]:
-        """Report an error of the block, which opens a group, in the status and the readiness of the
-        node: the program may catch the error and run without a replica that its peers count on.
+        """Record a failure to open a group, for the node's status and readiness.
+
+        Otherwise the application could catch the error and silently run without a replica that its
+        peers rely on.
         """
         try:
             yield
@@ -200,8 +196,8 @@ class Hosting:
             raise
 
     def failure_of(self, group_id: GroupId) -> BaseException | None:
-        """Return why a group of this node does not run, although it should; None: it runs, or waits
-        until it is needed.
+        """Return the error that keeps a group from running, or None if it is running or has not
+        been needed yet.
         """
         if (group := self.opened.get(group_id)) is not None:
             return group.failure
@@ -211,8 +207,8 @@ class Hosting:
         return None if found is None else found.failure or self._rejected.get(group_id)
 
     def find_trouble(self, group_id: GroupId) -> Trouble | None:
-        """Return the worst trouble of a group, as far as its replica here knows; None also for a
-        replica that is no member and for one that has stopped in order.
+        """Return a group's most severe problem, if any. Non-membership and a clean stop do not
+        count.
         """
         group = self.opened.get(group_id)
         trouble = Trouble.STOPPED if group is None else group.find_problem()
@@ -220,11 +216,12 @@ class Hosting:
             return None
         return None if trouble is Trouble.NO_MEMBER else trouble
 
-    # --- touched ----------------------------------------------------------------------------------
+    # --- opening groups ---------------------------------------------------------------------------
 
     def find(self, key: GroupKey) -> Driver | None:
-        """Return the group that a message is for. A group that is on the disk and does not run yet
-        is started. None: this node has no such group that could run.
+        """Return the group that a message addresses, opening it from disk if necessary.
+
+        Returns None if this node has no such group or cannot run it.
         """
         group = self.running.get(key.group_id)
         if group is None:
@@ -251,21 +248,19 @@ class Hosting:
             return None
         try:
             return self.open(found)
-        except Exception as error:  # noqa: BLE001  # the user's factory failed, or the disk's data contradict each other: only this group fails
+        except Exception as error:  # noqa: BLE001  # fail only this group
             self._report(group_id, error)
             return None
 
     def open(self, found: RecoveredGroup) -> Driver:
-        """Open a group that is on the disk, with a machine of the factory.
+        """Open a group from disk, with a state machine from the factory.
 
         Raises:
-            ConfigError: there is no factory, or it made no machine; or a message of the group could
-                be too large to send.
-            GroupStoppedError: the group could not be opened before in this process, or the node is
-                stopping.
-            CorruptLogError: the group's log is damaged.
-            Exception: what the factory raised; or what is on the disk cannot be the state of a
-                replica.
+            ConfigError: there is no factory, it returned an invalid state machine, or the group's
+                messages could be too large for the transport.
+            GroupStoppedError: an earlier attempt to open the group failed, or the node is stopping.
+            CorruptLogError: the group's log is corrupt.
+            Exception: the factory raised, or the stored state is inconsistent.
         """
         group_id = found.group_id
         if group_id in self._unusable:
@@ -284,11 +279,7 @@ class Hosting:
         return group
 
     def check_frames(self, group_id: GroupId, config: GroupConfig) -> None:
-        """Check that the largest messages of a group fit into the frames of this node.
-
-        Raises:
-            ConfigError: they do not.
-        """
+        """Raise `ConfigError` unless the group's largest messages fit in a transport frame."""
         batch = config.append_bytes_max + config.append_entries_max * RECORD_HEADER_SIZE
         for size, what in (
             (config.entry_bytes_max, "entry_bytes_max"),
@@ -297,13 +288,14 @@ class Hosting:
             if size > self._payload_bytes_max:
                 raise ConfigError(
                     f"{what} of group {group_id} is {size}, but the transport carries at most"
-                    f" {self._payload_bytes_max} bytes: lower the one, or raise frame_bytes_max of"
-                    " both the transport and the server"
+                    f" {self._payload_bytes_max} bytes: lower it, or raise frame_bytes_max on both"
+                    " the transport and the server"
                 )
 
     async def check_log(self, group_id: GroupId, config: GroupConfig) -> None:
-        """Check that the log of a group allows its configuration (`check_limit`), if the limit was
-        lowered. A node whose limit stays the same may start, even if others have allowed more.
+        """If `entry_bytes_max` was lowered, check that the log has no larger entry (`check_limit`).
+
+        A node whose own limit is unchanged may start even if other nodes allowed larger entries.
         """
         if config.entry_bytes_max < self._allowed_before:
             found = self._storage.recovered[group_id]
@@ -324,42 +316,43 @@ class Hosting:
             return machine
         if self._machine_factory is None:
             raise ConfigError(
-                f"group {group_id} has no machine: pass one to add_group, or a machine_factory to"
-                " open_manager"
+                f"group {group_id} has no state machine: pass one to add_group, or a"
+                " machine_factory to open_manager"
             )
         machine = self._machine_factory(group_id)
         check_machine(group_id, machine)
         return machine
 
     def find_class(self, group_id: GroupId, name: str) -> type[StateMachine]:
-        """Return the class of a placed group.
+        """Return the class of a named group.
 
         Raises:
-            ConfigError: this node does not have it.
+            ConfigError: the class is not registered on this node.
         """
         if name not in self._classes:
             raise ConfigError(
-                f"group {group_id} is of class {name}, which this node does not have: name it in"
-                " `objects` of PlacementConfig, and start the node again"
+                f"group {group_id} is of class {name}, which this node does not have: add it to"
+                " `objects` of PlacementConfig and restart the node"
             )
         return self._classes[name]
 
     def _report(self, group_id: GroupId, error: Exception) -> None:
-        """Remember and report that a group cannot be opened. It is not tried again in this process,
-        or each message would repeat the failure.
+        """Record and report that a group cannot be opened.
+
+        It is not retried in this process, because every message would repeat the failure.
         """
         self._unusable[group_id] = error
         if self._host is not None:
             self._host.counters.groups_failed += 1
             self._host.announcer.announce(GroupFailed(group_id, error))
 
-    # --- files of machines ------------------------------------------------------------------------
+    # --- state machine files ----------------------------------------------------------------------
 
     def place(self, found: RecoveredGroup, machine: StateMachine) -> None:
-        """Tell a database where its files are. Any other machine is left as it is.
+        """Assign a `ReplicatedDatabase` its directory. Other state machines are left alone.
 
         Raises:
-            ConfigError: there is no place for them.
+            ConfigError: no directory is available for it.
         """
         if isinstance(machine, ReplicatedDatabase):
             directory = self._storage.machine_directory(found.group_id)
@@ -367,8 +360,9 @@ class Hosting:
             place_database(found.group_id, machine, directory, is_new=is_new)
 
     async def remove_files(self, group_id: GroupId) -> None:
-        """Remove what the machine of a removed group has kept in the node's directory. What a crash
-        leaves is removed when a group of that id begins anew.
+        """Delete a removed group's state machine files.
+
+        Files left behind by a crash are deleted when a group with the same id is next created.
         """
         directory = self._storage.machine_directory(group_id)
         if directory is not None:
@@ -377,11 +371,11 @@ class Hosting:
     # --- running ----------------------------------------------------------------------------------
 
     def start(self, found: RecoveredGroup, machine: StateMachine, config: GroupConfig) -> Driver:
-        """Run a group that is on the disk.
+        """Start a group that is on disk.
 
         Raises:
             GroupStoppedError: the node is stopping.
-            RaftError: what is on the disk cannot be the state of a replica.
+            RaftError: the stored state is inconsistent.
         """
         if self._host is None or self._nursery is None or self.is_stopping or found.record is None:
             raise GroupStoppedError(found.group_id)
@@ -401,9 +395,7 @@ class Hosting:
         return driver
 
     def forget(self, group: Driver | None, group_id: GroupId) -> None:
-        """The group was removed from the disk. If another group with its id has been opened since,
-        that one stays.
-        """
+        """Forget a group that was removed from disk, unless its id has been reopened since."""
         self._unusable.pop(group_id, None)
         if group is not None and self.opened.get(group_id) is group:
             del self.opened[group_id], self.handles[group_id]
@@ -413,38 +405,34 @@ class Hosting:
 
 
 def classes_of(placement: PlacementConfig | None) -> dict[str, type[StateMachine]]:
-    """Return the classes of which a node can run placed groups, by their names on the disk."""
+    """Return the classes available for named groups, keyed by the name stored on disk."""
     if placement is None:
         return {}
     return {DIRECTORY_CLASS: Directory} | {each.__name__: each for each in placement.objects}
 
 
 def check_machine(group_id: GroupId, machine: object) -> None:
-    """Check that an object is a machine that the group can use.
-
-    Raises:
-        ConfigError: it is not; the text names the group.
-    """
+    """Raise a `ConfigError` that names the group unless `machine` is a usable state machine."""
     if not isinstance(machine, StateMachine):
         raise ConfigError(
-            f"the machine of group {group_id} must be an instance of a StateMachine, not"
+            f"the state machine of group {group_id} must be an instance of a StateMachine, not"
             f" {repr_of(machine)}"
         )
     check_flag(f"{type(machine).__name__}.blocking", machine.blocking)
     if not machine.blocking and defines(machine, "store_state"):
         raise ConfigError(
-            f"the {type(machine).__name__} of group {group_id} needs `blocking = True`, because it"
-            " has store_state(): storing holds up the event loop"
+            f"the {type(machine).__name__} of group {group_id} needs `blocking = True`, because"
+            " its store_state() would block the event loop"
         )
     check_replicated(group_id, machine)
 
 
 class Openings:
-    """Lets callers open some groups in each pass of the event loop.
+    """Admits a limited batch of group openings per event loop pass.
 
-    To open a group takes a fraction of a millisecond. If thousands were opened in one pass, the
-    pulses would be late. If each group took a pass of its own, a node that is busy with the
-    elections of the first groups would need minutes for the others.
+    Opening a group takes a fraction of a millisecond. Thousands in one pass would delay node
+    heartbeats. With only one per pass, a node busy with the first groups' elections would take
+    minutes to open the rest.
     """
 
     AT_ONCE: Final = 32
@@ -463,46 +451,46 @@ class Openings:
             await self._waiting.park()
 
     def let_some_in(self) -> bool:
-        """Let the next callers open their groups; called in each pass while any wait. Return
-        whether there are more.
+        """Admit the next batch of callers, and return whether more are waiting.
+
+        Called once per pass while any are.
         """
         self._slots = self.AT_ONCE - len(self._waiting.unpark(count=self.AT_ONCE))
         return bool(self._waiting)
 
     def close(self) -> None:
-        """The node stops: let all callers find that out."""
+        """Wake all callers, so that they notice that the node is stopping."""
         self._waiting.unpark_all()
 
 
 PORTION_SECONDS = 0.005
-"""Time for which groups are woken in one stretch."""
+"""The time budget for one batch of group starts."""
 
 
 class WakingLines:
-    """Lines of pulses for groups that do not run yet, delivered a few at a time.
+    """Queues node heartbeat lines for groups that are not running yet, and delivers them in order,
+    a batch at a time.
 
-    A node that starts again hears at once of all groups that rely on it: thousands of lines in one
-    pulse. To start a group takes a fraction of a millisecond, plus the time that its machine takes.
-    To start all of them in one stretch would hold up the pulses for longer than an election
-    timeout.
-
-    Lines are delivered in the order in which they came.
+    A line is one group's part of a node heartbeat. A restarted node can receive thousands in a
+    single heartbeat. Starting all those groups and their state machines at once would delay its own
+    heartbeats for longer than an election timeout.
     """
 
     def __init__(
         self, deliver: Callable[[NodeId, PulseLine], None], ring: Callable[[], None]
     ) -> None:
-        """
+        """Create an empty queue.
+
         Args:
-            deliver: gives a line to its group, and starts the group if necessary.
-            ring: has `wake_some` called soon.
+            deliver: passes a line to its group, starting the group if necessary.
+            ring: schedules a call of `wake_some`.
         """
         self._deliver, self._ring = deliver, ring
         self._lines: deque[tuple[NodeId, PulseLine]] = deque()
         self._groups: set[GroupId] = set()
 
     def __contains__(self, group_id: GroupId) -> bool:
-        """Whether lines of the group wait, so that another line of it must wait behind them."""
+        """Return whether the group has queued lines, which later lines must not overtake."""
         return group_id in self._groups
 
     def put(self, peer: NodeId, line: PulseLine) -> None:

@@ -18,13 +18,14 @@ _log = logging.getLogger("trioraft.node")
 
 
 class LeasePromise:
-    """The longest promise that a replica of this node may have given a leader (`core/_reads.py`).
+    """Persists the longest lease that this node's replicas may have granted (`core/_reads.py`).
 
-    A promise must be kept by the next process too, under any settings. So the longest one is
-    on the disk before the first one of that length is given. It is replaced by that of the present
-    settings when all promises of earlier starts are over.
+    A lease is a promise not to vote for a while, and it must hold across a restart with any
+    settings. Its duration is therefore made durable before the first such lease is granted. Once
+    all leases from earlier runs have expired, the stored duration drops to that of the current
+    settings.
 
-    The largest command that the groups have allowed is written along with it.
+    The same record stores the largest `entry_bytes_max` that any group has allowed.
     """
 
     def __init__(self, given: NodeContext, records: PeerRecords) -> None:
@@ -34,33 +35,34 @@ class LeasePromise:
         self._earlier = before.promised
         self._present: Millis = 0
         self._allowed = before.entry_bytes_max if given.storage.recovered else 0
-        self._written: tuple[Millis, int] | None = None  # what is allowed, as it is on the disk
-        self.bound_until: Final[Millis] = self._earlier + 1  # the clock of a node begins at 1
-        """Until when promises of earlier starts hold."""
+        self._written: tuple[Millis, int] | None = None  # the current limits, once durable
+        self.bound_until: Final[Millis] = self._earlier + 1  # the node clock starts at 1
+        """The node time at which leases from earlier runs expire."""
 
     async def allow(self, config: GroupConfig) -> None:
-        """Let replicas with this configuration promise and take what it allows.
+        """Persist the lease duration and entry size that `config` allows, before a group uses it.
 
         Raises:
-            StorageError: it could not be written.
+            StorageError: the record could not be written.
         """
         if config.lease_reads:
             self._present = self._election_timeout
         self._allowed = max(self._allowed, config.entry_bytes_max)
-        # NB: `add_group` comes here for each group. The records have a lock, which is held until
-        # all other tasks have run. So behind it, thousands of groups would be opened one by one.
+        # NB: `add_group` calls this for every group. The record lock is held across a full
+        # scheduling pass, so taking it each time would serialize thousands of openings.
         if self._written != (self._present, self._allowed):
             await self._write()
 
     async def expire(self) -> None:
-        """Wait until the promises of earlier starts are over, and forget them."""
+        """Wait for the leases from earlier runs to expire, then drop them from the record."""
         await trio.sleep(self._earlier / 1000)
         self._earlier = 0
         try:
             await self._write()
         except StorageError as error:
             _log.warning(
-                "the next start of this node waits for longer than it need before it votes: %s",
+                "could not update the stored lease duration, so this node will wait longer than"
+                " necessary to vote after its next start: %s",
                 error,
             )
 

@@ -39,50 +39,47 @@ T = TypeVar("T", bound=StateMachine)
 
 @attrs.frozen(kw_only=True)
 class NodeStatus:
-    """A node at one moment."""
+    """A point-in-time view of a node, returned by `MultiRaftManager.status`."""
 
     node_id: NodeId
     cluster_id: str
     store_id: str
     """The id of the node's data directory, 32 hex digits."""
     incarnation: int
-    """How many times this node has been started."""
+    """How many times this node has started."""
     groups: int
-    """Groups that run here. A group that has not been needed since the start does not run."""
+    """The number of running groups. Groups on disk that have not been opened yet are not counted.
+    """
     leading: int
-    """Groups that this node leads."""
+    """The number of groups that this node leads."""
     failed: tuple[int, ...]
-    """Ids of the groups that stopped by themselves."""
+    """The ids of groups that stopped with an error."""
     peers: Mapping[NodeId, PeerStatus]
     differences: tuple[SettingDiffers, ...]
-    """The settings that should be the same on all nodes, and are not: one row for each setting and
-    peer, as of when the peer was last met.
+    """Settings that should be equal on all nodes but differ: one item per setting and peer, as of
+    the last handshake with that peer.
     """
     sync_count: int
-    """Syncs of the log since the start."""
+    """The number of log syncs since the node started."""
     sync_age: float
-    """Seconds for which the oldest unfinished write has been with the disk; inf: the log is
-    poisoned.
-    """
+    """The age of the oldest unfinished disk write in seconds, or infinity if the log has failed."""
     sync_method: str
-    """How the log is written and synced: ``io_uring``, or ``thread`` where the system allows
-    nothing better.
-    """
+    """How the log is written and synced: ``io_uring``, or ``thread`` where that is unavailable."""
     has_room: bool
-    """Whether the log takes proposals."""
+    """Whether the log has capacity for more proposals."""
     log_memory: int
-    """Bytes of entries that all groups hold in memory, roughly."""
+    """The approximate size in bytes of the log entries that all groups hold in memory."""
 
 
 class MultiRaftManager(ManagerBase):
-    """Runs any number of Raft groups in this process. Made by `open_manager`."""
+    """Runs any number of Raft groups in this process. Created by `open_manager`."""
 
     def __init__(
         self, parts: NodeParts, clients: Mapping[str, Rights], placement: Placement | None
     ) -> None:
         super().__init__(parts, NodeService(self, clients), placement)
         self.bound_addresses: tuple[str, ...] = ()
-        """Where the node listens, with the ports that were bound."""
+        """The addresses that the node listens on, with the ports actually bound."""
 
     @property
     def node_id(self) -> NodeId:
@@ -90,12 +87,12 @@ class MultiRaftManager(ManagerBase):
 
     @property
     def groups(self) -> Mapping[GroupId, RaftGroup]:
-        """All groups opened in this process, including those that stopped by themselves."""
+        """All groups opened in this process, including those that stopped with an error."""
         return MappingProxyType(self._parts.hosting.handles)
 
     @property
     def group_ids(self) -> list[GroupId]:
-        """All groups that this node has a replica of, opened or not, in ascending order."""
+        """The sorted ids of all groups with a replica on this node, whether open or not."""
         return sorted(self._parts.hosting.on_disk())
 
     @property
@@ -108,26 +105,23 @@ class MultiRaftManager(ManagerBase):
         return self._parts.node.counters
 
     def get_group(self, group_id: GroupId) -> RaftGroup:
-        """Return a group. A group that is on this node's disk and not open yet is opened, with a
-        machine of the `machine_factory`.
+        """Return a group, opening it with the `machine_factory` if it is on disk but not open yet.
 
         Raises:
-            GroupNotFoundError: the group is not on this node; or there is no `machine_factory`, and
-                `add_group` was not called for it.
-            CorruptLogError: the group's log is damaged.
-            GroupStoppedError: the group could not be opened before in this process; or the node is
-                stopping.
+            GroupNotFoundError: the group is not on this node, or it has not been opened with
+                `add_group` and there is no `machine_factory`.
+            CorruptLogError: the group's log is corrupt.
+            GroupStoppedError: an earlier attempt to open the group failed, or the node is stopping.
             RaftError: the group cannot be opened.
         """
         return self._parts.admission.get(group_id)
 
     def open(self, group_id: GroupId, kind: type[T]) -> T:
-        """Return the replicated object of a group on this node, as `Cluster.open` does for a
-        program that is no member.
+        """Return the replicated object of a group on this node, like `Cluster.open` for clients.
 
         Raises:
-            ConfigError: the group has an object of another class.
-            GroupNotFoundError, CorruptLogError: as `get_group`.
+            ConfigError: the group's object is not an instance of `kind`.
+            GroupNotFoundError, CorruptLogError: as for `get_group`.
         """
         machine = self.get_group(group_id).machine
         if not isinstance(machine, kind):
@@ -137,7 +131,7 @@ class MultiRaftManager(ManagerBase):
         return machine
 
     def status(self) -> NodeStatus:
-        """Return the state of the node at this moment."""
+        """Return the node's current status."""
         identity = self.identity
         return NodeStatus(
             node_id=identity.node_id,
@@ -163,11 +157,12 @@ class MultiRaftManager(ManagerBase):
         )
 
     async def mark_ready(self) -> None:
-        """Let ``/health/ready`` pass although groups have not replayed their logs, or stopped while
-        they did. This lasts until the node stops. The groups stay as they are, and the status still
-        reports them. The other conditions of readiness still apply.
+        """Let ``/health/ready`` pass even if groups have not replayed their logs or failed to.
 
-        *Cancellation:* nothing has changed.
+        The override lasts until the node stops. It does not affect the groups, the status report or
+        the other readiness conditions.
+
+        *Cancellation:* has no effect.
         """
         self._guard.check()
         await trio.lowlevel.checkpoint()
@@ -184,42 +179,43 @@ class MultiRaftManager(ManagerBase):
         config: GroupConfig | None = None,
         incarnation: int = 1,
     ) -> RaftGroup:
-        """Open a group, or create it where neither the group nor its tombstone exists.
+        """Open a group, creating it if this node has no replica of it yet.
 
-        A group begins with its `members`: call this with the same `members` on each of them. A node
-        that comes later joins. There, ``join=True`` makes a replica that has nothing and is no
-        member yet. `RaftGroup.change_membership`, called at any member, then makes it a member, and
-        the leader sends it everything. A node whose replica was removed (`remove_group`) comes back
-        the same way; the new replica takes nothing over from the old one.
+        To bootstrap a group, call this with the same `members` on each of them. To add a node
+        later, call it there with ``join=True``, which creates an empty replica that is not yet a
+        member. Then call `RaftGroup.change_membership` on any member, and the leader brings the new
+        replica up to date. A node whose replica was removed with `remove_group` rejoins the same
+        way, and starts empty.
 
         Args:
-            machine: a fresh one: it gets the newest snapshot and the log behind it. None: the
-                `machine_factory` makes it. If the group runs already, because a message came first,
-                it is then returned as it is.
-            config: None: the `group_config` of `open_manager`.
-            members: node ids of the voters that begin the group, this node among them. Equal on all
-                of them, and the same at each start, also after the group was begun anew by
-                ``trioraft recover`` or ``trioraft restore``.
-            join: instead of `members`: other nodes have begun the group. If the group is on the
-                disk already, it is opened with the members that it has.
-            incarnation: of the group. To begin a group anew, it must exceed that of a tombstone; to
-                join the group, it need not. Choose one below 2**31.
+            machine: a new state machine, into which the latest snapshot and the rest of the log are
+                replayed. If None, the `machine_factory` creates one, and a group that an incoming
+                message has already opened is returned as it is.
+            config: defaults to the `group_config` of `open_manager`.
+            members: the node ids of the initial voters, including this node. Pass the same ids on
+                every node and at every start, even after ``trioraft recover`` or ``trioraft
+                restore``.
+            join: pass this instead of `members` if other nodes bootstrapped the group. A group that
+                is already on disk is opened with its stored membership.
+            incarnation: distinguishes successive groups with the same id. To re-create a removed
+                group, it must exceed the removed incarnation; to rejoin, it need not. Keep it below
+                2**31.
 
-        Returns: the group, running. Its leader may not be known yet: `RaftGroup.wait_leader`.
+        Returns: the running group. It may not have a leader yet; see `RaftGroup.wait_leader`.
 
         Raises:
-            GroupExistsError: the group was opened before (it may have stopped since) and a machine
-                was given; or it is on the disk with other members or another incarnation; or it was
-                removed in this incarnation.
-            ConfigError: there is no machine and no factory; or `members` lacks this node, or names
-                one without an address; or neither or both of `members` and `join` were given; or a
-                command could be too large to send, or the log has a larger one than `config`
-                allows.
-            CorruptLogError: the group's log is damaged; nothing was changed.
+            GroupExistsError: `machine` was given but the group has already been opened, even if it
+                has since stopped; the group is on disk with different initial voters or another
+                incarnation; or this incarnation was removed.
+            ConfigError: there is no state machine and no factory; `members` omits this node or
+                names a node without an address; not exactly one of `members` and `join` was given;
+                or `config` allows commands too large for the transport, or is too small for a
+                command already in the log.
+            CorruptLogError: the group's log is corrupt. Nothing was changed.
             StorageError: the group could not be written.
             GroupStoppedError: the node is stopping.
 
-        *Cancellation:* a new group may have been created on disk; calling again opens it.
+        *Cancellation:* the group may have been created on disk. Calling again opens it.
         """
         self._guard.check()
         return await self._parts.admission.add(
@@ -234,30 +230,31 @@ class MultiRaftManager(ManagerBase):
         incarnation: int | None = None,
         replica: EntryId | None = None,
     ) -> None:
-        """Stop a group on this node and leave a tombstone, so that no late message brings the group
-        back. The other members are not told. If they shall go on without this replica, call
-        `RaftGroup.change_membership` first.
+        """Stop a group's local replica and delete it.
+
+        A tombstone keeps late messages from reviving it. The other members are not notified, so
+        remove this node with `RaftGroup.change_membership` first if they are to continue.
 
         Args:
-            force: needed while this replica is a voter, as far as it knows: the group loses one
-                vote for good. Also needed for a group whose log is damaged.
-            replica: only for a damaged group: the number of this node in `replicas` of
-                `RaftGroup.status` of another member. This number and all before it never come
-                again. Without it, this node cannot join the group again in this incarnation.
-            incarnation: the incarnation to remove. None: the one that is here. It must be given
-                where damage has made it unreadable. This incarnation and all before it are barred
-                for good. If the number given is too low, the same replica can come again and has
-                forgotten its vote.
+            force: required if this replica believes that it is a voter, because the group loses
+                that vote permanently. Also required if the group's log is corrupt.
+            replica: for a corrupt group only: this node's replica number, from `replicas` in
+                another member's `RaftGroup.status`. This and all lower numbers are never reused.
+                Without it, this node cannot rejoin this incarnation of the group.
+            incarnation: the incarnation to remove; by default, the stored one. Required if
+                corruption has made that unreadable. This and all earlier incarnations are barred
+                permanently. If it is too low, the same replica could be re-created without the
+                record of its vote.
 
         Raises:
-            GroupNotFoundError: there is no such group here.
-            ConfigError: no incarnation was given, and it cannot be read; or `replica` was given for
-                a group that is not damaged, which knows its number.
-            GroupExistsError: this replica is a voter and `force` was not given.
-            StorageError: the tombstone could not be written; the group has stopped: call again.
+            GroupNotFoundError: the group is not on this node.
+            ConfigError: `incarnation` is required but missing, or `replica` was given for a group
+                that is not corrupt.
+            GroupExistsError: this replica is a voter and `force` is false.
+            StorageError: the tombstone could not be written. The group has stopped; call again.
 
-        *Cancellation:* the group may be stopped and removed, or stopped and there again at the next
-        start.
+        *Cancellation:* the group may have stopped. If it was not yet removed, it returns at the
+        next start.
         """
         self._guard.check()
         await self._parts.admission.remove(
@@ -267,26 +264,25 @@ class MultiRaftManager(ManagerBase):
     async def balance_leaders(
         self, prefer: Mapping[GroupId, Sequence[NodeId]] | None = None
     ) -> dict[GroupId, NodeId]:
-        """Hand over the leadership of some groups, so that the nodes lead equally many. Return the
-        groups that were handed over, each with its new leader.
+        """Transfer leaderships away from this node to even out the number of leaders per node.
 
-        A node hands over only groups that it leads: call this on each node from time to time. All
-        groups that are open here are counted. No group goes to a node that could not answer at once
-        because its machine replays the log after a restart, or is slow.
+        Returns the new leader of each transferred group. A node transfers only the groups that it
+        leads, so call this periodically on every node. All groups open on this node are counted. A
+        node whose state machine is slow or still replaying the log is never chosen.
 
         Args:
-            prefer: by group, the nodes that should lead it, the best first. Groups without a
-                preference are spread evenly.
+            prefer: for each group, its preferred leaders, best first. Groups without a preference
+                are spread evenly.
 
         Raises:
-            ConfigError: a preference is no list of node ids.
+            ConfigError: a preference is not a list of node ids.
 
-        *Cancellation:* some groups may have been handed over.
+        *Cancellation:* some groups may have been transferred.
         """
         self._guard.check()
         prefer = prefer or {}
         if not all(map(_are_node_ids, prefer.values())):
-            raise ConfigError("prefer is a list of node ids by group")
+            raise ConfigError("prefer must map group ids to lists of node ids")
         await trio.lowlevel.checkpoint()
         led, leaders = dict[GroupId, list[NodeId]](), Counter[NodeId]()
         for group in self._parts.hosting.running.values():
@@ -300,121 +296,125 @@ class MultiRaftManager(ManagerBase):
         )
         return {group_id: moves[group_id] for group_id in done}
 
-    # --- groups that the cluster places -----------------------------------------------------------
+    # --- named groups -----------------------------------------------------------------------------
 
     async def create_group(
         self, name: str, kind: type[StateMachine] | str, *, replicas: int = 3
     ) -> PlacedGroup:
-        """Have the cluster make a group, or return the one that has this name, class and number of
-        replicas. Any node that takes part in placement can be asked. Returns when the group has a
-        leader and answers.
+        """Create a named group, or return the existing one with the same name, class and size.
 
-        The cluster chooses the nodes: those that are up, have the class, and have the fewest
-        groups. If there are too few, this waits up to `forward_timeout` for more of them.
+        Call it on any node with placement enabled. It returns once the group has a leader and
+        serves requests.
 
-        The group starts at the newest version of its class that all nodes with that class have.
+        The cluster chooses the live nodes that have the class and the fewest groups. If there are
+        too few, the call waits up to `forward_timeout` for more. The group starts at the newest
+        version of its class that all nodes with that class support.
 
         Args:
             name: 1 to 200 characters.
-            kind: the class of the group's objects, or its name. `PlacementConfig.objects` has it on
-                the nodes that can run the group.
-            replicas: how many members the group gets.
+            kind: the class of the group's object, or its name. Nodes that can host the group list
+                it in `PlacementConfig.objects`.
+            replicas: the number of members.
 
         Raises:
-            PlacementError: too few nodes can take it. The text says for each node why it cannot.
-            GroupExistsError: there is another group of that name.
-            GroupNotFoundError: the group was deleted meanwhile.
-            ConfigError: an argument is impossible, or this node takes no part in placement.
-            GroupStoppedError: the directory does not run on this node.
+            PlacementError: too few nodes can host the group. The message gives each node's reason.
+            GroupExistsError: a different group has this name.
+            GroupNotFoundError: the group was deleted during the call.
+            ConfigError: an argument is invalid, or placement is not enabled on this node.
+            GroupStoppedError: the group directory is not running on this node.
 
-        *Cancellation:* the group may exist, or come to exist; calling again returns it.
+        *Cancellation:* the group may still be created. Calling again returns it.
         """
         self._guard.check()
         return await self.placement.create(name, kind, replicas)
 
     async def resize_group(self, name: str, *, replicas: int) -> None:
-        """Have a placed group get more members, as when a cluster has grown. They are added by the
-        next `rebalance`, as far as there are nodes for them.
+        """Raise a named group's target number of replicas.
 
-        Call this only when all nodes have this method: the directory stops on a node whose version
-        of trioraft is older.
+        The next `rebalance` adds the members, as far as suitable nodes exist. Call this only when
+        all nodes run a release that has this method, because the group directory stops on older
+        ones.
 
         Raises:
-            PlacementError: the group would get fewer members.
-            GroupNotFoundError: there is none of that name.
-            ConfigError, GroupStoppedError: as `create_group`.
+            PlacementError: `replicas` is lower than the current target.
+            GroupNotFoundError: no group has this name.
+            ConfigError, GroupStoppedError: as for `create_group`.
 
-        *Cancellation:* the group may get the members all the same.
+        *Cancellation:* the change may still take effect.
         """
         self._guard.check()
         await self.placement.resize(name, replicas)
 
     async def find_group(self, name: str) -> PlacedGroup:
-        """Return the group that the cluster has placed under a name.
+        """Look up a named group.
 
         Raises:
-            GroupNotFoundError: there is none.
-            ConfigError, GroupStoppedError: as `create_group`.
+            GroupNotFoundError: no group has this name.
+            ConfigError, GroupStoppedError: as for `create_group`.
 
-        *Cancellation:* nothing is left behind.
+        *Cancellation:* has no effect.
         """
         self._guard.check()
         return await self.placement.find(name)
 
     async def list_groups(self) -> list[PlacedGroup]:
-        """Return all groups that the cluster has placed, in the order of their names.
+        """Return all named groups, sorted by name.
 
         Raises:
-            ConfigError, GroupStoppedError: as `create_group`.
+            ConfigError, GroupStoppedError: as for `create_group`.
 
-        *Cancellation:* nothing is left behind.
+        *Cancellation:* has no effect.
         """
         self._guard.check()
         return await self.placement.list_groups()
 
     async def delete_group(self, name: str) -> None:
-        """Delete a group that the cluster has placed, **with all its data**. The name is free when
-        this returns. The nodes remove their replicas soon after that, or when they are up again.
+        """Delete a named group **and all its data**.
+
+        The name can be reused once this returns. Nodes remove their replicas shortly afterwards, or
+        when they are next up.
 
         Raises:
-            GroupNotFoundError: there is none of that name.
-            ConfigError, GroupStoppedError: as `create_group`.
+            GroupNotFoundError: no group has this name.
+            ConfigError, GroupStoppedError: as for `create_group`.
 
-        *Cancellation:* the group may be deleted.
+        *Cancellation:* the group may still be deleted.
         """
         self._guard.check()
         await self.placement.delete(name)
 
     async def plan(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
-        """Return what `rebalance` would move, and why. Nothing is changed.
+        """Return the moves that `rebalance` would make, with their reasons, without making them.
 
         Args:
-            without: nodes that should have no groups.
+            without: nodes to drain of all groups.
 
-        Returns: the first 1000 moves.
+        Returns: at most the first 1000 moves.
 
         Raises:
-            ConfigError: a node of `without` takes no part in placement; or as `create_group`.
-            GroupStoppedError: as `create_group`.
+            ConfigError: a node in `without` does not have placement enabled, or as for
+                `create_group`.
+            GroupStoppedError: as for `create_group`.
 
-        *Cancellation:* nothing is left behind.
+        *Cancellation:* has no effect.
         """
         self._guard.check()
         return await self.placement.plan(without)
 
     async def rebalance(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
-        """Have the cluster move groups until the nodes have equally many, and each group has all of
-        its replicas. Returns the plan at once; the moves follow one after the other.
+        """Spread named groups evenly over the nodes, and bring each to its target replica count.
+
+        Returns the plan immediately. The moves run one after another in the background.
 
         Args:
-            without: nodes that should have no groups, because they are to be stopped or their disks
-                are lost. They get none until the next call. If no other node can take the place of
-                one of them, the group goes on with fewer members.
+            without: nodes to drain, for example because they are being retired or lost their disks.
+                They get no groups until the next call. If no other node can replace one of them,
+                the group continues with fewer members.
 
         Raises:
-            ConfigError, GroupStoppedError: as `plan`.
+            ConfigError, GroupStoppedError: as for `plan`.
 
-        *Cancellation:* the moves may be made all the same.
+        *Cancellation:* the moves may still be made.
         """
         self._guard.check()
         return await self.placement.rebalance(without)
@@ -422,26 +422,25 @@ class MultiRaftManager(ManagerBase):
     # --- nodes ------------------------------------------------------------------------------------
 
     async def set_address(self, node_id: NodeId, address: str) -> None:
-        """Set the address of a node, known or new. Call it on any one node. No group is touched.
+        """Set a node's address throughout the cluster. Call it on any one node.
 
-        The address is on this node's disk when this returns. It wins over `addresses` at the next
-        start, unless the node itself is configured to be at another address by then. This node
-        tells the other nodes, which remember the address too and dial the node there. If two
-        addresses are given to one node at the same time, the same one wins everywhere.
+        Group membership is not affected. The address is durable on this node when the call returns,
+        and is propagated to the other nodes, which store it and connect to it. After a restart it
+        overrides `addresses`, unless the node in question has since been configured with another
+        address for itself. Concurrent updates for one node converge to the same address everywhere.
 
         Args:
-            node_id: any node. This node too: the others must hear where it moves to. A node that
-                was not known becomes a peer.
-            address: of a form that the transport knows. It may be the address of another node, as
-                when two nodes swap theirs: give that one its new address, too. If that one is away
-                and in no group, it is forgotten (`forget_node`).
+            node_id: any node, including this one. An unknown node becomes a peer.
+            address: in a format that the transport supports. It may be another node's address, as
+                when two nodes swap; update that node too. If that node is down and in no group, it
+                is forgotten as by `forget_node`.
 
         Raises:
-            ConfigError: a bad node id or a bad address.
-            StorageError: it could not be written; nothing has changed.
+            ConfigError: the node id or the address is invalid.
+            StorageError: the address could not be written. Nothing was changed.
             RaftError: this node is stopping.
 
-        *Cancellation:* the address may be in force, here and on other nodes.
+        *Cancellation:* the address may have taken effect, here and on other nodes.
         """
         self._guard.check()
         self._check_runs()
@@ -457,75 +456,79 @@ class MultiRaftManager(ManagerBase):
                 await self._parts.book.forget(other)
 
     async def forget_node(self, node_id: NodeId) -> None:
-        """Forget where a node is that is gone for good, so that it is dialled no more. Call it on
-        any one node: the others hear of it.
+        """Forget a permanently removed node, so that peers stop connecting to it.
 
-        Remove the node from its groups first (`RaftGroup.change_membership`), stop it, and take it
-        out of `addresses`. If it comes back and names itself in its own `addresses`, it is known
-        again. Otherwise call `set_address`.
+        Call it on any one node; the change propagates. First remove the node from its groups with
+        `RaftGroup.change_membership`, stop it, and delete it from `addresses`. If it returns and
+        lists itself in its own `addresses`, it becomes known again; otherwise call `set_address`.
 
         Raises:
-            ConfigError: there is no such peer; or a group of this node still has it as a member.
-                The text names the groups.
-            StorageError: it could not be written; call again.
+            ConfigError: there is no such peer, or it is still a member of groups on this node,
+                which the message lists.
+            StorageError: the change could not be written. Call again.
             RaftError: this node is stopping.
 
-        *Cancellation:* the node may be forgotten; call again.
+        *Cancellation:* the node may have been forgotten. Call again.
         """
         self._guard.check()
-        self._check_forgettable(node_id, "they have to reach it")
+        self._check_forgettable(node_id, "they still need to reach it")
         await self._parts.book.forget(node_id)
 
     async def forget_store(self, node_id: NodeId) -> None:
-        """Forget which disk belongs to a node, because the disk was replaced. The next disk that is
-        seen is then that node's.
+        """Forget a peer's store id after its disk was replaced, and accept the next one it
+        presents.
 
-        A node that lost its disk has lost its votes and the entries that it acknowledged. So follow
-        this order:
+        A node that lost its disk has lost its votes and acknowledged entries, so follow this order:
 
-        1. Remove the node from its groups (`RaftGroup.change_membership`), which takes it out of
-           every majority. Its former process must be gone.
+        1. Make sure that its old process is gone, and remove it from its groups with
+           `RaftGroup.change_membership`, so that it counts towards no majority.
         2. Call `forget_store` on every other node.
-        3. Start the node with the new disk, have it join its groups (`add_group` with
-           ``join=True``), and add it to them again.
+        3. Start the node with the new disk, call `add_group` with ``join=True`` for its groups, and
+           add it to them again.
 
         Raises:
-            ConfigError: there is no such peer; or a group of this node still has it as a member.
-                The text names the groups.
-            StorageError: it could not be written; call again.
+            ConfigError: there is no such peer, or it is still a member of groups on this node,
+                which the message lists.
+            StorageError: the change could not be written. Call again.
             RaftError: this node is stopping.
 
-        *Cancellation:* the store may be forgotten; call again.
+        *Cancellation:* the store id may have been forgotten. Call again.
         """
         self._guard.check()
-        self._check_forgettable(node_id, "with an empty disk it would break what it promised them")
+        self._check_forgettable(
+            node_id, "with an empty disk it would have forgotten its votes and acknowledgements"
+        )
         await self._parts.router.forget_store(node_id)
 
     async def reload_certificates(self) -> None:
-        """Read the files of `tls` again, now. New connections use what they hold; open ones go on
-        as they are. The node does so by itself within half a minute after the files have changed.
+        """Reload the certificate files of `tls` now.
+
+        New connections use the new certificates, and open ones are unaffected. The node also
+        reloads changed files automatically, within 30 seconds.
 
         Raises:
-            ConfigError: what is in the files cannot be used, and the text says why; the
-                certificates that were in use stay. Or the node was started without `tls`.
+            ConfigError: the files are unusable, so the old certificates remain in use; or the node
+                was started without `tls`.
 
         *Cancellation:* either the old or the new certificates are in use.
         """
         self._guard.check()
         if self._parts.certificates is None:
-            raise ConfigError(f"node {self.node_id} has no certificates: give open_manager `tls`")
+            raise ConfigError(
+                f"node {self.node_id} has no certificates: pass `tls` to open_manager"
+            )
         await self._parts.certificates.reload()
 
     def _check_forgettable(self, node_id: NodeId, reason: str) -> None:
-        """Refuse to forget something of a node that is unknown, or that groups rely on."""
+        """Raise unless `node_id` is a known peer that is not a member of any local group."""
         self._check_runs()
         if node_id not in self._parts.peers and not self._parts.book.has_forgotten(node_id):
-            raise ConfigError(f"node {repr_of(node_id)} is no peer of node {self.node_id}")
+            raise ConfigError(f"node {repr_of(node_id)} is not a peer of node {self.node_id}")
         having = self._parts.hosting.groups_with(node_id)
         if having:
             shown = ", ".join(map(str, having[:10])) + (", ..." if having[10:] else "")
             raise ConfigError(
-                f"node {node_id} is a member of {len(having)} groups of node {self.node_id}:"
+                f"node {node_id} is a member of {len(having)} groups on node {self.node_id}:"
                 f" {shown}. Change their members first: {reason}"
             )
 

@@ -1,13 +1,12 @@
-"""How a node is put together, started and stopped.
+"""Builds, starts and stops a node.
 
-`open_manager` runs a node while a block runs. `serve_manager` runs one in a nursery of the user's.
-Both start the same task tree:
+`open_manager` runs a node for the duration of a block, and `serve_manager` runs one in the caller's
+nursery. Both use `NodeRuntime` to wire the node's parts together, and both start two nested
+nurseries:
 
-- The *providers* are the tasks that serve all groups: log, senders, listener, clock.
-- The *groups* use the providers, so a stop ends the groups first.
-
-The parts in order: `Parts` (makes the parts of a node and connects them), `open_manager`,
-`serve_manager`.
+- The outer one holds the *providers*, the tasks that serve all groups: log, senders, listener and
+  timers.
+- The inner one holds the groups. They depend on the providers, so they stop first.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ if TYPE_CHECKING:
 
 
 class NodeRuntime:
-    """The parts of one node. Each is made here and given the others that it needs."""
+    """Creates and connects the parts of one node, and runs its startup and shutdown steps."""
 
     def __init__(self, given: NodeContext, providers: trio.Nursery) -> None:
         self._given, self._providers = given, providers
@@ -171,8 +170,8 @@ class NodeRuntime:
         self._providers.start_soon(self._promise.expire)
         self._given.transport.serve_clients(manager.service)
         await start(self._given.transport.serve, manager.identity, manager.receiver)
-        # NB: the peers' addresses are set only now. A transport that serves another node has
-        # refused before this line, so none of that node's peers has been moved.
+        # NB: set peer addresses only now. A transport that already serves another node has raised
+        # above, before that node's peers could be redirected.
         self._book.dial()
         self._providers.start_soon(self._book.tell)
         self._providers.start_soon(self._given.announcer.log_latest)
@@ -202,19 +201,19 @@ class NodeRuntime:
         )
 
     async def transfer_before_shutdown(self) -> None:
-        """The node is about to stop: hand the groups that it leads to other nodes that are live."""
+        """Before shutdown, transfer this node's leaderships to live peers."""
         timeout = min(self._config.shutdown_timeout, self._timing.election_timeout / 1000)
         await transfer_before_shutdown(list(self._running.values()), timeout)
 
     def fail_pending_forwards(self) -> None:
-        """Answer the requests that still wait for other nodes, also if the groups ended with an
-        error: no caller may wait for ever.
+        """Fail the forwarded requests that are still pending, so that no caller waits forever. Also
+        runs if the groups ended with an error.
         """
         self._forwards.close()
 
     async def announce_shutdown(self) -> None:
-        """The groups have stopped. Let the live peers hear it, so that they elect new leaders at
-        once and not only after a silence.
+        """Tell live peers that the groups have stopped, so that they can elect new leaders without
+        waiting for a timeout.
         """
         self._peers.leave(self._clock.now())
         with trio.move_on_after(self._config.shutdown_timeout):
@@ -245,50 +244,50 @@ async def open_manager(
     tracer: Tracer | None = None,
     placement: PlacementConfig | None = None,
 ) -> AsyncIterator[MultiRaftManager]:
-    """Run a node while the block runs.
+    """Run a node until the block exits.
 
-    This is for programs on Trio and on asyncio. In the latter, the node has a thread of its own.
-    Blocking code calls `trioraft.blocking.open_manager`.
+    Works on Trio and on asyncio, where the node runs in its own thread. For synchronous code, use
+    `trioraft.blocking.open_manager`.
 
     Args:
-        node_id: this node, 1 to 2**32 - 1. It stays the same for the life of the storage's
+        node_id: this node's id, from 1 to 2**32 - 1. It is fixed for the lifetime of the data
             directory.
-        cluster_id: equal on all nodes of a cluster. Nodes of another cluster are refused.
-        server: where to listen. None for a transport that brings its own listener (memory).
-        tls: the files with this node's certificate. All TCP connections are then encrypted, and
-            each peer has to prove with its own certificate which node it is. Needed beyond this
-            machine, unless `insecure` is set in the configurations of listener and transport.
-        addresses: of all nodes that groups may name as members, alike on all nodes. A node that is
-            named here itself tells the others when it starts at another address than before. An
-            address that was told later than it was configured wins, with a warning; a node that
-            does not answer there is dialled where it is configured.
-        machine_factory: makes the machine of a group that is on the disk when the group is first
-            needed: by a message, `get_group` or `add_group`. None: each group waits for its
-            `add_group`.
-        group_config: of all groups that are opened without one of their own.
-        clients: what programs that are no nodes may do, by the names in their certificates. Others
-            with a certificate may only read. Without TLS, all who can reach the port may do
-            everything.
-        generator: the source of all randomness. Give a seeded one to make a test repeatable.
-        tracer: of OpenTelemetry. Each request of a group gets a span on the node that was asked,
-            and one on the leader's node, with the moments in which its entry was in the log and
-            committed. None: nothing is traced.
-        placement: lets the cluster place groups on this node, and this node ask for such groups
-            (`MultiRaftManager.create_group`). None: the node takes no part, which costs nothing.
+        cluster_id: the same on all nodes. Nodes of other clusters are rejected.
+        server: the listener's configuration. None for a transport with its own listener, such as
+            `MemoryTransport`.
+        tls: this node's certificate files. All TCP connections then use mutual TLS. Required for
+            non-loopback addresses, unless the listener and the transport are configured with
+            `insecure`.
+        addresses: the address of every node that can be a group member; the same on all nodes. A
+            node listed here notifies its peers when it starts at a new address. An address
+            announced later overrides the configured one, with a warning; if the node is unreachable
+            there, the configured one is tried.
+        machine_factory: creates the state machine of a group on disk when a message, `get_group` or
+            `add_group` first needs it. Without a factory, each group waits for `add_group`.
+        group_config: the default configuration for groups.
+        clients: the rights of clients, by certificate name. Other clients with a certificate have
+            only the ``read`` right. Without TLS, anyone who can reach the port has all rights.
+        generator: the source of all randomness. Seed it to make a test reproducible.
+        tracer: an OpenTelemetry tracer. Each request gets a span on the node that received it, and
+            one on the leader that records when the entry was appended and committed.
+        placement: enables named groups: the cluster can place them on this node, and this node can
+            call `MultiRaftManager.create_group`. Disabled by default, at no cost.
 
     Raises:
-        StorageError: the directory is locked, foreign, unwritable or from a newer version.
-        ConfigError: an argument is out of range, a certificate cannot be used, or plain TCP would
-            leave this machine.
-        TransportError: the address to listen at cannot be bound (kind ``bind``).
+        StorageError: the data directory is locked, belongs to another node, is not writable, or was
+            written by a newer version.
+        ConfigError: an argument or a certificate is invalid, or a remote address is used without
+            TLS.
+        TransportError: the listen address cannot be bound (kind ``bind``).
 
-    After a failed start, call this again with the same `storage` and `transport`.
+    After a failed start, `storage` and `transport` can be reused for another attempt.
 
-    An exception of the block is raised as it is, never in an exception group. At the end the node
-    first hands over the groups that it leads, then its groups stop; every caller is answered.
+    An exception raised in the block propagates unchanged, not wrapped in an exception group. On
+    exit, the node transfers its leaderships and then stops its groups. Every pending call returns
+    or raises.
 
-    *Cancellation:* everything is stopped. Writes in flight are waited for, within the limits of the
-    storage's configuration.
+    *Cancellation:* stops the node. Writes in flight are awaited, within the storage's configured
+    limits.
     """
     LoopGuard().check()
     _check_part("storage", storage, "open", "WalStorage()")
@@ -314,8 +313,7 @@ async def open_manager(
         check_protected(server.address, server, is_encrypted=credentials is not None)
     addresses = check_addresses(addresses or {}, transport)
     body_error: BaseException | None = None
-    # NB: this stands before the `try`, because a storage that another node has open must not be
-    # closed here.
+    # NB: keep this outside the `try`, so that a storage in use by another node is not closed here.
     record = await storage.open(node_id, cluster_id)
     try:
         async with trio.open_nursery() as providers:
@@ -345,7 +343,7 @@ async def open_manager(
                         await manager.placement.start(groups)
                     try:
                         yield manager
-                    except BaseException as error:  # noqa: BLE001, ASYNC103  # re-raised below, where no nursery wraps it in a group
+                    except BaseException as error:  # noqa: BLE001, ASYNC103  # re-raised below
                         body_error = error
                     await runtime.transfer_before_shutdown()
                     groups.cancel_scope.cancel()
@@ -355,7 +353,7 @@ async def open_manager(
             providers.cancel_scope.cancel()
     except BaseExceptionGroup as errors:
         if body_error is None or _is_cancellation(body_error):
-            raise _first_error(errors)  # noqa: B904  # the error's own cause says more than the group around it
+            raise _first_error(errors)  # noqa: B904  # keep the error's own cause
     finally:
         with trio.CancelScope(shield=True):
             await storage.aclose()
@@ -368,9 +366,9 @@ async def serve_manager(
     task_status: trio.TaskStatus[MultiRaftManager] = trio.TASK_STATUS_IGNORED,
     **arguments: Unpack[_Arguments],
 ) -> None:
-    """Run a node in a nursery of yours until cancelled: ``manager = await
-    nursery.start(partial(serve_manager, node_id=1, ...))``.
+    """Run a node in your own nursery until cancelled.
 
+    Start it with ``manager = await nursery.start(partial(serve_manager, node_id=1, ...))``.
     Arguments and errors are those of `open_manager`.
     """
     async with open_manager(**arguments) as manager:
@@ -397,8 +395,8 @@ class _Arguments(TypedDict):
 
 
 def _is_cancellation(error: BaseException) -> bool:
-    """Whether an error is only `Cancelled`, alone or in exception groups. A block that ran tasks of
-    its own raises such a group when it is cancelled.
+    """Return whether an error consists only of `Cancelled`, possibly in exception groups, as raised
+    by a cancelled block that ran its own tasks.
     """
     if isinstance(error, BaseExceptionGroup):
         return error.split(trio.Cancelled)[1] is None
@@ -406,9 +404,7 @@ def _is_cancellation(error: BaseException) -> bool:
 
 
 def _first_error(errors: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Return the first error in the group, or in groups inside it, that is not a cancellation.
-    Users get this error instead of a group.
-    """
+    """Return the first error other than a cancellation. Users never see an exception group."""
     cancelled, others = errors.split(trio.Cancelled)
     error: BaseException = others or cancelled or errors
     while isinstance(error, BaseExceptionGroup):
@@ -417,7 +413,7 @@ def _first_error(errors: BaseExceptionGroup[BaseException]) -> BaseException:
 
 
 def _check_part(name: str, part: object, method: str, example: str) -> None:
-    """Refuse a class in the place of its object, and anything else that is none."""
+    """Reject a class passed instead of an instance, or an object of the wrong kind."""
     if isinstance(part, type) or not hasattr(part, method):
         raise ConfigError(f"`{name}` must be an object such as {example}, not {repr_of(part)}")
 

@@ -32,7 +32,7 @@ from .placement._directory import DIRECTORY_CLASS, Directory
 _LEVEL: Final = 1
 
 CLASSES_MAX: Final = 256
-"""How many classes of one node are announced and remembered."""
+"""The maximum number of classes announced and remembered per node."""
 
 
 class CodeVersions:
@@ -99,7 +99,7 @@ class CodeVersions:
     async def ask(
         self, group: Driver, forward: Callable[[NodeId, Token], None]
     ) -> dict[NodeId, int | None]:
-        """As `announced`, but ask the members that are live, for an election timeout at most."""
+        """Like `announced`, but query the live members, waiting at most one election timeout."""
         answers = dict[NodeId, int]()
 
         async def ask(peer: NodeId) -> None:
@@ -122,7 +122,7 @@ def _name_of(kind: type[StateMachine]) -> str:
 
 
 def _raise_version(versions: dict[str, int], name: str, version: int) -> bool:
-    """Record the version of a class, within the limits. Return whether it is news."""
+    """Record a class's version, within the limits. Return whether anything changed."""
     is_news = (
         version > versions.get(name, 0)
         and (name in versions or len(versions) < CLASSES_MAX)

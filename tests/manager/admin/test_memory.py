@@ -76,7 +76,7 @@ def test_cgroups(proc: Path, cgroup: str, mount: str, limited: str) -> None:
         return _memory.find_shortage()
 
     assert shortage(790) is None
-    assert str(shortage(810)).startswith("810 of 1,000 MiB are in use (the limit of the cgroup)")
+    assert str(shortage(810)).startswith("810 of 1,000 MiB are in use (cgroup limit)")
     assert shortage(810, endless) is None
 
 

@@ -61,14 +61,14 @@ async def test_silent_nodes_and_a_lost_majority(autojump_clock: trio.testing.Moc
     async with running_cluster(groups=3) as cluster:
         first = cluster.nodes[1]
         await is_well(first)
-        assert report_of(first)["headline"]["text"] == "3 groups answer, and 3 nodes are up."
+        assert report_of(first)["headline"]["text"] == "3 groups are available, and 3 nodes are up."
         assert first.group().explain() is None
         await cluster.crash(3)
-        await is_named(first, "Node 3 is silent", r"last heard \d s ago: start it")
+        await is_named(first, "Node 3 is unreachable", r"last seen \d s ago: start it")
         await eventually(lambda: first.group().explain() is None)  # two of three are a majority
         await cluster.crash(2)
         why = "nodes 2 and 3 are silent, and without them there is no majority: start them"
-        await is_named(first, "3 groups cannot answer", why)
+        await is_named(first, "3 groups are unavailable", why)
         await trio.sleep(3)
         problem = next(p for p in report_of(first)["problems"] if p["kind"] == "groups-stuck")
         assert problem["severity"] == "failure"
@@ -106,8 +106,8 @@ async def test_a_disk_that_hangs_is_named_by_the_other_nodes_too(
         leader.disk.hook = hang
         with trio.move_on_after(0.1):
             await leader.group().propose("x")
-        title = f"The disk of node {leader.node_id} does not finish a write"
-        await is_named(leader, title, "Look at the disk")
+        title = f"The disk of node {leader.node_id} is stalled"
+        await is_named(leader, title, "check the disk")
         await is_named(cluster.nodes[other], title)
         leader.disk.hook = None
         hung.set()
@@ -143,7 +143,7 @@ async def test_a_machine_that_hangs() -> None:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(leader.group().propose, "hang")
                 why = rf"state machine of node {leader.node_id} has come no further than entry \d"
-                await is_named(leader, "Group 1 cannot answer", f"{why}.*find out what it waits")
+                await is_named(leader, "Group 1 is unavailable", f"{why}.*find out what it waits")
                 Hanging.released.set()
             await is_well(leader)
 
@@ -162,7 +162,7 @@ async def test_a_member_that_takes_nothing(autojump_clock: trio.testing.MockCloc
         behind = {node["node"]: node["behind"] for node in report_of(leader)["nodes"]}
         assert behind.pop(other) > 50 > max(behind.values())
         text = rf"Node {other} is up and \d+ entries behind: if that lasts, look at its disk"
-        await is_named(leader, "Group 1 answers, but not all is well", text)
+        await is_named(leader, "Group 1 is degraded", text)
 
 
 async def test_a_change_that_waits(autojump_clock: trio.testing.MockClock) -> None:
@@ -234,7 +234,7 @@ async def test_a_group_that_cannot_be_opened(autojump_clock: trio.testing.MockCl
         await cluster.stop(3)
         make, cluster.machine = cluster.machine, fail
         await cluster.start(3)
-        await is_named(cluster.nodes[3], "Group 1 cannot answer", "database is locked")
+        await is_named(cluster.nodes[3], "Group 1 is unavailable", "database is locked")
         row = group_report(cluster.nodes[3].up, 1)
         assert (row["role"], row["trouble"]["kind"]) == (None, "stopped")
         cluster.machine = make

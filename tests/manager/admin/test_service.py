@@ -104,7 +104,9 @@ async def test_bad_requests_say_what_is_wrong(autojump_clock: object, connect: C
     with trio.fail_after(60):
         async with running_cluster(groups=12) as cluster, connect(cluster, 1) as connection:
             for method in "group", "transfer":
-                with pytest.raises(GroupNotFoundError, match="99 is not on node 1: `trioraft gr"):
+                with pytest.raises(
+                    GroupNotFoundError, match="99 is not on node 1: run `trioraft gr"
+                ):
                     await connection.call(method, 99)
             for method, *arguments in (
                 ("group",),
@@ -123,7 +125,7 @@ async def test_bad_requests_say_what_is_wrong(autojump_clock: object, connect: C
             ):
                 with pytest.raises(ConfigError):
                     await connection.call(method, *arguments)
-            with pytest.raises(ConfigError, match="'status' is to be called by Connection.call"):
+            with pytest.raises(ConfigError, match="'status' must be called with Connection.call"):
                 async with connection.stream("status") as parts:
                     await parts.__anext__()
             assert (await connection.call("group", 1))["group"] == 1
@@ -148,9 +150,9 @@ OPERATOR = {"ops": Rights({"read", "operate"}), "shop": Rights({"read"}, groups=
     [
         ("new", "transfer", 7, "client 'new' has no right to operate on node 1, which 'transfer'"),
         ("new", "snapshot", 7, "right to operate"),
-        ("shop", "group", 8, "client 'shop' may only ask about these groups on node 1: 7"),
-        ("shop", "group", [7], "may only ask about these groups"),
-        ("shop", "status", None, "may only ask about these groups"),
+        ("shop", "group", 8, "client 'shop' may only access these groups on node 1: 7"),
+        ("shop", "group", [7], "may only access these groups"),
+        ("shop", "status", None, "may only access these groups"),
         ("shop", "transfer", 7, "right to operate"),
         ("gone", "status", None, "right to read"),
         ("gone", "group", 7, "right to read"),

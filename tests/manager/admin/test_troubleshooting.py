@@ -314,7 +314,7 @@ async def test_delete_a_leftover_group(
         await cluster.nodes[1].up.delete_group("counter")
         await eventually(lambda: 2 not in _directory(cluster.nodes[1]).nodes)
         await cluster.start(2)
-        await eventually(lambda: "the directory does not know them" in caplog.text)
+        await eventually(lambda: "are not in the group directory" in caplog.text)
         await run("delete-a-leftover-group", manager=cluster.nodes[2].up, group_id=placed.id)
         assert cluster.nodes[2].up.group_ids == [10**12]
 

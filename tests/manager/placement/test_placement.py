@@ -245,7 +245,7 @@ async def test_the_caller_waits_for_nodes_that_have_yet_to_start(autojump_clock:
 async def test_ids_of_placed_groups_are_for_the_cluster(autojump_clock: MockClock) -> None:
     async with placing(3) as cluster:
         manager = cluster.nodes[1].up
-        with pytest.raises(trioraft.ConfigError, match="choose another one, or call create_group"):
+        with pytest.raises(trioraft.ConfigError, match="choose another id, or call create_group"):
             await manager.add_group(10**12 + 7, Jobs(), members=[1, 2, 3])
         await manager.add_group(10**12 - 1, Jobs(), members=[1])
 
@@ -253,9 +253,9 @@ async def test_ids_of_placed_groups_are_for_the_cluster(autojump_clock: MockCloc
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (("", Jobs), "a text of 1 to 200 characters, not ''"),
-        (("a\nb", Jobs), "a text of 1 to 200 characters"),
-        (("a", Jobs, 0), "a whole number from 1 to 99, not 0"),
+        (("", Jobs), "a printable string of 1 to 200 characters, not ''"),
+        (("a\nb", Jobs), "a printable string of 1 to 200 characters"),
+        (("a", Jobs, 0), "an integer from 1 to 99, not 0"),
         (("a", 7), "7 is not in `objects`"),
     ],
 )
@@ -275,7 +275,7 @@ async def test_a_node_that_takes_no_part_says_so(autojump_clock: MockClock) -> N
         async with trio.open_nursery() as nursery:
             cluster = Cluster(nursery, nodes=1)
             await cluster.start()
-            with pytest.raises(trioraft.ConfigError, match="give open_manager `placement`"):
+            with pytest.raises(trioraft.ConfigError, match="pass `placement` to open_manager"):
                 await cluster.nodes[1].up.create_group("jobs", Jobs)
             nursery.cancel_scope.cancel()
 
@@ -423,7 +423,7 @@ async def test_a_node_is_emptied_before_it_is_taken_away(autojump_clock: MockClo
     async with placing(4) as cluster:
         for number in range(4):
             await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
-        with pytest.raises(trioraft.ConfigError, match=r"nodes \[9\] take no part in placement"):
+        with pytest.raises(trioraft.ConfigError, match=r"placement is not enabled on nodes \[9\]"):
             await cluster.nodes[1].up.rebalance(without=[9])
         await cluster.nodes[1].up.rebalance(without=[2])
         await check(cluster)

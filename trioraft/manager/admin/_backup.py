@@ -1,11 +1,10 @@
-"""Sends the state of a group to a program that makes a backup.
+"""Streams a group's state to a backup client.
 
-Any node that has the group can serve it. The state shows everything that was acknowledged before
-the call, on any node: the replica first waits until it has applied that much. Then it takes a
-snapshot, unless the newest one holds as much, and sends its file.
+Any replica can serve a backup. It first waits until it has applied everything acknowledged before
+the call, on any node. It then takes a snapshot, unless the latest one is current, and sends the
+file.
 
-A caller whose connection broke names the snapshot that it had begun to read, and goes on there if
-the node still has it.
+After a broken connection, the client can resume from an offset if the node still has that snapshot.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 PIECE_BYTES: Final = 256 << 10
 
 _TRIES: Final = 3
-"""A newer snapshot may take the place of one that is about to be read."""
+"""Attempts to open a snapshot, which a newer one may replace at any moment."""
 
 
 async def send_backup(
@@ -38,20 +37,21 @@ async def send_backup(
     snapshot: list[int] | None = None,
     offset: int = 0,
 ) -> None:
-    """Send the newest state of a group. The first piece says what follows: a dict of ``cluster``,
-    ``node``, ``time`` (in milliseconds since 1970), ``incarnation``, ``class`` (of the machine, if
-    the cluster has placed the group), ``snapshot`` (index and term of its last entry), ``size``
-    (bytes of the file) and ``offset`` (where the pieces begin).
+    """Send a header, followed by a snapshot of the group's latest state in chunks.
+
+    The header is a dict of ``cluster``, ``node``, ``time`` (Unix time in milliseconds),
+    ``incarnation``, ``class`` (for a named group), ``snapshot`` (index and term of its last entry),
+    ``size`` (of the file, in bytes) and ``offset`` (of the first chunk).
 
     Args:
-        stale: send what this replica has applied, however old that is. No other node is asked.
-        snapshot: index and term of the snapshot that the caller has begun to read.
-        offset: how many bytes of it the caller has.
+        stale: send whatever this replica has applied, without contacting the leader.
+        snapshot: the index and term of the snapshot to resume.
+        offset: the number of bytes of it that the client already has.
 
     Raises:
         GroupNotFoundError: the group is not on this node.
-        NotLeaderError: no leader can say how far the state has to be. Nothing was sent.
-        SnapshotError: the machine takes no snapshots.
+        NotLeaderError: no leader confirmed the read index. Nothing was sent.
+        SnapshotError: the state machine does not support snapshots.
         StorageError: the snapshot cannot be read.
     """
     check_flag("stale", stale)
@@ -59,7 +59,7 @@ async def send_backup(
     at = NOTHING if snapshot is None else _entry(snapshot)
     reader = None if at == NOTHING else await _open(group, at)
     if reader is None or type(offset) is not int or not 0 <= offset <= reader.size:
-        # After a start, a large machine needs longer than a read may wait.
+        # After a restart, replaying a large state can take longer than a read's timeout.
         await group.wait_applied(group.status().commit_index)
         if not stale:
             await group.read_barrier()
@@ -85,7 +85,7 @@ async def send_backup(
 
 def _entry(snapshot: list[int]) -> EntryId:
     if type(snapshot) is not list or [type(each) for each in snapshot] != [int, int]:
-        raise ConfigError("a snapshot is named by the index and the term of its last entry")
+        raise ConfigError("`snapshot` must be the index and the term of the snapshot's last entry")
     return EntryId(snapshot[1], snapshot[0])
 
 
@@ -95,7 +95,7 @@ async def _take(group: RaftGroup) -> tuple[EntryId, SnapshotReader]:
         reader = await _open(group, at)
         if reader is not None:
             return at, reader
-    text = "newer snapshots take the place of each one before it is read: try again"
+    text = "each snapshot was replaced by a newer one before it could be read: try again"
     raise StorageError("missing", f"group {group.id}", text)
 
 

@@ -1,8 +1,8 @@
-"""Decides when the groups of a node are checked for warnings, and pays for it from one budget.
+"""Schedules the background checks of all groups within one CPU budget.
 
-A group notifies the checker once when its state machine is used. About a second later the checker
-looks for warnings (`find_warnings`), queues the check of the state (`StateCheck`), and asks to be
-notified again. So a busy group costs one notification a second, and an idle one nothing.
+A group notifies the checker once when its state machine is used. About a second later, the checker
+collects warnings (`find_warnings`), queues a state check (`StateCheck`) and re-arms the
+notification. A busy group therefore costs one notification per second, and an idle one nothing.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ INTERVAL: Final = 1.0
 """Seconds from the use of a group to its check, if the budget allows."""
 
 _GROUPS_MAX: Final = 1000
-"""Groups whose warnings are looked at in one interval."""
+"""The maximum number of groups checked for warnings per interval."""
 
 _SAMPLES_MAX: Final = 512
-"""Sampled queries that wait for their check, in all groups together."""
+"""The maximum number of sampled queries awaiting a check, across all groups."""
 
 _SHARE: Final = 200
-"""The checks of one size class take one part in this many of the node's time."""
+"""Each size class may use 1/`_SHARE` of the node's time."""
 _BURST_SECONDS: Final = 0.25
 """CPU time that a size class may spend without a pause, after a quiet period."""
 
 _HANGING_SECONDS: Final = (2.0, 5.0, 600.0)
-"""By size class: after this time, the next check begins beside one that has not ended."""
+"""Per size class, the seconds after which the next check starts even if the last has not ended."""
 
 
 class _Queue:
@@ -56,12 +56,12 @@ class _Queue:
         self._paid_at = max(self._paid_at, trio.current_time()) + _SHARE * seconds
 
     async def get(self) -> Driver:
-        """Wait until a group waits and the budget allows its check."""
+        """Wait until a group is queued and the budget allows its check."""
         while not self._waiting:
             self._has_work = trio.Event()
             await self._has_work.wait()
         await trio.sleep_until(self._paid_at - _SHARE * _BURST_SECONDS)
-        # Taking from both ends starves no group, and a group in use need not wait for the
+        # Alternate between both ends: no group starves, and an active group need not wait behind
         # thousands that have just replayed their logs.
         self._takes_newest = not self._takes_newest
         return self._waiting.popitem(last=self._takes_newest)[0]
@@ -114,7 +114,7 @@ class StateChecker(Instrument):
         self._has_uses.set()
 
     def look(self) -> None:
-        """Look for warnings in the groups that were used, and queue the checks of their states."""
+        """Collect warnings from recently used groups, and queue their state checks."""
         for driver in list(islice(self._used, _GROUPS_MAX)):
             del self._used[driver]
             if (check := driver.state_check) is None or driver.leadership.has_stopped:
@@ -128,8 +128,8 @@ class StateChecker(Instrument):
         try:
             if any(find_warnings(driver)):
                 self._host.doubt(driver.key.group_id)
-        except Exception as error:  # noqa: BLE001  # a broken observer must not stop the node
-            self._host.announcer.log_failure("warnings", "a look for warnings failed", error)
+        except Exception as error:  # noqa: BLE001  # a monitoring bug must not stop the node
+            self._host.announcer.log_failure("warnings", "the check for warnings failed", error)
 
     async def run(self) -> None:
         """Run until cancelled."""
@@ -150,7 +150,7 @@ class StateChecker(Instrument):
             if check is None or check.is_running or driver.leadership.has_stopped:
                 continue
             check.is_running, done = True, trio.Event()
-            # As a task of the group, the check ends before the group has stopped.
+            # Run the check as a task of the group, so that the group's shutdown waits for it.
             driver.start_soon(self._check, driver, check, done)
             with trio.move_on_after(timeout):
                 await done.wait()

@@ -20,15 +20,15 @@ from ...group import Driver, Host, Trouble
 from ...wire import RequestKind
 
 _DELAYS: Final = {Trouble.NO_LEADER: 3.0, Trouble.NOT_COMMITTED: 0.0, Trouble.MEMBER_BEHIND: 0.0}
-"""Seconds that each kind of trouble must last before the members are asked."""
+"""Seconds that each kind of problem must persist before the members are asked."""
 
 _INTERVAL: Final = 2.0
 _GROUPS_MAX: Final = 32
-"""At most this many groups ask in one interval, each of them once."""
+"""The maximum number of groups that ask per interval. Each asks once."""
 
 
 class Inquiries:
-    """Keeps `Driver.stopped_members` up to date for the groups that are in trouble."""
+    """Keeps `Driver.stopped_members` up to date for groups that have a problem."""
 
     def __init__(self, running: Mapping[GroupId, Driver], host: Host) -> None:
         self._running, self._host = running, host
@@ -36,7 +36,7 @@ class Inquiries:
         self._renew_at = 0.0
 
     def follow(self, group_id: GroupId, trouble: Trouble | None, seconds: float) -> None:
-        """Note that a group has had this trouble for so long, and ask its members if that helps."""
+        """Note that a group has had `trouble` for `seconds`, and ask its members if useful."""
         if (group := self._running.get(group_id)) is None:
             return
         if trouble not in _DELAYS:

@@ -1,8 +1,8 @@
-"""Finds out whether this process is close to a limit on its memory, from the files of Linux.
+"""Detects that this process is near a memory limit, using Linux's procfs and cgroup files.
 
-The limits are ``RLIMIT_AS``, ``RLIMIT_DATA``, those of the process's cgroup and its ancestors
-(versions 1 and 2), and the physical memory. The files are in memory, so reading them does not
-block. A file that is missing or not understood means that there is no such limit.
+The limits are ``RLIMIT_AS``, ``RLIMIT_DATA``, those of the process's cgroup and its ancestors (v1
+and v2), and physical memory. These are virtual files, so reading them does not block. A missing or
+unparsable file counts as no limit.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import Final, NamedTuple
 PROC = Path("/proc")
 
 WARNING_PERCENT: Final = 80
-"""Of the memory that the process has and could still get."""
+"""Warn when the process uses this share of the memory available to it."""
 _SHARED_PERCENT: Final = 95
-"""Of a limit that other processes count against as well, no matter who uses the memory."""
+"""Warn when this share of a shared limit is in use, by any process."""
 
 _NO_LIMIT: Final = 1 << 60
-"""Version 1 of cgroups writes a number above this instead of ``max``."""
+"""cgroup v1 reports a number above this instead of ``max``."""
 
 
 class Limit(NamedTuple):
@@ -31,9 +31,9 @@ class Limit(NamedTuple):
     name: str
     size: int
     used: int
-    """What counts against the limit and cannot be reclaimed, of all processes."""
+    """Unreclaimable memory that counts against the limit, from all processes."""
     own: int
-    """The part of that which belongs to this process."""
+    """This process's share of `used`."""
 
     @property
     def left(self) -> int:
@@ -55,7 +55,7 @@ def find_shortage() -> str | None:
     limit = min(near, key=lambda limit: limit.left)
     return (
         f"{limit.used >> 20:,} of {limit.size >> 20:,} MiB are in use ({limit.name}), and the"
-        " process ends when memory runs out: store less, set quotas, or give it more memory"
+        " process will die if memory runs out: store less, set quotas, or give it more memory"
     )
 
 
@@ -79,14 +79,12 @@ def read_limits() -> list[Limit]:
         # The page cache counts against the limit, but the kernel reclaims it before it kills.
         stat, prefix = _read_table(directory / "memory.stat"), "" if is_v2 else "total_"
         used -= sum(stat.get(f"{prefix}{name}_file", 0) for name in ("active", "inactive"))
-        limits.append(Limit("the limit of the cgroup", size, max(0, used), resident))
+        limits.append(Limit("cgroup limit", size, max(0, used), resident))
     return limits
 
 
 def _cgroup_directories() -> Iterator[tuple[Path, bool]]:
-    """Yield the directories of the process's memory cgroup and of its visible ancestors, each with
-    whether it is of version 2.
-    """
+    """Yield ``(directory, is_v2)`` for the process's memory cgroup and its visible ancestors."""
     paths = dict[bool, PurePosixPath]()
     for controllers, path in re.findall(r"(?m)^\d+:([^:\n]*):(.*)$", _read(PROC / "self/cgroup")):
         if not controllers or "memory" in controllers.split(","):
@@ -97,7 +95,7 @@ def _cgroup_directories() -> Iterator[tuple[Path, bool]]:
     for root, mount_point, kind, options in mounts:
         is_v2 = kind == "cgroup2"
         if is_v2 in paths and (is_v2 or "memory" in options.split(",")):
-            # In a container, the mount may begin at the container's cgroup, or show only that.
+            # In a container, the mount may be rooted at the container's own cgroup.
             own = paths[is_v2]
             below = own.relative_to(root) if own.is_relative_to(root) else PurePosixPath()
             for part in (below, *below.parents):

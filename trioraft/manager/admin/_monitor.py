@@ -1,20 +1,17 @@
-"""What a node remembers for its reports (`_report`), and nothing else of the node needs.
+"""The health monitor collects the data for status reports (`_report`).
 
-- **Groups in trouble.** No report may look at all groups, as there may be thousands. So a group is
-  looked at only while it is *in doubt*: it has just started, it has no leader, its replicas differ,
-  or its callers wait and nothing moves. Events and groups say so (`HealthMonitor.doubt`). A group
-  that is
-  in doubt is looked at again and again, until it is well. All of them have had their turn within
-  `REPORT_AGE_MAX`, and so much may an answer be out of date. A group that only has a warning may
-  stay like that for months, so it is checked again only while reports are being made.
-- **Who leads**, counted from the changes of roles.
-- **The latest events** (`Chronicle`), numbered. Each reader has a place in them, and no queue of
-  its own. So a slow reader costs nothing, and sees by the numbers what it has missed.
-- **The stages of a write** (`WriteLatency`). At times, one proposal of one busy group is followed
-  with the eyes only: how long until it is durable here, committed, and applied. Nothing is added to
-  the way of a proposal.
+- **Groups with problems.** A node can have thousands of groups, so reports must not scan them all.
+  Only *suspect* groups are polled: those that just started, have no leader, have diverged, or have
+  stalled callers. Events and groups flag them with `HealthMonitor.doubt`, and they stay suspect
+  until they are healthy. A report is at most `REPORT_AGE_MAX` out of date. A warning can persist
+  for months, so a group with only warnings is polled only while reports are being requested.
+- **Leader counts**, maintained from role changes.
+- **Recent events** (`Chronicle`), numbered. Readers keep a cursor instead of a queue, so a slow
+  reader costs nothing and sees a gap in the numbers.
+- **Write latency** (`WriteLatency`). The monitor periodically samples one proposal and polls until
+  it is durable, committed and applied, so writes do no extra work.
 
-Its tasks sleep while no group is in doubt and no report was asked for lately.
+Its tasks sleep while no group is suspect and no report has been requested recently.
 """
 
 from __future__ import annotations
@@ -47,31 +44,31 @@ from ...observe import (
 from .._hosting import Hosting
 
 REPORT_AGE_MAX: Final = 3.0
-"""Seconds after which a report knows of a group that is in trouble, or is well again."""
+"""Seconds within which reports reflect that a group has a problem or has recovered."""
 
 _INTERVAL: Final = 0.1
-"""Seconds between two looks at groups that are in doubt."""
+"""Seconds between polls of the suspect groups."""
 _POLLS_PER_SWEEP: Final = 12
-"""After so many looks, each group that is in doubt has been looked at. NB: a group may change just
-after its turn, so two such rounds have to fit into `REPORT_AGE_MAX`.
+"""The number of polls that cover all suspect groups once. NB: a group can change just after it was
+polled, so two such sweeps must fit in `REPORT_AGE_MAX`.
 """
 _BATCH_MIN: Final = 256
-"""So many groups are looked at each time, even if fewer would do."""
+"""The minimum batch size of a poll."""
 _BUSY: Final = 4
-"""So many busy groups are looked at as well, although nothing speaks against them."""
+"""The number of busy groups that are sampled even though they are not suspect."""
 
 _WATCHED_SECONDS: Final = 15.0
-"""Seconds after a report in which the next one is expected."""
+"""Seconds for which sampling continues after a report."""
 
 
 @attrs.frozen
 class Happening:
-    """An event as readers of reports get it."""
+    """An event in the form that ``/events`` serves."""
 
     number: int
-    """Counts the events of this start of the node, from 1."""
+    """The event's sequence number, starting at 1 each time the node starts."""
     time: float
-    """Seconds since 1970."""
+    """The Unix time of the event."""
     level: str
     """``info``, ``warning`` or ``error``."""
     kind: str
@@ -92,19 +89,17 @@ class _Burst:
 
 
 class Chronicle:
-    """The latest events of a node. Many events of one class at once are shown as a few, and a
-    number.
-    """
+    """A node's recent events. A burst of one class is cut to its first events and a count."""
 
     KEPT: Final = 512
     BURST_MAX: Final = 10
-    """So many events of one class are kept within a second."""
+    """The maximum number of events kept per class and second."""
 
     def __init__(self) -> None:
         self.last = 0
         """The number of the latest event."""
         self.version = 0
-        """Counts the events, and the other changes that readers of reports should see at once."""
+        """Incremented by each event, and by other changes that readers should see promptly."""
         self._kept: deque[Happening] = deque(maxlen=self.KEPT)
         self._bursts: dict[type[Event], _Burst] = {}
         self._news = trio.Event()
@@ -123,11 +118,11 @@ class Chronicle:
 
     @property
     def has_rest(self) -> bool:
-        """Whether events were left out that `flush` has yet to tell of."""
+        """Whether there are suppressed events that `flush` has not summarized yet."""
         return any(burst.suppressed for burst in self._bursts.values())
 
     def flush(self) -> None:
-        """Tell how many events were left out in the bursts that are over."""
+        """Summarize the suppressed events of bursts that have ended."""
         for kind, burst in list(self._bursts.items()):
             if trio.current_time() >= burst.since + 1:
                 del self._bursts[kind]
@@ -150,17 +145,17 @@ class Chronicle:
         self.changed()
 
     def changed(self) -> None:
-        """Wake the readers: a report would say something new."""
+        """Wake the readers, because the report has changed."""
         self.version += 1
         self._news.set()
 
     def after(self, number: int) -> list[Happening]:
-        """Return the events behind `number` that are still kept, oldest first."""
+        """Return the retained events after `number`, oldest first."""
         unseen = min(self.last - number, len(self._kept))
         return list(islice(self._kept, len(self._kept) - unseen, None)) if unseen > 0 else []
 
     async def wait(self, version: int) -> None:
-        """Wait until `version` is another one."""
+        """Wait until the version differs from `version`."""
         if self.version != version:
             await trio.lowlevel.checkpoint()
             return
@@ -171,18 +166,18 @@ class Chronicle:
 
 @attrs.frozen
 class Stage:
-    """Seconds that a part of the way of a write took."""
+    """The latency of one stage of a write, in seconds."""
 
     median: float
     longest: float
 
 
 class WriteLatency:
-    """How long the writes of this leader took lately, by samples."""
+    """Recent samples of write latency for groups that this node leads."""
 
     KEPT: Final = 60
     _SAMPLE_TIMEOUT: Final = 1.0
-    """Seconds. A write that takes longer is no sample: it is trouble."""
+    """Seconds. A slower write is reported as a problem instead of being sampled."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, float, float]] = deque(maxlen=self.KEPT)
@@ -191,8 +186,10 @@ class WriteLatency:
         return len(self._samples)
 
     def summary(self) -> dict[str, Stage]:
-        """Return the stages by name: ``disk`` and ``majority`` count from when the caller began to
-        wait, and run at the same time; ``machine`` follows them.
+        """Return the latency of each stage.
+
+        ``disk`` and ``majority`` run concurrently from the start of the call. ``machine`` follows
+        them.
         """
         return {
             name: Stage(statistics.median(times), max(times))
@@ -204,15 +201,15 @@ class WriteLatency:
     async def follow(
         self, proposal: tuple[Index, float], progress: Callable[[], tuple[Index, Index, Index]]
     ) -> None:
-        """Watch one proposal of a group until it is applied.
+        """Poll one proposal until it is applied, and record a sample.
 
         Args:
-            proposal: its index, and when its caller began to wait.
-            progress: returns the last index that is durable, committed and applied.
+            proposal: its index, and the time at which the call started.
+            progress: returns the group's durable, committed and applied indexes.
         """
         index, begun = proposal
         if not math.isfinite(begun) or max(progress()) >= index:
-            return  # when it came so far is not known
+            return  # too late to time the stages
         passed: list[float | None] = [None, None, None]
         while None in passed:
             elapsed = trio.current_time() - begun
@@ -221,7 +218,7 @@ class WriteLatency:
                     passed[place] = elapsed
             if elapsed > self._SAMPLE_TIMEOUT:
                 return
-            # NB: each look costs a step of this task. So the pauses grow with what is measured.
+            # NB: each poll costs a task switch, so back off in proportion to the elapsed time.
             await trio.sleep(max(0.001, elapsed / 8))
         disk, majority, machine = (seconds or 0.0 for seconds in passed)
         self._samples.append((disk, majority, max(0.0, machine - max(disk, majority))))
@@ -229,46 +226,44 @@ class WriteLatency:
 
 @attrs.frozen
 class GroupProblem:
-    """A group that is in trouble."""
+    """A group's current problem."""
 
     trouble: Trouble
     since: float
-    """When that was noticed, on Trio's clock."""
+    """When it was first noticed, on Trio's clock."""
 
 
 class HealthMonitor(Instrument):
-    """Finds the groups of a node that are in trouble, and collects what reports need."""
+    """Finds the groups that have problems, and collects the data for status reports."""
 
     def __init__(self, hosting: Hosting, busy: Collection[GroupId], announcer: Announcer) -> None:
-        """
-        Args:
-            busy: groups that this node leads and that have committed something just now.
-        """
+        """`busy` is a live view of the groups that this node leads and that just committed."""
         self._hosting, self._busy, self._announcer = hosting, busy, announcer
         announcer.add(self)
         self.chronicle: Final = Chronicle()
         self.stages: Final = WriteLatency()
         self.troubled: Final[dict[GroupId, GroupProblem]] = {}
         self.leading: Final[Counter[NodeId]] = Counter()
-        """How many of the groups that run here each node leads, as far as this node knows."""
+        """The number of local running groups that each node is known to lead."""
         self.behind: dict[NodeId, int] = {}
-        """How many committed entries the members of busy groups lack at the most, by node."""
+        """Each node's largest lag in committed entries, over the sampled busy groups."""
         self._leaders: dict[GroupId, NodeId] = {}
         self._suspects = set(hosting.corrupt())
-        self._warned = set[GroupId]()  # troubled, but not in doubt until the next report
+        self._warned = set[GroupId]()  # have warnings; not polled until the next report
         self._sweep: list[GroupId] = []
         self._batch_size = 0
         self._watched_until = -math.inf
         self._called, self._is_asked = trio.Event(), trio.Event()
 
     def doubt(self, group_id: GroupId) -> None:
-        """Look at a group until it is well."""
+        """Mark a group as suspect, so that it is polled until it is healthy."""
         self._suspects.add(group_id)
         self._called.set()
 
     def watch(self) -> None:
-        """Note that a report is being made, and that others may follow. Some groups are looked at
-        first: a node that has just started must not say that all is well.
+        """Note that a report is being built, and start sampling for later ones.
+
+        Polls a batch immediately, so that a node that just started is not reported as healthy.
         """
         self._watched_until = trio.current_time() + _WATCHED_SECONDS
         self._is_asked.set()
@@ -279,14 +274,14 @@ class HealthMonitor(Instrument):
         if self._suspects:
             self._poll_batch()
 
-    # --- what happens -----------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------
 
     def on_event(self, event: Event) -> None:
         if isinstance(event, RoleChanged):
             self._set_leader(event.group_id, event.leader)
             if event.leader is None:
                 self.doubt(event.group_id)
-                return  # the next leader is worth telling
+                return  # record only the next leader
         elif not isinstance(event, SnapshotSaved | ReplicaHealed):
             group_id: GroupId | None = getattr(event, "group_id", None)
             if group_id is not None:
@@ -308,10 +303,10 @@ class HealthMonitor(Instrument):
             self._leaders[group_id] = leader
             self.leading[leader] += 1
 
-    # --- its tasks --------------------------------------------------------------------------------
+    # --- tasks ------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Look at the groups in doubt until cancelled."""
+        """Poll the suspect groups until cancelled."""
         while True:
             self._called = trio.Event()
             if not (self._suspects or self.chronicle.has_rest):
@@ -322,8 +317,8 @@ class HealthMonitor(Instrument):
                 self._poll_batch()
 
     async def sample_busy_groups(self) -> None:
-        """While reports are made, follow a write of a busy group each second, and see whether all
-        members of some busy groups keep up. Runs until cancelled.
+        """While reports are being requested, sample write latency and follower lag once a second.
+        Runs until cancelled.
         """
         busy: list[GroupId] = []
         for count in itertools.count():
@@ -332,7 +327,7 @@ class HealthMonitor(Instrument):
                 await self._is_asked.wait()
             await trio.sleep(1)
             first = count % (len(self._busy) or 1)
-            # If none is busy just now, those that were are looked at again.
+            # If no group is busy right now, reuse the previous sample.
             busy = list(islice(self._busy, first, first + _BUSY)) or busy
             with self._logging_errors():
                 running = self._hosting.running
@@ -349,8 +344,10 @@ class HealthMonitor(Instrument):
     def _logging_errors(self) -> Iterator[None]:
         try:
             yield
-        except Exception as error:  # noqa: BLE001  # a broken observer must not stop the node
-            self._announcer.log_failure("lookout", "a look at the groups failed", error)
+        except Exception as error:  # noqa: BLE001  # a monitoring bug must not stop the node
+            self._announcer.log_failure(
+                "health monitor", "the health monitor failed to check the groups", error
+            )
 
     def _poll_batch(self) -> None:
         if not self._sweep:

@@ -1,13 +1,13 @@
-"""What a node reports of itself and its groups: plain values, for JSON.
+"""Builds a node's JSON status reports and evaluates its health checks.
 
-`node_report` is the document of ``/status`` and of ``trioraft status``. It begins with words: what
-is wrong, the worst first, each with the next step. The numbers follow. `group_rows` lists groups,
-and `group_report` describes one. `why_not_live` and `why_not_ready` answer health checks.
+`node_report` is the document behind ``/status`` and ``trioraft status``: problems first, most
+severe first and each with a next step, then statistics. `group_rows` lists groups, and
+`group_report` describes one. `why_not_live` and `why_not_ready` implement the health checks.
 
-Fields may be added. `REPORT_VERSION` changes when others do. `docs/monitoring.md` has them all.
+`docs/monitoring.md` documents the fields. Adding one is compatible; any other change needs a new
+`REPORT_VERSION`. Times are in seconds and sizes in bytes, and infinite or unknown values are null.
 
-A report looks at no group that is well, except for those that are listed (`_monitor`). Times are in
-seconds, sizes in bytes. What is endless or not known is null.
+A report does not visit healthy groups unless it lists them (see `_monitor`).
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ if TYPE_CHECKING:
 REPORT_VERSION: Final = 1
 
 ROWS_MAX: Final = 100
-"""The longest list of groups in one answer: making it holds up the event loop."""
+"""The maximum page size of a group list. Building a page blocks the event loop."""
 
 Report: TypeAlias = dict[str, Any]
 
 _SHOWN: Final = 20
-"""So many troubled groups are in the report of a node."""
+"""The maximum number of groups with problems in a node's report."""
 
 _FAILURE_AFTER: Final = 3.0
-"""Seconds for which groups without an answer are a warning, and no failure yet."""
+"""Seconds for which an unavailable group counts as a warning before it becomes a failure."""
 
 
 def node_report(manager: MultiRaftManager) -> Report:
-    """Describe a node: is all well, what is wrong, and how it does."""
+    """Return a node's health, problems and statistics."""
     parts = parts_of(manager)
     monitor, hosting, storage = parts.monitor, parts.hosting, parts.storage
     hosting.checker.look()
@@ -109,27 +109,27 @@ def node_report(manager: MultiRaftManager) -> Report:
 def group_rows(
     manager: MultiRaftManager, *, troubled: bool = False, after: GroupId = -1, count: int = ROWS_MAX
 ) -> list[Report]:
-    """List groups of this node in the order of their ids.
+    """List this node's groups in order of id.
 
     Args:
-        troubled: only those that are in trouble, as of some seconds ago (`REPORT_AGE_MAX`).
-        after: only groups with a higher id: the last one of the page before.
+        troubled: list only groups with a problem, as of up to three seconds ago.
+        after: list only higher ids. Pass the last id of the previous page.
     """
     parts = parts_of(manager)
     known, recovered = parts.monitor.troubled, parts.storage.recovered
     following = sorted(
         group_id for group_id in (known if troubled else recovered) if group_id > after
     )
-    # NB: looking up what was recovered costs more than an id. So only those that are shown are.
+    # NB: looking up a recovered group is relatively costly, so do it lazily, for this page only.
     found = (each for each in following if troubled or recovered[each].tombstone is None)
     return [_row(parts, group_id, manager.name_of(group_id)) for group_id in islice(found, count)]
 
 
 def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
-    """Describe the replica that this node has of a group.
+    """Describe this node's replica of a group.
 
     Raises:
-        GroupNotFoundError: it has none.
+        GroupNotFoundError: the group is not on this node.
     """
     parts = parts_of(manager)
     found = parts.storage.recovered.get(group_id)
@@ -218,39 +218,39 @@ def _trouble(parts: NodeParts, group_id: GroupId, group: Driver | None) -> Repor
 
 
 def chronicle_of(manager: MultiRaftManager) -> Chronicle:
-    """Return the latest events of a node."""
+    """Return a node's recent events."""
     return parts_of(manager).monitor.chronicle
 
 
 def why_not_live(manager: MultiRaftManager) -> str | None:
-    """Say why nothing but a new start of the process can help this node; None: it goes on."""
+    """Return why the process must be restarted, or None if it need not be."""
     return "the log has failed" if _disk_state(parts_of(manager)) == "failed" else None
 
 
 def why_not_ready(manager: MultiRaftManager) -> str | None:
-    """Say why requests should go to other nodes for now; None: this node takes part."""
+    """Return why requests should go to other nodes for now, or None if this node is ready."""
     parts = parts_of(manager)
     if parts.hosting.is_stopping:
         return "the node is stopping"
     if (disk := _disk_state(parts)) != "works":
-        return f"the disk: {disk}"
+        return f"disk state: {disk}"
     if _is_isolated(parts, parts.peer_status()):
-        return "no other node is heard"
+        return "no peer is reachable"
     return parts.hosting.startup.why_not_ready()
 
 
 def _is_isolated(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> bool:
-    """Whether this node hears none of its peers, and has groups that need them."""
+    """Return whether no peer is live although local groups have other members."""
     return not any(peer.live for peer in peers.values()) and any(
         map(parts.hosting.has_group_with, peers)
     )
 
 
-# --- words ----------------------------------------------------------------------------------------
+# --- problems -------------------------------------------------------------------------------------
 
 
 def _sentence(text: str) -> str:
-    """Return the text of an error as a sentence of its own."""
+    """Capitalize and punctuate a message."""
     return text[:1].upper() + text[1:] + ("" if text.endswith((".", "?")) else ".")
 
 
@@ -266,23 +266,23 @@ def _problem(kind: str, title: str, text: str, *, is_failure: bool = False) -> R
 def _healthy_headline(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Report:
     groups, nodes = len(parts.hosting.running), len(peers) + 1
     text = (
-        f"{_count(groups, 'group')} {'answers' if groups == 1 else 'answer'}, and"
+        f"{_count(groups, 'group')} {'is' if groups == 1 else 'are'} available, and"
         f" {_count(nodes, 'node')} {'is' if nodes == 1 else 'are'} up"
     )
     return {"title": "All is well", "text": _sentence(text)}
 
 
 def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Report]:
-    """Say what is wrong, the worst first."""
+    """Yield the node's problems, most severe first."""
     me, disk = parts.node_id, _disk_state(parts)
     if disk != "works":
         yield _problem(f"disk-{disk}", *_describe_disk(me, disk), is_failure=True)
     is_alone = len(peers) > 1 and _is_isolated(parts, peers)
     if is_alone:
-        title = f"Node {me} hears no other node"
+        title = f"Node {me} cannot reach any peer"
         text = (
-            "look at its network, or start the others. If their disks are lost for good,"
-            " docs/backup.md has the way back"
+            "check its network, or start the other nodes. If their disks are permanently lost, see"
+            " forced recovery in docs/backup.md"
         )
         yield _problem("alone", title, text, is_failure=True)
     yield from _group_problems(parts, "groups-stuck")
@@ -316,16 +316,16 @@ _WARNING_KINDS: Final = {
     Trouble.QUOTA: "quota",
     Trouble.WARNING: "group-warning",
 }
-"""The kind of problem under which the groups with each warning are summed up."""
+"""The problem kind under which each group warning is reported."""
 
 _GROUP_TITLES: Final = {
-    "groups-stuck": ("cannot answer", "cannot answer"),
-    "groups-impaired": ("answers, but not all is well there", "answer, but not all is well there"),
+    "groups-stuck": ("is unavailable", "are unavailable"),
+    "groups-impaired": ("is degraded", "are degraded"),
     "state": ("has a problem with its state", "have a problem with their state"),
     "quota": ("is running out of quota", "are running out of quota"),
     "group-warning": ("needs attention", "need attention"),
 }
-"""The end of each kind's title, for one group and for several."""
+"""The predicate of each kind's title, in singular and plural."""
 
 
 def _kind_of(trouble: Trouble) -> str:
@@ -333,14 +333,14 @@ def _kind_of(trouble: Trouble) -> str:
 
 
 def _group_problems(parts: NodeParts, kind: str) -> Iterator[Report]:
-    """Sum up the groups with one kind of problem. The one that has had it for longest says why."""
+    """Summarize all groups with one kind of problem, quoting the longest-affected group."""
     troubles = [trouble for trouble in Trouble if _kind_of(trouble) == kind]
     found = {
         group_id: found.since
         for group_id, found in parts.monitor.troubled.items()
         if found.trouble in troubles
     }
-    # Some may be well by now, which the next look at them will notice.
+    # Skip groups that have recovered since the monitor last polled them.
     for group_id in heapq.nsmallest(
         _SHOWN, found, key=lambda group_id: (found[group_id], group_id)
     ):
@@ -353,31 +353,33 @@ def _group_problems(parts: NodeParts, kind: str) -> Iterator[Report]:
     who = f"Group {group_id}" if count == 1 else _count(count, "group")
     if count > 1:
         text = f"group {group_id}: {text}"
-    # An ordinary change of leaders is over before that.
+    # A normal leader election finishes within this time.
     is_failure = not trouble["answers"] and trio.current_time() - found[group_id] >= _FAILURE_AFTER
     yield _problem(kind, f"{who} {_GROUP_TITLES[kind][count > 1]}", text, is_failure=is_failure)
 
 
 def _describe_unreachable(parts: NodeParts, node_id: NodeId, peer: PeerStatus) -> tuple[str, str]:
     timeout = parts.node.timing.election_timeout / 1000
-    if peer.silence < timeout / 2:  # its pulses come, and it is not live all the same
+    if peer.silence < timeout / 2:  # its heartbeats arrive, yet it is not live
         if math.isinf(peer.sync_age):
             return _describe_disk(node_id, "failed")
         if peer.sync_age >= timeout:
             return _describe_disk(node_id, "slow")
-        title = f"Node {node_id} does not hear this node"
-        return title, "its own messages arrive here: look at the network between the two"
-    title = f"Node {node_id} is silent"
+        title = f"Node {node_id} is not receiving this node's heartbeats"
+        return title, "its messages do arrive here: check the network between the two nodes"
+    title = f"Node {node_id} is unreachable"
     if not parts.hosting.has_group_with(node_id):
-        text = "no group of this node needs it. If it is gone for good: trioraft forget-node"
+        text = (
+            "no group on this node needs it. If it is permanently gone, run: trioraft forget-node"
+        )
         return title, f"{text} {node_id}"
     if (refusal := parts.node.why_refused([node_id])) is not None:
         return title, refusal
     if math.isinf(peer.silence):
-        heard = "it was not heard since this node started"
+        heard = "it has not been seen since this node started"
     else:
-        heard = f"it was last heard {peer.silence:.0f} s ago"
-    return title, f"{heard}: start it, or look at the network"
+        heard = f"it was last seen {peer.silence:.0f} s ago"
+    return title, f"{heard}: start it, or check the network"
 
 
 def _disk_state(parts: NodeParts) -> str:
@@ -394,20 +396,20 @@ def _describe_disk(node_id: NodeId, state: str) -> tuple[str, str]:
     return {
         "failed": (
             f"The log of node {node_id} has failed",
-            "its groups have stopped: look at the disk, and start the node again",
+            "its groups have stopped: check the disk, and restart the node",
         ),
         "full": (
             f"The disk of node {node_id} is full",
-            "free some space: the node takes no part until then, and nothing is lost",
+            "free some space: the node is suspended until then, and nothing is lost",
         ),
         "slow": (
-            f"The disk of node {node_id} does not finish a write",
-            "look at the disk: other nodes lead until it works again",
+            f"The disk of node {node_id} is stalled",
+            "a write has not completed: check the disk. Other nodes lead until it recovers",
         ),
     }[state]
 
 
-# --- parts of the report --------------------------------------------------------------------------
+# --- sections of the report -----------------------------------------------------------------------
 
 
 def _nodes(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> list[Report]:
@@ -452,7 +454,7 @@ def _dotted(version: int) -> str | None:
 
 
 def _software_differences(parts: NodeParts) -> Iterator[Report]:
-    """Warn of interpreters and SQLite libraries that may apply one command in different ways."""
+    """Warn about differing Python or SQLite versions, which can make replicas diverge."""
     rows = {each: _software(parts, each) for each in (parts.node_id, *parts.peers)}
     for key, name in (("sqlite", "SQLite"), ("python", "Python")):
         nodes = defaultdict[str, list[NodeId]](list)

@@ -1,13 +1,13 @@
-"""What programs that are no nodes may ask of this node, and who may ask for what.
+"""The methods that clients can call on a node, and their access control.
 
-`METHODS` is the table of all methods, each with the right that it needs. To add one, write a
-function and its row. A method gets the manager and the arguments of the caller, which are plain
-values and not checked yet. What it returns must be a plain value, too. Its errors go to the caller.
+`METHODS` lists each method with the right that it requires. To add one, write a function and add a
+row. The function receives the manager and the client's arguments, which are decoded but not
+validated. It must return a serializable value, and its errors are sent to the client.
 
-A caller's certificate names the caller, and `open_manager` may give that name other rights than to
-read. Where there are no certificates, each caller who can reach the port has all rights.
+Rights are assigned by the name in the client's certificate (`clients` of `open_manager`), and
+default to ``read``. Without TLS, every client has all rights.
 
-The parts, in this order: the methods and their table, and `NodeService`, which applies it.
+In file order: the methods, their table, and `NodeService`, which dispatches requests.
 """
 
 from __future__ import annotations
@@ -49,14 +49,14 @@ if TYPE_CHECKING:
 
 
 NAMES_MAX: Final = 1000
-"""The longest list of names in one answer."""
+"""The maximum page size of a list of named groups."""
 
 _QUOTA_SECONDS: Final = 600.0
-"""How long a call about a quota may take. The first one measures the whole state."""
+"""The timeout of a quota call. The first one measures the whole state."""
 
 _BEHIND_MAX: Final = 0.25
-"""Seconds for which a read waits for a replica that is behind. It may be cut off for long, and
-another one may be further.
+"""Seconds that a read waits for a lagging replica. The wait is short, because the replica may be
+partitioned and another one may be further ahead.
 """
 
 
@@ -64,7 +64,9 @@ def _groups(
     manager: MultiRaftManager, troubled: bool = False, after: GroupId = -1, count: int = ROWS_MAX
 ) -> list[dict[str, Any]]:
     if type(after) is not int or type(count) is not int or not 1 <= count <= ROWS_MAX:
-        raise ConfigError(f"a list of groups has 1 to {ROWS_MAX} rows, and begins after a group id")
+        raise ConfigError(
+            f"a page of groups has 1 to {ROWS_MAX} rows, and `after` must be a group id"
+        )
     check_flag("troubled", troubled)
     return group_rows(manager, troubled=bool(troubled), after=after, count=count)
 
@@ -82,19 +84,21 @@ async def _change_members(
     learners: list[NodeId] | None,
     addresses: dict[NodeId, str] | None = None,
 ) -> dict[str, Any]:
-    """Return the members that the group has then, and the index of that configuration.
+    """Change a group's membership. Return the new members and the configuration's index.
 
     Args:
-        voters: None: those that there are.
-        learners: None: those that there are, except for new voters.
+        voters: None keeps the current voters.
+        learners: None keeps the current learners, except those promoted to voters.
     """
     for value, kind in ((voters, list), (learners, list), (addresses, dict)):
         if not isinstance(value, kind | None):
-            raise ConfigError("members are lists of node ids, and addresses a map from such ids")
+            raise ConfigError(
+                "voters and learners must be lists of node ids, and addresses a map from node ids"
+            )
     group = manager.get_group(group_id)
     status, expect = group.status(), None
     if voters is None or learners is None:
-        expect = status.configuration_index  # what stays must still be there
+        expect = status.configuration_index  # fail if the members that we keep have changed
         voters = sorted(status.voters) if voters is None else voters
         learners = sorted(status.learners - {*voters}) if learners is None else learners
     index = await group.change_membership(
@@ -104,7 +108,7 @@ async def _change_members(
 
 
 async def _snapshot(manager: MultiRaftManager, group_id: GroupId) -> list[int]:
-    """Return the last entry in the snapshot: its index and term."""
+    """Take a snapshot, and return the index and term of its last entry."""
     at = await manager.get_group(group_id).snapshot()
     return [at.index, at.term]
 
@@ -132,17 +136,15 @@ async def _find_group(manager: MultiRaftManager, name: str) -> dict[str, Any]:
 async def _list_groups(
     manager: MultiRaftManager, after: str = "", count: int = NAMES_MAX
 ) -> list[dict[str, Any]]:
-    """Return placed groups in the order of their names: those behind the name `after`."""
+    """Return a page of named groups, sorted by name and starting after `after`."""
     if type(after) is not str or type(count) is not int or not 1 <= count <= NAMES_MAX:
-        raise ConfigError(f"a list of names has 1 to {NAMES_MAX} rows, and begins after a name")
+        raise ConfigError(f"a page of names has 1 to {NAMES_MAX} rows, and `after` must be a name")
     groups = (group for group in await manager.list_groups() if group.name > after)
     return [_describe(group) for group in islice(groups, count)]
 
 
 def _describe(group: PlacedGroup) -> dict[str, Any]:
-    """Return what clients see of a placed group: ``id``, ``name``, ``class_name``, ``replicas`` and
-    ``nodes``.
-    """
+    """Encode a named group as ``id``, ``name``, ``class_name``, ``replicas`` and ``nodes``."""
     return attrs.asdict(group) | {"nodes": list(group.nodes)}
 
 
@@ -164,7 +166,7 @@ async def _rebalance(manager: MultiRaftManager, without: list[NodeId]) -> list[d
 
 def _nodes(nodes: Any) -> list[NodeId]:
     if not isinstance(nodes, list):
-        raise ConfigError(f"nodes are a list of node ids, not {repr_of(nodes)}")
+        raise ConfigError(f"nodes must be a list of node ids, not {repr_of(nodes)}")
     for node_id in nodes:
         _check_node_id(node_id)
     return nodes
@@ -172,7 +174,7 @@ def _nodes(nodes: Any) -> list[NodeId]:
 
 def _check_node_id(node_id: Any) -> None:
     if type(node_id) is not int:
-        raise ConfigError(f"a node id is a number, not {repr_of(node_id)}")
+        raise ConfigError(f"a node id must be an integer, not {repr_of(node_id)}")
 
 
 # --- replicated objects ---------------------------------------------------------------------------
@@ -198,8 +200,8 @@ def _object(manager: MultiRaftManager, group_id: GroupId) -> dict[str, Any]:
 def _replicated(group: RaftGroup) -> Replicated:
     if not isinstance(group.machine, Replicated):
         raise ConfigError(
-            f"group {group.id} has a {type(group.machine).__name__}, which is no replicated object:"
-            " only members of the group can use it"
+            f"clients cannot call group {group.id}: its state machine,"
+            f" {type(group.machine).__name__}, is not a Replicated subclass"
         )
     return group.machine
 
@@ -218,7 +220,7 @@ async def _code_versions(manager: MultiRaftManager, group_id: GroupId) -> dict[s
 async def _upgrade(manager: MultiRaftManager, group_id: GroupId, force: bool = False) -> int:
     """Upgrade a group to the newest version in this node's code, and return the version in use."""
     group = manager.get_group(group_id)
-    await group.read_barrier()  # fails in time if there is no leader, which the call would wait for
+    await group.read_barrier()  # times out without a leader; the upgrade would keep waiting
     return await _replicated(group).upgrade(force=force)
 
 
@@ -235,7 +237,7 @@ async def _call_quota(name: str, manager: MultiRaftManager, group_id: GroupId, *
     with trio.move_on_after(_QUOTA_SECONDS):
         return await method(*limit)
     raise OutcomeUnknownError(
-        f"group {group_id} has not answered in {_QUOTA_SECONDS:g} s", advice="run this again"
+        f"group {group_id} did not respond within {_QUOTA_SECONDS:g} s", advice="run this again"
     )
 
 
@@ -250,11 +252,12 @@ async def _set_quota(manager: MultiRaftManager, group_id: GroupId, limit: int | 
 async def _read(
     manager: MultiRaftManager, group_id: GroupId, question: Any, level: ReadLevel, after: Index = 0
 ) -> list[Any]:
-    """Have this node's replica answer, or at least carry the question on. Return the answer, and
-    the index that it shows if the level is ``stale``.
+    """Run a query through the local replica, which forwards it if necessary.
+
+    Returns the result and, for a ``stale`` read, the applied index that it reflects.
 
     Args:
-        after: the caller has seen the state at this index. An answer never shows an older one.
+        after: an index that the client has already seen. The result never reflects an older state.
     """
     group = manager.get_group(group_id)
     _replicated(group)
@@ -265,7 +268,7 @@ async def _read(
             await _wait_applied(manager, group_id, after)
         if waiting.cancelled_caught:
             text = f"node {manager.node_id} has not applied entry {after} of group {group_id} yet"
-            raise BusyError(f"{text}: ask another member")
+            raise BusyError(f"{text}: try another member")
     found = await group.read(question, level="stale")
     return [found.value, found.applied_index]
 
@@ -273,10 +276,10 @@ async def _read(
 async def _wait_applied(
     manager: MultiRaftManager, group_id: GroupId, index: Index, incarnation: int | None = None
 ) -> Index:
-    """Wait for an entry. Return the last one that this node has applied.
+    """Wait until `index` is applied here, and return the applied index.
 
     Args:
-        incarnation: of the group whose index this is. None: of the one that is here.
+        incarnation: the group incarnation that the index refers to; by default, the local one.
     """
     _check_index(index)
     return await _group_of(manager, group_id, incarnation).wait_applied(index)
@@ -285,8 +288,10 @@ async def _wait_applied(
 async def _tail(
     manager: MultiRaftManager, group_id: GroupId, after: Index, incarnation: int | None = None
 ) -> list[list[Any]]:
-    """Wait until there are entries behind `after`, and return some: index, term and command, which
-    is None if the entry has none. Two numbers are a `Reset`.
+    """Wait for entries after `after`, and return a batch.
+
+    Each row is ``[index, term, command]``, with None for an entry without a command, or ``[index,
+    term]`` for a `Reset`.
 
     Args:
         incarnation: as for `_wait_applied`.
@@ -315,13 +320,13 @@ def _group_of(manager: MultiRaftManager, group_id: GroupId, incarnation: int | N
 
 def _recreated_error(manager: MultiRaftManager, group: RaftGroup, wanted: GroupKey) -> RaftError:
     return GroupNotFoundError(
-        f"group {group.id} was begun anew: node {manager.node_id} has {group.key}, and not {wanted}"
+        f"group {group.id} was re-created: node {manager.node_id} has {group.key}, not {wanted}"
     )
 
 
 def _check_index(index: Any) -> None:
     if type(index) is not int or index < 0:
-        raise ConfigError(f"the index of an entry is a whole number, not {repr_of(index)}")
+        raise ConfigError(f"a log index must be a non-negative integer, not {repr_of(index)}")
 
 
 @attrs.frozen
@@ -329,14 +334,14 @@ class Method:
     """A row of `METHODS`."""
 
     run: Callable[..., Any]
-    """Called with the manager, the function that sends a part if this is a stream, and the
-    arguments. May be a coroutine function.
+    """A sync or async function. It receives the manager, a chunk sender if this is a stream, and
+    the client's arguments.
     """
     right: Right | None
-    """None: any right will do."""
+    """The required right. None accepts any right."""
     of_group: bool = False
-    """The first argument is a group id. A client that is limited to groups can call no other
-    method.
+    """Whether the first argument is a group id. Other methods are denied to clients that are
+    restricted to groups, unless `right` is None.
     """
     is_stream: bool = False
 
@@ -374,14 +379,14 @@ _REQUEST_RIGHTS: Final[dict[RequestKind, Right]] = {
     RequestKind.SESSION: "command",
     RequestKind.QUERY: "query",
 }
-"""What clients may ask a group, and the right that it needs."""
+"""The group requests that clients may send, and the right that each requires."""
 
 
 _READER: Final = Rights()
 
 
 class NodeService:
-    """Implements `Service`: carries out the methods, each for callers who have the right."""
+    """Implements `Service`: checks a client's rights and dispatches its requests."""
 
     def __init__(self, manager: MultiRaftManager, clients: Mapping[str, Rights]) -> None:
         self._manager, self._clients = manager, clients
@@ -401,7 +406,7 @@ class NodeService:
             self._check_rights(caller.name, repr(method), found.right, group_id)
         if found.is_stream is (send is None):
             right = "Connection.stream" if found.is_stream else "Connection.call"
-            raise ConfigError(f"{method!r} is to be called by {right}")
+            raise ConfigError(f"{method!r} must be called with {right}")
         given = [self._manager, *((send,) if send else ()), *arguments]
         try:
             inspect.signature(found.run).bind(*given)
@@ -417,19 +422,19 @@ class NodeService:
         """See `Service.ask`."""
         try:
             group, payload = self._find(caller, request)
-        except Exception as error:  # noqa: BLE001  # a `machine_factory` is code of users
+        except Exception as error:  # noqa: BLE001  # the user's factory may raise anything
             reply.fail(error)
         else:
             driver_of(group).submit(request.kind, payload, reply)
 
     def _find(self, caller: Caller, request: Ask) -> tuple[RaftGroup, bytes]:
-        """Return the group that a request may go to, and what it gets."""
+        """Validate a request, and return its group and the payload to submit."""
         key, kind, payload = request.group, request.kind, request.payload
         right = _REQUEST_RIGHTS.get(kind)
         if right is None:
-            raise ConfigError(f"a client cannot ask a group for {kind.name}")
+            raise ConfigError(f"a client cannot send a group a {kind.name} request")
         if caller.name is not None:
-            # NB: a command of the directory may delete any group.
+            # NB: a directory command can delete any group.
             needed: Right = "operate" if key.group_id == DIRECTORY else right
             self._check_rights(caller.name, f"this {right}", needed, key.group_id)
         group = self._manager.get_group(key.group_id)
@@ -440,7 +445,8 @@ class NodeService:
             return group, payload
         check_entry(payload)  # a client must not name an owner itself
         if is_opening(payload):
-            # NB: by another number, the group would forget the sessions of others, or none ever.
+            # NB: use the group's own limit. A client's value could evict other clients' sessions,
+            # or disable eviction.
             payload = encode_open(group.config.sessions_max)
         elif (command := command_of(payload)) is not None:
             if len(command) > group.config.entry_bytes_max:
@@ -448,7 +454,7 @@ class NodeService:
                     f"the command has {len(command)} bytes; entry_bytes_max of group {group.id} is"
                     f" {group.config.entry_bytes_max}"
                 )
-            # NB: a replica stops at a command that it does not know, and so would all others.
+            # NB: an unknown command would stop every replica.
             announced = partial(parts_of(self._manager).node.versions.announced, driver_of(group))
             if (name := check_call(machine, command, announced)) and caller.name is not None:
                 self._check_rights(caller.name, f"{name}()", "operate", key.group_id)
@@ -461,22 +467,22 @@ class NodeService:
         if right not in rights.may and (right is not None or not rights.may):
             raise NotAllowedError(
                 f"client {name!r} has no right to {right or 'do anything'} on node {node}, which"
-                f" {what} needs: give it that right by `clients` of open_manager"
+                f" {what} requires: grant it in `clients` of open_manager"
             )
         if rights.groups is None or (right is None and group_id is None):
             return
         if type(group_id) is not int or group_id not in rights.groups:
             allowed = ", ".join(map(str, sorted(rights.groups))) or "none"
             raise NotAllowedError(
-                f"client {name!r} may only ask about these groups on node {node}: {allowed}"
+                f"client {name!r} may only access these groups on node {node}: {allowed}"
             )
 
     def _check_group(self, group_id: Any) -> None:
         if type(group_id) is not int:
-            raise ConfigError(f"a group id is a number, not {repr_of(group_id)}")
+            raise ConfigError(f"a group id must be an integer, not {repr_of(group_id)}")
         found = parts_of(self._manager).storage.recovered.get(group_id)
         if found is None or found.tombstone is not None:
             raise GroupNotFoundError(
-                f"group {group_id} is not on node {self._manager.node_id}: `trioraft groups` lists"
-                " those that are"
+                f"group {group_id} is not on node {self._manager.node_id}: run `trioraft groups`"
+                " to list its groups"
             )

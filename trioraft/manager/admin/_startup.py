@@ -1,18 +1,19 @@
-"""Keeps a node unready after its start until its groups have replayed their committed logs, so that
-a rolling upgrade to a bad release halts at the first node.
+"""Keeps a restarted node unready until its groups have replayed their committed logs.
 
-A restarted replica does not know its commit index. So each one gets a *replay target* once it has a
-leader: a follower asks the leader for a read index, and a leader takes its own last index. The
-replica has replayed its log when it has applied that index.
+This halts a rolling upgrade to a bad release at the first node.
 
-- The startup ends with the first health check that passes. Groups that open later do not count, or
-  one bad group could take all nodes out of service.
-- A group that stops before it reaches its target, or cannot be opened, keeps the node unready until
-  an operator overrides that. Disk faults do not: they say nothing about the code.
-- Groups that get no target, because they have no quorum or the program does not open them, are
-  waited for only for a limited time. Otherwise they would block the release that repairs them.
-- A new replica has no log of its own and sends no request. It only applies what it first hears to
-  be committed.
+A restarted replica does not know its commit index, so it gets a *replay target* once it has a
+leader: a follower asks the leader for a read index, and a leader uses its own last index. The
+replay is complete when that index is applied.
+
+- Startup ends with the first passing health check. Groups that open later are ignored, or one bad
+  group could take all nodes out of service.
+- A group that cannot be opened, or stops before its target, keeps the node unready until an
+  operator overrides it. Disk faults are exempt, because they do not indicate bad code.
+- A group that gets no target, because it has no quorum or is never opened, is awaited only for a
+  limited time. Otherwise it could block the release that repairs it.
+- A new replica has no log and sends no request. Its target is the first commit index that it
+  learns.
 """
 
 from __future__ import annotations
@@ -33,17 +34,17 @@ from ...wire import RequestKind
 if TYPE_CHECKING:
     from .._hosting import Hosting
 
-# In election timeouts without progress.
+# Both limits are in election timeouts.
 STALL_TIMEOUTS: Final = 10
-"""For groups without a leader, and for groups on the disk that wait for `add_group`."""
+"""How long to wait without progress for groups that lack a leader or an `add_group` call."""
 _WAKING_MAX: Final = 60
-"""For groups on the disk that a peer would open, counted from the first contact with a peer.
-Ordinary requests keep opening groups.
+"""How long after first contact with a peer to wait for peers to open groups. The limit is needed
+because ordinary requests also keep opening groups.
 """
 
 _WAKING_HEARTBEATS: Final = 5
-"""A live peer names the groups that it leads in its next node heartbeats, which opens them. So no
-more are expected after so many intervals without a new peer or a newly opened group.
+"""A live peer lists the groups that it leads in its next node heartbeats, which opens them here.
+After this many intervals without a new peer or a newly opened group, no more are expected.
 """
 
 _REQUESTS_AT_ONCE: Final = 1024
@@ -53,17 +54,14 @@ _DISK_FAULTS: Final = frozenset({"corrupt", "full", "hung", "io", "missing"})
 
 _UNKNOWN: Final = NEVER
 _NEW: Final = NEVER + 1
-"""In place of a target: it is not known yet, for a replica with a log and for one without."""
+"""Placeholders for an unknown target: `_UNKNOWN` if the replica has a log, `_NEW` if not."""
 
 
 class Startup(Instrument):
     """Tracks which groups have replayed their logs since the node started."""
 
     def __init__(self, hosting: Hosting, host: Host, *, is_awaited: bool) -> None:
-        """
-        Args:
-            is_awaited: False: readiness does not depend on the replay.
-        """
+        """If `is_awaited` is false, readiness does not depend on the replay."""
         self._hosting, self._host = hosting, host
         self._is_over = not is_awaited
         self._targets: dict[GroupId, Index] = {}
@@ -76,12 +74,12 @@ class Startup(Instrument):
         host.announcer.add(self)
 
     def override(self) -> None:
-        """End the startup, no matter how far the groups are."""
+        """End startup regardless of the groups' progress."""
         self._is_over = True
         self._targets, self._to_ask = {}, {}
         self.stopped.clear()
 
-    # --- what happens -----------------------------------------------------------------------------
+    # --- events -----------------------------------------------------------------------------------
 
     def opened(self, group: Driver) -> None:
         self.stopped.discard(group.id)
@@ -90,7 +88,7 @@ class Startup(Instrument):
             self._moved_at = self._woken_at = self._host.now()
 
     def not_opened(self, group_id: GroupId, error: BaseException) -> None:
-        """Note that a group on the disk could not be opened."""
+        """Record that a group on disk could not be opened."""
         if not self._is_over and not _is_disk_fault(error):
             self.stopped.add(group_id)
 
@@ -115,7 +113,7 @@ class Startup(Instrument):
             self._moved_at = self._host.now()
             last_index = group.core.log.last_index
             if self._targets[group.id] == _NEW:
-                if event.role is Role.LEADER and last_index <= 1:  # the group has just begun
+                if event.role is Role.LEADER and last_index <= 1:  # just bootstrapped
                     del self._targets[group.id]
             elif event.role is Role.LEADER:
                 self._targets[group.id] = last_index
@@ -133,7 +131,7 @@ class Startup(Instrument):
         now = self._host.now()  # counts from the start of the node
         return age_of(core, applied + 1, now) > now
 
-    # --- the targets of followers -----------------------------------------------------------------
+    # --- followers' targets -----------------------------------------------------------------------
 
     def _ask_soon(self, group_id: GroupId) -> None:
         self._to_ask[group_id] = None
@@ -157,7 +155,7 @@ class Startup(Instrument):
         return self._targets.get(group.id) == _UNKNOWN and group.core.leader is not None
 
     def answered(self, group: Driver, index: Any) -> None:
-        """Take the leader's response; anything but an index means that the request failed."""
+        """Handle the leader's response. Anything but an index means that the request failed."""
         if self._hosting.running.get(group.id) is not group or not self._lacks_target(group):
             return
         if type(index) is int:
@@ -168,9 +166,9 @@ class Startup(Instrument):
     # --- the health check -------------------------------------------------------------------------
 
     def why_not_ready(self) -> str | None:
-        """Return what the node still waits for. If that is nothing, the startup ends.
+        """Return what the node is still waiting for. If there is nothing, end startup.
 
-        The text is served without authentication, so it contains no error text.
+        The text is served without authentication, so it must not quote errors.
         """
         if self.stopped:
             return f"group {min(self.stopped)} failed to open or to replay its log: see the status"

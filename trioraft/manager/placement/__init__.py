@@ -1,1 +1,6 @@
-"""Placement of named groups on nodes."""
+"""Places named groups on nodes.
+
+- `_directory`: the group directory, a replicated object that holds the desired placement.
+- `_plan`: computes which replicas should move.
+- `_placement`: the task on each node that reconciles its groups with the directory.
+"""

@@ -1,26 +1,25 @@
-"""The directory: which groups the cluster has placed, on which nodes, and what is left to do.
+"""The group directory: the named groups, their nodes, and the pending work.
 
-The directory is a replicated object in a group of its own. Each node that takes part in placement
-has a replica of it. A few of them vote; the others follow. So each node hears by itself what
-it has to do, and does it. Nothing asks the nodes.
+The directory is a replicated object in its own Raft group. Every node with placement enabled has a
+replica; a few are voters and the rest are learners. Each node learns its work from its own replica,
+so no requests are pushed to nodes.
 
-The state says what **should** be. `_placement` brings the nodes there, one idempotent step after
-the other:
+The state is the **desired** placement, which `_placement` reconciles in idempotent steps:
 
-- `groups` has the members that each group should have.
-- `todo` has, for each node, the groups that this node has to look at: to open its replica, or to
-  remove it. The node takes a group off the list when that is done.
-- `changing` has the groups whose members may differ from `groups`. The leader of such a group
-  changes its members, and takes it off the list.
+- `groups` holds each group's desired members.
+- `todo` lists, per node, the groups whose local replica it must open or remove. The node clears an
+  item when it is done.
+- `changing` lists the groups whose actual members may differ from `groups`. A group's leader
+  changes the membership and then clears the item.
 
-Each item has a mark, and what is done is reported with that mark. So a late report about an earlier
-item takes no newer one off a list.
+Each item carries a mark that its completion report must match, so a late report cannot clear a
+newer item.
 
-**Ids.** A placed group gets an id of `PLACED_IDS`. No id is used twice, even if the directory was
-lost and begun anew: a node that registers names the highest one that was ever on its disk.
+**Ids.** Named groups get ids from `PLACED_IDS`. An id is never reused, even if the directory is
+lost and re-created, because each node registers with the highest id that it has ever stored.
 
-The parts, in this order: the ids, the rows, what users see of a group (`PlacedGroup`), the choice
-of nodes, and `Directory`.
+NB: attribute names, row keys, command signatures and error texts are replicated, so changing them
+breaks compatibility with older nodes.
 """
 
 from __future__ import annotations
@@ -35,57 +34,55 @@ from ..._types import GroupId, NodeId
 from ...replicated import Replicated, command
 
 PLACED_IDS: Final = range(10**12, 2 * 10**12)
-"""The ids of groups that the cluster places. `add_group` makes no group with such an id. JavaScript
-and JSON can hold them.
+"""The id range reserved for named groups, which `add_group` cannot create. JavaScript numbers
+represent these ids exactly.
 """
 
 DIRECTORY: Final[GroupId] = PLACED_IDS.start
 """The id of the directory's own group."""
 
 DIRECTORY_CLASS: Final = "trioraft.Directory"
-"""The class of that group, as the disk has it. No class of a user's has such a name."""
+"""The directory's class name on disk. The dot keeps it distinct from any user class."""
 
 
 class NodeRow(TypedDict):
-    """A node that takes part."""
+    """A node with placement enabled."""
 
     classes: list[str]
-    """The classes whose groups it can run."""
+    """The names of the classes that it can host."""
     groups_max: int
     load: int
-    """How many placed groups should have a replica there."""
+    """The number of named groups assigned to it."""
     joined: int
-    """When it last came with a new replica of the directory: an index of the log. A replica number
-    from before that is of the former replica.
+    """The log index at which it last registered with a new directory replica. A lower replica
+    number belongs to its previous replica.
     """
     returned: int
-    """When it was last found to be alive after others had believed it dead: an index of the log."""
+    """The log index at which it was last found alive after being presumed dead."""
 
 
 class GroupRow(TypedDict):
-    """A placed group."""
+    """A named group."""
 
     name: str
     class_name: str
     replicas: int
-    """How many members were asked for."""
+    """The requested number of members."""
     nodes: list[NodeId]
-    """Its members, ascending. There may be fewer of them than were asked for."""
+    """The desired members, sorted. There may be fewer than requested."""
     founders: list[NodeId]
-    """The members that the group begins with; empty once all of them have begun it."""
+    """The initial voters. Emptied once all of them have bootstrapped the group."""
     unbegun: list[NodeId]
-    """Those of the founders that have yet to begin it. Any other node joins: a founder that comes
-    back with an empty disk must not vote as if it had never voted.
+    """The initial voters that have not bootstrapped the group yet. Every other node must join
+    instead: an initial voter that returns with an empty disk has forgotten its votes.
     """
     incarnation: int
     has_begun: bool
-    """It has had a leader."""
+    """Whether the group has ever had a leader."""
 
 
 Mark: TypeAlias = int
-"""Tells an item of a list from later ones about the same group: the index of the entry that has
-made it.
-"""
+"""The index of the entry that created a work item. It distinguishes items for the same group."""
 
 
 class Change(TypedDict):
@@ -93,26 +90,26 @@ class Change(TypedDict):
 
     mark: Mark
     out: NodeId | None
-    """The node whose place is taken."""
+    """The node being replaced."""
     into: NodeId | None
     is_silent: bool
-    """`out` is believed dead."""
+    """Whether `out` is presumed dead."""
     anew: list[NodeId]
-    """Members that have a new replica. The group must leave out the former ones first."""
+    """Members with a new replica. The group must first remove their previous replicas."""
 
 
 @attrs.frozen(kw_only=True)
 class PlacedGroup:
-    """A group that the cluster has placed."""
+    """A named group and its placement."""
 
     id: GroupId
     name: str
     class_name: str
-    """The name of the class of its objects."""
+    """The class name of its replicated object."""
     replicas: int
-    """How many members were asked for. There are fewer while no node can take one."""
+    """The requested number of members. The group has fewer while suitable nodes are lacking."""
     nodes: tuple[NodeId, ...]
-    """The nodes that have it, or are about to get it."""
+    """The nodes that host the group or are about to."""
 
 
 def choose(
@@ -122,11 +119,11 @@ def choose(
     count: int,
     without: Collection[NodeId] = (),
 ) -> list[NodeId]:
-    """Choose up to `count` nodes for a group, in ascending order: those with the fewest groups.
+    """Choose up to `count` of the least loaded suitable nodes, sorted by id.
 
     Args:
-        live: only these can be chosen.
-        without: these cannot.
+        live: the candidates.
+        without: nodes to exclude.
     """
     fit = sorted(
         (row["load"], node_id)
@@ -145,7 +142,7 @@ def _why_unfit(
     live: Collection[NodeId],
     leaving: Collection[NodeId],
 ) -> str:
-    """Say for each node that cannot take a group why not."""
+    """Explain why each unsuitable node cannot host a group."""
     reasons = list[str]()
     for node_id, row in sorted(nodes.items()):
         if node_id not in live:
@@ -160,7 +157,7 @@ def _why_unfit(
 
 
 class Directory(Replicated):
-    """Which groups there should be, and where. The commands are called by `Placement` only."""
+    """The desired placement of all named groups. Only `Placement` calls its commands."""
 
     declared_errors = (GroupExistsError, GroupNotFoundError, PlacementError)
 
@@ -170,12 +167,12 @@ class Directory(Replicated):
         self.names: dict[str, GroupId] = {}
         self.next_id: GroupId = DIRECTORY + 1
         self.todo: dict[NodeId, dict[GroupId, Mark]] = {}
-        """By node, the groups that it has to look at."""
+        """Per node, the groups whose replica it must open or remove."""
         self.changing: dict[GroupId, Change] = {}
         self.leaving: list[NodeId] = []
-        """Nodes that should have no groups."""
+        """Nodes being drained."""
         self.is_balancing = False
-        """Whether groups are to be moved until the nodes have equally many."""
+        """Whether a rebalance is in progress."""
 
     # --- nodes ------------------------------------------------------------------------------------
 
@@ -188,11 +185,11 @@ class Directory(Replicated):
         newest_id: GroupId,
         joins: bool,
     ) -> None:
-        """A process of a node has begun.
+        """Register a node's newly started process.
 
         Args:
-            joins: its replica of the directory is new, or was left out.
-            newest_id: the highest id of a placed group that was ever on its disk; 0: there is none.
+            joins: its directory replica is new, or was removed from the group.
+            newest_id: the highest named group id that it has ever stored, or 0.
         """
         known = self.nodes.get(node_id)
         self.nodes[node_id] = {
@@ -213,7 +210,7 @@ class Directory(Replicated):
             self.leaving = [each for each in self.leaving if each != node_id]
 
     def is_free(self, node_id: NodeId) -> bool:
-        """Return whether no group has a replica on a node, or could get one back there."""
+        """Return whether a node has no groups, and no pending move could return one to it."""
         return (
             node_id in self.nodes
             and not self.nodes[node_id]["load"]
@@ -222,18 +219,18 @@ class Directory(Replicated):
 
     @command
     def compare(self, node_id: NodeId, found: dict[GroupId, int], differing: list[GroupId]) -> None:
-        """A node that has started compares its disk with the directory.
+        """Record the differences that a starting node found between its disk and the directory.
 
         Args:
-            found: groups that it has and should not have, or should have and has not. With each the
-                incarnation that it has, or 0.
-            differing: groups whose members are others than they should be, as far as it knows.
+            found: groups that it has but should not, or lacks but should have, each with its local
+                incarnation or 0.
+            differing: groups whose locally known members differ from the desired ones.
         """
         for group_id, incarnation in found.items():
             row = self.groups.get(group_id)
             if row is None:
                 continue
-            if incarnation > row["incarnation"]:  # it was begun anew, by a recovery or a restore
+            if incarnation > row["incarnation"]:  # re-created by a forced recovery or a restore
                 row["incarnation"] = incarnation
                 for member in row["nodes"]:
                     self._add_todo(member, group_id)
@@ -248,12 +245,12 @@ class Directory(Replicated):
     def report(
         self, node_id: NodeId, done: dict[GroupId, Mark], settled: dict[GroupId, Mark]
     ) -> None:
-        """A node has done something.
+        """Clear the work items that a node has completed.
 
         Args:
-            done: groups that it has looked at, each with the mark in `todo`.
-            settled: groups that it leads and that have the members that they should have, each with
-                the mark in `changing`.
+            done: groups whose replica it opened or removed, with their marks in `todo`.
+            settled: groups that it leads and that now have the desired members, with their marks in
+                `changing`.
         """
         todo = self.todo.get(node_id, {})
         for group_id, mark in done.items():
@@ -271,14 +268,14 @@ class Directory(Replicated):
 
     @command
     def create(self, name: str, class_name: str, replicas: int, live: list[NodeId]) -> GroupId:
-        """Make a group, or return the one of that name.
+        """Create a group, or return the matching one with this name.
 
         Args:
-            live: the nodes that the caller's node hears.
+            live: the nodes that the caller considers live.
 
         Raises:
-            GroupExistsError: there is another one of that name.
-            PlacementError: there are too few nodes for it.
+            GroupExistsError: a different group has this name.
+            PlacementError: there are too few suitable nodes.
         """
         known = self.names.get(name)
         if known is not None:
@@ -316,11 +313,11 @@ class Directory(Replicated):
 
     @command(version=2)
     def resize(self, name: str, replicas: int) -> None:
-        """Have a group get more members while groups are balanced.
+        """Raise a group's requested replica count. The next rebalance adds the members.
 
         Raises:
-            GroupNotFoundError: there is none of that name.
-            PlacementError: it would get fewer.
+            GroupNotFoundError: no group has this name.
+            PlacementError: `replicas` is lower than the current count.
         """
         if name not in self.names:
             raise GroupNotFoundError(_no_group(name))
@@ -334,10 +331,10 @@ class Directory(Replicated):
 
     @command
     def delete(self, name: str) -> None:
-        """Delete a group with all its data.
+        """Delete a group and all its data.
 
         Raises:
-            GroupNotFoundError: there is none of that name.
+            GroupNotFoundError: no group has this name.
         """
         group_id = self.names.pop(name, None)
         if group_id is None:
@@ -354,14 +351,14 @@ class Directory(Replicated):
     def move(
         self, group_id: GroupId, out: NodeId | None, into: NodeId | None, is_silent: bool
     ) -> bool:
-        """Let a group have other members; return whether that could be begun.
+        """Start moving a replica. Return whether the move was accepted.
 
-        A node that is not silent takes part in one move at a time.
+        A live node takes part in one move at a time.
 
         Args:
-            out: leaves the group. None: `into` is one member more.
-            into: joins it. None: there is one member fewer.
-            is_silent: `out` is believed dead.
+            out: the node that leaves, or None to add a member.
+            into: the node that joins, or None to remove a member.
+            is_silent: `out` is presumed dead.
         """
         if not self.makes_sense(group_id, out, into) or self.must_wait(
             group_id, out, into, is_silent=is_silent
@@ -372,7 +369,7 @@ class Directory(Replicated):
         return True
 
     def makes_sense(self, group_id: GroupId, out: NodeId | None, into: NodeId | None) -> bool:
-        """Return whether a move fits the members that the group has now."""
+        """Return whether a move is valid for the group's current members."""
         nodes = self.groups[group_id]["nodes"] if group_id in self.groups else []
         return (out is None or (out in nodes and (into is not None or len(nodes) > 1))) and (
             into is None or (bool(nodes) and into not in nodes and into in self.nodes)
@@ -381,8 +378,9 @@ class Directory(Replicated):
     def must_wait(
         self, group_id: GroupId, out: NodeId | None, into: NodeId | None, *, is_silent: bool
     ) -> bool:
-        """Return whether a move has to wait for another one of the group, or of these nodes. It
-        does not wait for a node that has died while it joined the group: it replaces that node.
+        """Return whether another move of this group or these nodes must finish first.
+
+        Replacing a node that died while joining the group does not wait for that join.
         """
         own = self.changing.get(group_id)
         if own is not None and not (is_silent and out is not None and out == own["into"]):
@@ -397,7 +395,7 @@ class Directory(Replicated):
 
     @command
     def take_back(self, group_id: GroupId, mark: Mark) -> None:
-        """Take back a move, because the node that was believed dead is alive."""
+        """Revert a move, because the node that was presumed dead is alive."""
         change = self.changing.get(group_id)
         if change is None or change["mark"] != mark or not change["is_silent"]:
             return
@@ -409,22 +407,22 @@ class Directory(Replicated):
 
     @command
     def balance(self, leaving: list[NodeId]) -> None:
-        """Move groups until no node of `leaving` has any, and the others have equally many."""
+        """Start a rebalance that drains the nodes in `leaving` and evens out the others."""
         self.leaving = sorted(set(leaving))
         self.is_balancing = True
 
     @command
     def balanced(self) -> None:
-        """There is nothing left to move."""
+        """End the rebalance."""
         self.is_balancing = False
 
-    # --- what one replica knows -------------------------------------------------------------------
+    # --- local reads ------------------------------------------------------------------------------
 
     def find(self, name: str) -> PlacedGroup:
-        """Return the group of that name, as far as this replica knows.
+        """Look up a group by name in this replica's state.
 
         Raises:
-            GroupNotFoundError: there is none.
+            GroupNotFoundError: no group has this name.
         """
         group_id = self.names.get(name)
         if group_id is None:
@@ -432,7 +430,7 @@ class Directory(Replicated):
         return self.describe(group_id)
 
     def describe(self, group_id: GroupId) -> PlacedGroup:
-        """Return a group that there is."""
+        """Describe an existing group."""
         row = self.groups[group_id]
         return PlacedGroup(
             id=group_id,
@@ -442,13 +440,13 @@ class Directory(Replicated):
             nodes=tuple(row["nodes"]),
         )
 
-    # --- parts of commands ------------------------------------------------------------------------
+    # --- helpers for commands ---------------------------------------------------------------------
 
     def _add_todo(self, node_id: NodeId, group_id: GroupId) -> None:
         self.todo.setdefault(node_id, {})[group_id] = self.context.index
 
     def _strike_founders(self, group_id: GroupId, begun: Collection[NodeId]) -> None:
-        """Note that some nodes will not begin a group from now on: they have, or have left it."""
+        """Record that some initial voters have bootstrapped the group or have left it."""
         row = self.groups.get(group_id)
         if row is not None and row["unbegun"]:
             row["unbegun"] = [each for each in row["unbegun"] if each not in begun]
@@ -476,7 +474,7 @@ class Directory(Replicated):
     def _replace(
         self, group_id: GroupId, row: GroupRow, out: NodeId | None, into: NodeId | None
     ) -> None:
-        """Put one node in the place of another one, and have both look at the group."""
+        """Replace one member with another, and give both nodes a work item."""
         nodes = {*row["nodes"]} - {out}
         row["nodes"] = sorted(nodes if into is None else nodes | {into})
         for node_id, change in ((out, -1), (into, 1)):

@@ -1,28 +1,26 @@
-"""Placement: the nodes bring the groups to where the directory wants them.
+"""Reconciles the actual placement of named groups with the group directory.
 
-Each node that takes part runs one task. It follows the node's own replica of the
-directory, so it sleeps until something changes. It has three duties:
+Each node with placement enabled runs one task, which sleeps until its directory replica changes.
+The task has three roles:
 
-- **Each node** looks at the groups on its list (`Directory.todo`). It opens a replica that it
-  should have, and removes one that it should not have.
-- **The node that leads a group** changes the members of that group (`Directory.changing`). The
-  group itself sees to it that a new member has caught up before it votes.
-- **The node that leads the directory** decides on moves (`_plan`), and who votes in the directory.
+- **Every node** works through its `Directory.todo` list, opening the replicas that it should have
+  and removing the others.
+- **A group's leader** changes that group's membership (`Directory.changing`). The group itself
+  ensures that a new member catches up before it votes.
+- **The directory's leader** plans moves (`_plan`) and chooses the directory's voters.
 
-A step says what should be, and not what to do, so it can be repeated. If a node is killed, it goes
-on after its start. If a leader is killed, the next one goes on.
+Every step is idempotent, so a restarted node or a new leader simply resumes the work.
 
 **Rules**
 
-1. A replica is removed only after the group has said that it is no member, or if the group was
-   deleted. What the directory says is not enough.
-2. Nothing moves while a majority of the nodes is silent.
-3. A node takes part in one move at a time, unless it is silent.
-4. A silent node is replaced after `replace_after` seconds in which one leader of the directory has
-   not heard it. The leader of the group takes that back if it hears the node.
+1. A replica is removed only if its group confirms that it is no longer a member, or if the group
+   was deleted. The directory's desired state alone is not enough.
+2. Nothing moves unless a majority of the nodes is live.
+3. A live node takes part in one move at a time.
+4. A node is replaced once a single directory leader has not heard from it for `replace_after`
+   seconds. A group's leader reverts the move if it can still reach the node.
 
-The parts, in this order: what the methods of the manager call; the task; the duties of each node,
-of a leader, and of the directory's leader.
+In file order: the manager's API, the task, and the three roles.
 """
 
 from __future__ import annotations
@@ -75,32 +73,32 @@ if TYPE_CHECKING:
 _log = logging.getLogger("trioraft.node")
 
 MOVES_MAX: Final = 1000
-"""How many moves are planned at once."""
+"""The maximum number of moves in one plan."""
 
 _AT_ONCE: Final = 256
-"""Groups of which a node opens or removes its replicas at once."""
+"""The maximum number of replicas that a node opens or removes concurrently."""
 
 _PAUSE_MIN: Final = 0.02
 _PAUSE_MAX: Final = 1.0
-"""Seconds until the next look while something is left to do. They double while nothing changes."""
+"""Bounds of the retry delay in seconds while work is pending. It doubles while nothing changes."""
 
 _VOTERS_MIN: Final = 3
-"""So many nodes vote in the directory once there are as many. A cluster may begin with one node,
-and must not lose the directory with that node.
+"""The directory grows to this many voters once there are enough nodes, so that a cluster that
+started with one node can survive losing it.
 """
 
 _GAP_MAX: Final = 10.0
-"""A leader of the directory that has not looked for so many seconds does not know for how long
-nodes have been silent.
+"""After a gap of this many seconds between checks, the directory's leader discards its record of
+how long nodes have been unreachable.
 """
 
 
 _TRANSIENT: Final = {"change_pending", "joint_in_progress", "learner_behind", "term_not_begun"}
-"""Kinds of refusals that are over soon."""
+"""Kinds of `ChangeRefusedError` that are transient."""
 
 
 class Placement:
-    """The part that a node takes in placement."""
+    """One node's placement service."""
 
     def __init__(self, parts: NodeParts, config: PlacementConfig) -> None:
         self._config, self._admission = config, parts.admission
@@ -112,18 +110,18 @@ class Placement:
         self._group: RaftGroup | None = None
         self._nursery: trio.Nursery | None = None
         self._in_flight = set[GroupId]()
-        """Groups whose members this node is changing."""
-        # What follows is only of use while this node leads the directory.
+        """Groups whose membership this node is currently changing."""
+        # The remaining state is used only while this node leads the directory.
         self._silent_since = dict[NodeId, float]()
         self._returned = dict[NodeId, int]()
         self._checked_at = -math.inf
         self._moves = list[PlannedMove]()
         self._purpose: object = None
-        """What the moves are for: if that changes, there is another plan."""
+        """The inputs of the current plan. A change discards the plan."""
         self._planned = -1, -math.inf
-        """The applied index of the directory at the last plan, and when that was."""
+        """The directory's applied index and the time at the last planning."""
 
-    # --- what users call --------------------------------------------------------------------------
+    # --- the manager's API ------------------------------------------------------------------------
 
     async def create(self, name: str, kind: type[StateMachine] | str, replicas: int) -> PlacedGroup:
         """See `MultiRaftManager.create_group`."""
@@ -136,7 +134,7 @@ class Placement:
             try:
                 group_id = await directory.create(name, class_name, replicas, sorted(self._live()))
             except PlacementError:
-                # Nodes that start together register one after the other.
+                # Nodes that start together may not all have registered yet.
                 if trio.current_time() >= deadline:
                     raise
                 await trio.sleep(self._election_timeout / 2)
@@ -144,7 +142,7 @@ class Placement:
         while group_id in directory.groups and not directory.groups[group_id]["has_begun"]:
             await group.wait_applied(_applied(group) + 1)
         if group_id not in directory.groups:
-            raise GroupNotFoundError(f"group {name!r} was deleted while it was created")
+            raise GroupNotFoundError(f"group {name!r} was deleted while it was being created")
         return directory.describe(group_id)
 
     async def resize(self, name: str, replicas: int) -> None:
@@ -173,7 +171,7 @@ class Placement:
         directory, leaving = await self._caught_up(), {*without}
         if unknown := sorted(leaving - directory.nodes.keys(), key=repr_of):
             known = ", ".join(map(str, sorted(directory.nodes)))
-            raise ConfigError(f"nodes {unknown} take no part in placement: these do: {known}")
+            raise ConfigError(f"placement is not enabled on nodes {unknown}, only on: {known}")
         planner = Planner(directory, self._live(), leaving=leaving)
         return list(islice(planner.moves(is_balancing=True), MOVES_MAX))
 
@@ -186,7 +184,7 @@ class Placement:
         return plan
 
     def name_of(self, group_id: GroupId) -> str | None:
-        """Return the name of a placed group, as far as this node knows."""
+        """Return a named group's name from the local directory replica."""
         if self._group is None or group_id not in PLACED_IDS:
             return None
         row = self._directory.groups.get(group_id)
@@ -195,16 +193,16 @@ class Placement:
     def _class_name(self, kind: type[StateMachine]) -> str:
         if kind not in self._config.objects:
             raise ConfigError(
-                f"{repr_of(kind)} is not in `objects` of PlacementConfig on node {self._me}: name"
-                " it there, on each node that shall run such groups"
+                f"{repr_of(kind)} is not in `objects` of PlacementConfig on node {self._me}: add"
+                " it on every node that should host such groups"
             )
         return kind.__name__
 
     async def _wait_directory(self) -> tuple[Directory, RaftGroup]:
-        """Return the replica of this node.
+        """Return the local directory replica and its group.
 
         Raises:
-            GroupStoppedError: it does not run.
+            GroupStoppedError: the replica is not running.
         """
         await trio.lowlevel.checkpoint()
         if self._group is None or self._group.failure is not None:
@@ -213,9 +211,7 @@ class Placement:
         return self._directory, self._group
 
     async def _caught_up(self) -> Directory:
-        """Return the replica of this node, with everything that was acknowledged before the call,
-        on any node.
-        """
+        """Return the local directory replica after a linearizable read barrier."""
         directory, group = await self._wait_directory()
         await driver_of(group).retries.read(group.read_barrier)
         return directory
@@ -225,29 +221,28 @@ class Placement:
         return cast(Directory, cast(RaftGroup, self._group).machine)
 
     def _live(self) -> frozenset[NodeId]:
-        """Return the nodes that take part and that this node hears."""
+        """Return the registered nodes that this node considers live."""
         return frozenset(filter(self._peers.is_live, self._directory.nodes))
 
     # --- the task ---------------------------------------------------------------------------------
 
     async def start(self, nursery: trio.Nursery) -> None:
-        """Open this node's replica of the directory, and do the duties of this node in `nursery`.
-        At the first start of the node, make the replica.
+        """Open the local directory replica, creating it if needed, and start the task in `nursery`.
 
         Raises:
-            ConfigError: a node that begins the directory has no address.
-            StorageError: the replica could not be made.
+            ConfigError: an initial voter of the directory has no address.
+            StorageError: the replica could not be created.
         """
         storage = self._storage
         if DIRECTORY in self._hosting.on_disk():
             try:
                 self._group = self._admission.get(DIRECTORY)
-            except RaftError as error:  # the groups that are here go on without it
-                _log.error("node %d takes no part in placement: %s", self._me, explain(error))
+            except RaftError as error:  # existing groups keep running without the directory
+                _log.error("placement has stopped on node %d: %s", self._me, explain(error))
             else:
                 nursery.start_soon(self._run, self._group)
             return
-        # A node with a tombstone of the directory has had a replica before.
+        # A tombstone means that this node had a replica before, so it must join.
         begins = self._me in self._config.directory and DIRECTORY not in storage.recovered
         founders = self._config.directory if begins else None
         key = GroupKey(DIRECTORY)
@@ -262,15 +257,15 @@ class Placement:
                     await self._compare()
                     await self._work(group)
                 except NotLeaderError:
-                    pass  # it was removed from the directory: register again
+                    pass  # removed from the directory's group: register again
                 except RaftError as error:
                     self._log_failure("directory", error)
-                except Exception:  # noqa: BLE001  # a mistake here must not end the groups
-                    _log.exception("placement on node %d has failed, and begins again", self._me)
+                except Exception:  # noqa: BLE001  # a placement bug must not stop the groups
+                    _log.exception("placement on node %d failed and is restarting", self._me)
                 await trio.sleep(self._election_timeout)
         if group.failure is not None:
             reason = explain(group.failure)
-            _log.error("node %d takes no part in placement: %s", self._me, reason)
+            _log.error("placement has stopped on node %d: %s", self._me, reason)
 
     async def _work(self, group: RaftGroup) -> None:
         pause = _PAUSE_MIN
@@ -284,7 +279,7 @@ class Placement:
             pause = min(2 * pause, _PAUSE_MAX) if waiting.cancelled_caught else _PAUSE_MIN
 
     def _log_failure(self, subject: object, error: Exception) -> None:
-        """Log why a step could not be made. It is made again, and most reasons pass."""
+        """Log a failed step, unless the cause is transient. The step is retried either way."""
         if isinstance(error, NotLeaderError | OutcomeUnknownError) or (
             isinstance(error, ChangeRefusedError) and error.kind in _TRANSIENT
         ):
@@ -292,10 +287,10 @@ class Placement:
         text = "placement: %s: %s"
         self._repeats.log(_log, logging.WARNING, subject, text, subject, explain(error))
 
-    # --- each node --------------------------------------------------------------------------------
+    # --- every node -------------------------------------------------------------------------------
 
     async def _register(self, group: RaftGroup) -> None:
-        """Tell the directory of this process, and wait until this node follows the directory."""
+        """Register this process, and wait until the local directory replica has caught up."""
         known = self._storage.recovered
         facts: dict[str, Any] = {
             "node_id": self._me,
@@ -314,11 +309,12 @@ class Placement:
         await driver_of(group).retries.read(group.read_barrier)
 
     async def _introduce(self, group: RaftGroup, facts: dict[str, Any]) -> bool:
-        """Register as a node that is no member of the directory yet, and so knows no leader: ask
-        each node that is heard. Return whether one has taken it.
+        """Register through any live peer, and return whether one accepted.
+
+        A node that is not yet a member of the directory's group does not know its leader.
         """
         packed = Directory.register.body.pack((), facts)
-        command = Directory.codec.encode(Call("register", 1, packed))  # type: ignore[union-attr]  # it has one
+        command = Directory.codec.encode(Call("register", 1, packed))  # type: ignore[union-attr]  # never None
         for peer in list(self._peers):
             if not self._peers.is_live(peer):
                 continue
@@ -328,13 +324,14 @@ class Placement:
                 try:
                     await waiter.wait()
                 except RaftError:
-                    continue  # it does not lead, or takes no part
+                    continue  # not the leader, or placement is disabled there
                 return True
         return False
 
     async def _compare(self) -> None:
-        """Compare what is on the disk with the directory, once for each process. The disk may have
-        been replaced, or the node may have been away for long.
+        """Compare the local disk with the directory, once per process.
+
+        The disk may have been replaced, or the node may have been down for a long time.
         """
         directory, hosting, me = self._directory, self._hosting, self._me
         found, differing, strays = dict[GroupId, int](), list[GroupId](), list[GroupId]()
@@ -362,17 +359,17 @@ class Placement:
                 found[group_id] = 0
         if strays:
             _log.warning(
-                "placement: %d groups are on node %d, and the directory does not know them, such as"
-                " group %d: they were deleted while the node was away for long, or the directory"
-                " was begun anew. This node keeps them: docs/troubleshooting.md says what to do",
+                "placement: %d groups on node %d are not in the group directory, such as group %d:"
+                " either they were deleted during a long outage of the node, or the directory was"
+                " re-created. The node keeps them; see docs/troubleshooting.md",
                 *(len(strays), me, strays[0]),
             )
         if found or differing:
             await directory.compare(me, found, differing)
 
     async def _reconcile(self) -> bool:
-        """Do what this node and the groups that it leads have to do. Return whether something is
-        left.
+        """Do the pending work of this node and the groups that it leads. Return whether any
+        remains.
         """
         directory = self._directory
         done = dict[GroupId, Mark]()
@@ -402,13 +399,11 @@ class Placement:
         try:
             if await self._open_or_remove(group_id, self._directory.groups.get(group_id)):
                 done[group_id] = mark
-        except Exception as error:  # noqa: BLE001  # the class of the group may raise anything: the others go on
+        except Exception as error:  # noqa: BLE001  # user code: fail only this group
             self._log_failure(f"group {group_id}", error)
 
     async def _open_or_remove(self, group_id: GroupId, row: GroupRow | None) -> bool:
-        """Have a replica of a group if there should be one here, and none if there should be none.
-        Return whether it is so.
-        """
+        """Open or remove the local replica to match the directory. Return whether it now does."""
         found = self._storage.recovered.get(group_id)
         is_here = found is not None and found.tombstone is None
         if row is None:
@@ -425,46 +420,48 @@ class Placement:
             record = found.record
             if record.key.incarnation >= row["incarnation"] or not record.awaits_number:
                 return True
-            await self._admission.remove(group_id, force=True)  # it never had anything
+            await self._admission.remove(group_id, force=True)  # it never received any data
         elif is_here:
-            return True  # it is damaged, which the node reports
+            return True  # corrupt, which the node's status reports
         key = GroupKey(group_id, row["incarnation"])
-        # A node with a tombstone of the group has had a replica before.
+        # A tombstone means that this node had a replica before, so it must join.
         begins = self._me in row["unbegun"] and found is None
         founders = row["founders"] if begins else None
         await self._admission.open_placed(key, row["class_name"], founders)
         return True
 
     async def _is_removed(self, group_id: GroupId) -> bool:
-        """Whether a replica knows that it is no member of its group."""
+        """Return whether the local replica knows that it is not a member of its group."""
         group = self._admission.get(group_id)
         status = group.status()
         if status.is_removed or not status.voters:
             return True
         if group.leader is None:
-            # A replica asks whether there is a leader when a caller wants to know. If it was
-            # removed, it is told so.
+            # Waiting for a leader makes the replica contact its peers, which tell it if it was
+            # removed.
             with trio.move_on_after(self._election_timeout):
                 await group.wait_leader()
         return group.status().is_removed
 
-    # --- the leader of a group --------------------------------------------------------------------
+    # --- a group's leader -------------------------------------------------------------------------
 
     def _leads(self, group_id: GroupId) -> bool:
-        """Whether this node leads a group. A group that waits to be needed is opened: it may have
-        no leader anywhere.
+        """Return whether this node leads a group.
+
+        Opens the group if needed, since an unopened group may have no leader anywhere.
         """
         group = self._hosting.handles.get(group_id)
         if group is None and self._hosting.key_of(group_id) is not None:
             try:
                 group = self._admission.get(group_id)
-            except Exception as error:  # noqa: BLE001  # the class of the group may raise anything: the others go on
+            except Exception as error:  # noqa: BLE001  # user code: fail only this group
                 self._log_failure(f"group {group_id}", error)
         return group is not None and group.is_leader
 
     def _campaign(self, group_id: GroupId, row: GroupRow) -> None:
-        """Let one node campaign as soon as most members have begun a group: a new group need not
-        wait for an election timeout. If that fails, it elects its leader like any other.
+        """Have one node campaign as soon as a majority has bootstrapped a new group.
+
+        This saves an election timeout. If it fails, a normal election follows.
         """
         group, nodes = self._hosting.running.get(group_id), row["nodes"]
         first = group_id % len(nodes)
@@ -479,14 +476,14 @@ class Placement:
             group.inbox.put_completion(Campaign())
 
     async def _settle(self, group_id: GroupId, row: GroupRow, change: Change) -> None:
-        """Give a group that this node leads the members that it should have."""
+        """Change the membership of a group that this node leads to the desired one."""
         directory, mark, out = self._directory, change["mark"], change["out"]
         try:
             if change["is_silent"] and out is not None and self._peers.is_live(out):
                 await directory.take_back(group_id, mark)
                 return
             group = self._admission.get(group_id)
-            await group.read_barrier()  # it answers
+            await group.read_barrier()  # confirm that the group is available
             if not row["has_begun"]:
                 await self._choose_version(group, row["class_name"])
             if former := {*change["anew"]} - {self._me}:
@@ -518,13 +515,13 @@ class Placement:
             try:
                 await upgrade_to(machine, version, force=False)
             except failures as error:
-                # A migration that fails would fail at each retry, and the group would never begin.
+                # A failing migration would fail on every retry and block the group's creation.
                 self._log_failure(f"group {group.id} stays at version 1", error)
 
-    # --- the leader of the directory --------------------------------------------------------------
+    # --- the directory's leader -------------------------------------------------------------------
 
     async def _lead(self, group: RaftGroup) -> bool:
-        """Decide on moves. Return whether to look again soon."""
+        """Plan and start moves. Return whether to check again soon."""
         directory, live = self._directory, self._live()
         gone = self._find_gone(live)
         unfit = gone | {*directory.leaving}
@@ -543,7 +540,7 @@ class Placement:
         )
 
     def _find_gone(self, live: Collection[NodeId]) -> frozenset[NodeId]:
-        """Return the nodes that have been silent for so long that they are replaced."""
+        """Return the nodes that have been unreachable for at least `replace_after`."""
         if self._config.replace_after is None:
             return frozenset()
         now, nodes = trio.current_time(), self._directory.nodes
@@ -566,9 +563,9 @@ class Placement:
     def _choose_members(
         self, group: RaftGroup, live: Collection[NodeId], unfit: Collection[NodeId]
     ) -> bool:
-        """Have all nodes follow the directory, and some of them vote. Return whether it is so."""
+        """Make every node a voter or learner of the directory. Return whether that is already so."""
         status, nodes = group.status(), self._directory.nodes
-        former = {  # these nodes have new replicas: they are left out, and added after that
+        former = {  # nodes with a new replica: remove first, re-add later
             node_id
             for node_id, at in status.replicas.items()
             if node_id in nodes and at.index < nodes[node_id]["joined"]
@@ -603,7 +600,7 @@ class Placement:
     async def _move(
         self, group: RaftGroup, live: frozenset[NodeId], gone: frozenset[NodeId]
     ) -> None:
-        """Begin the moves that can be made now."""
+        """Start the moves that can run now."""
         directory = self._directory
         purpose = live, gone, directory.leaving, directory.is_balancing
         if purpose != self._purpose:
@@ -633,9 +630,9 @@ def _applied(group: RaftGroup) -> int:
 def _check_request(name: object, class_name: object, replicas: object) -> None:
     if type(name) is not str or not name.isprintable() or not 1 <= len(name) <= 200:
         raise ConfigError(
-            f"the name of a group is a text of 1 to 200 characters, not {repr_of(name)}"
+            f"a group name must be a printable string of 1 to 200 characters, not {repr_of(name)}"
         )
     if type(class_name) is not str:
-        raise ConfigError(f"the class of a group is a class or its name, not {repr_of(class_name)}")
+        raise ConfigError(f"`kind` must be a class or a class name, not {repr_of(class_name)}")
     if type(replicas) is not int or not 1 <= replicas <= 99:
-        raise ConfigError(f"replicas must be a whole number from 1 to 99, not {repr_of(replicas)}")
+        raise ConfigError(f"replicas must be an integer from 1 to 99, not {repr_of(replicas)}")

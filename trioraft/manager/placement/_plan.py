@@ -1,20 +1,18 @@
-"""Which groups should move to which nodes, and why: a function of the directory and of the nodes
-that are heard. It changes nothing, so a plan can be looked at first.
+"""Plans replica moves from the directory and the set of live nodes. Planning has no side effects,
+so a plan can be previewed.
 
-The reasons for a move, in the order in which moves are planned:
+Moves are planned for these reasons, in this order:
 
-1. A member is gone: silent for `replace_after`, or to be left out. If no other node can take the
-   place of one that is to be left out, the group goes on with one member fewer, as long as a
-   majority of `replicas` is left.
-2. A member does not have the class of the group, or the group has fewer members than it should
-   have.
-3. A node has at least two groups more than another one that could take one of them.
+1. A member has been unreachable for `replace_after`, or is being drained. If nothing can replace a
+   drained node, the group shrinks, provided that a majority of `replicas` remains.
+2. A member lacks the group's class, or the group has fewer members than requested.
+3. A node has at least two more groups than another node that could host one of them.
 
-Only the first reason counts by itself. The others count when an operator asks for it
+Only the first reason triggers moves automatically. The others apply during a rebalance
 (`Directory.is_balancing`).
 
-A group moves only while most of its members are heard. Otherwise it cannot change its members, and
-what is left of it must not be touched.
+A group moves only while a majority of its members is live. Otherwise it cannot change its
+membership, and its remaining replicas must be left alone.
 """
 
 from __future__ import annotations
@@ -30,19 +28,19 @@ from ._directory import Directory, GroupRow, choose
 
 @attrs.frozen(kw_only=True)
 class PlannedMove:
-    """A member of a group that is to be replaced, added or left out."""
+    """A planned replacement, addition or removal of one group member."""
 
     group: GroupId
     name: str
     out: NodeId | None
-    """The node that leaves the group. None: the group gets one member more."""
+    """The node that leaves the group, or None if a member is only added."""
     into: NodeId | None
-    """The node that joins it. None: no other node can take the place."""
+    """The node that joins the group, or None if no replacement is available."""
     reason: str
 
 
 class Planner:
-    """Makes one plan. Each move counts on those before it."""
+    """Builds one plan. Each move assumes that the earlier ones have been made."""
 
     def __init__(
         self,
@@ -52,15 +50,16 @@ class Planner:
         leaving: Collection[NodeId],
         gone: Collection[NodeId] = (),
     ) -> None:
-        """
+        """Prepare a plan.
+
         Args:
-            live: the nodes that are heard.
-            leaving: nodes that should have no groups.
-            gone: nodes that have been silent for so long that they are to be replaced.
+            live: the reachable nodes.
+            leaving: nodes to drain.
+            gone: nodes that have been unreachable long enough to be replaced.
         """
         self._directory, self._live, self._leaving = directory, frozenset(live), leaving
-        self._gone = dict.fromkeys(gone, "it has been silent for too long")
-        self._gone |= dict.fromkeys(leaving, "it is to be left out")
+        self._gone = dict.fromkeys(gone, "it has been unreachable for too long")
+        self._gone |= dict.fromkeys(leaving, "it is being drained")
         self._nodes = {node_id: row.copy() for node_id, row in directory.nodes.items()}
         self._members = dict[GroupId, set[NodeId]]()  # of groups that the plan has changed
 
@@ -80,7 +79,7 @@ class Planner:
     def _repair(
         self, group_id: GroupId, row: GroupRow, nodes: Collection[NodeId], *, is_balancing: bool
     ) -> Iterator[PlannedMove]:
-        """Replace those of a group's `nodes` that should leave it, and fill it up."""
+        """Replace any of `nodes` that should leave the group, and add missing members."""
         kind = row["class_name"]
         for out in nodes:
             members = self._members_of(group_id)
@@ -88,7 +87,7 @@ class Planner:
                 return
             reason = self._gone.get(out)
             if reason is None and is_balancing and kind not in self._nodes[out]["classes"]:
-                reason = f"it does not name {kind} in its `objects`"
+                reason = f"it does not list {kind} in its `objects`"
             if reason is None:
                 continue
             into = next(iter(self._choose(group_id, kind)), None)
@@ -108,7 +107,7 @@ class Planner:
             yield self._move(group_id, None, into, f"the group has {count}")
 
     def _balance(self) -> Iterator[PlannedMove]:
-        """Move groups from the fullest nodes to the emptiest ones."""
+        """Move groups from the most loaded nodes to the least loaded ones."""
         groups = defaultdict[NodeId, list[GroupId]](list)
         for group_id in self._directory.groups:
             members = self._members_of(group_id)
@@ -126,7 +125,7 @@ class Planner:
     def _find_uneven(
         self, groups: dict[NodeId, list[GroupId]]
     ) -> tuple[GroupId, NodeId, NodeId] | None:
-        """Return a group that should move, from where, and to where."""
+        """Return the next balancing move as ``(group, source, target)``, if there is one."""
         loads = {node_id: row["load"] for node_id, row in self._nodes.items()}
         order = sorted(self._live & loads.keys(), key=lambda node_id: (loads[node_id], node_id))
         for out in reversed(order):
@@ -142,7 +141,7 @@ class Planner:
     def _choose(
         self, group_id: GroupId, class_name: str, among: Collection[NodeId] | None = None
     ) -> list[NodeId]:
-        """Return the node that should take a group; none if no node can."""
+        """Return the best new node for a group, as a list of one or none."""
         taken = self._members_of(group_id) | self._gone.keys()
         live = self._live if among is None else among
         return choose(self._nodes, class_name, live, 1, taken)
