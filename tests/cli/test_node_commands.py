@@ -58,7 +58,7 @@ def test_status(here: dict[int, str]) -> None:
     words, nodes, rest = ran.out.split("\n\n")
     assert words.startswith("node 1 of cluster 'demo'\n")
     # NB: a busy machine may hold up the event loop, and the node warns of that.
-    assert ran.code == int("All is well. 30 groups answer, and 4 nodes are up." not in words)
+    assert ran.code == int("All is well. 30 groups are available, and 4 nodes are up." not in words)
     assert [line.split()[0] for line in nodes.splitlines()] == ["node", "1", "2", "3", "4"]
     assert rest.startswith("groups     30 open, ")
     assert here[3] in ran.out
@@ -147,7 +147,7 @@ def test_top_ends_by_an_interrupt(here: dict[int, str]) -> None:
 @pytest.mark.parametrize(
     "arguments, text",
     [
-        (("members", "99"), "group 99 is not on node 1: `trioraft groups` lists those that are"),
+        (("members", "99"), "group 99 is not on node 1: run `trioraft groups` to list its groups"),
         (("status", "--cluster", "other"), "of cluster 'other', and this node is not; name its"),
         (("status", "--node", "nowhere"), "'nowhere' is no address"),
         (("status", "--node", "127.0.0.1:1"), "127.0.0.1:1 cannot be reached: Connection refused"),
@@ -173,7 +173,7 @@ def test_a_disk_and_a_node_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> Non
         for name in "forget-store", "forget-node":
             ran = run(name, "3")
             assert ran.code == 2
-            assert "node 3 is a member of 30 groups of node 1" in ran.err
+            assert "node 3 is a member of 30 groups on node 1" in ran.err
         ran = run("forget-store", "4", "--json")
         assert (ran.code, ran.document) == (
             0,

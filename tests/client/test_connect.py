@@ -340,7 +340,7 @@ async def test_a_client_cannot_ask_for_what_members_ask(autojump_clock: object) 
             for kind in {*RequestKind} - {RequestKind.SESSION, RequestKind.QUERY}:
                 waiter = Waiter()
                 await connection.ask(key, kind, b"", waiter)
-                with pytest.raises(ConfigError, match="a client cannot ask a group for"):
+                with pytest.raises(ConfigError, match="a client cannot send a group a"):
                     await waiter.wait()
 
 

@@ -105,7 +105,7 @@ async def test_the_store_of_a_member_is_not_forgotten(
                 assert not cluster.nodes[1].up.groups
             manager = cluster.nodes[1].up
             with pytest.raises(
-                trioraft.ConfigError, match=r"12 groups of node 1: 1, 2, .*10, \.\.\."
+                trioraft.ConfigError, match=r"12 groups on node 1: 1, 2, .*10, \.\.\."
             ):
                 await manager.forget_store(3)
             assert manager._parts.storage.peers[3].store_id is not None

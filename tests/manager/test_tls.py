@@ -339,7 +339,7 @@ async def test_a_network_in_memory_has_no_tls(tmp_path: Path) -> None:
 async def test_reload_without_certificates_says_so() -> None:
     with trio.fail_after(10):
         async with opened(None) as manager:
-            with pytest.raises(ConfigError, match="give open_manager `tls`"):
+            with pytest.raises(ConfigError, match="pass `tls` to open_manager"):
                 await manager.reload_certificates()
 
 
@@ -368,7 +368,7 @@ async def test_changed_files_are_taken_without_a_call(
                 await trio.sleep(0.01)
             assert events.of(CertificateExpires)[0].days == 7
             assert len(events.of(CertificatesRefused)) == 1
-            assert "read again: that of node 1 of cluster 'test' is good until 2" in caplog.text
+            assert "the certificate of node 1 of cluster 'test' is valid until 2" in caplog.text
 
 
 async def test_refused_files_are_tried_again(

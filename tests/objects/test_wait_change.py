@@ -72,7 +72,7 @@ async def test_it_ends_with_the_replica(autojump_clock: trio.testing.MockClock) 
 @pytest.mark.parametrize("after", [-1, None, 1.0, True])
 async def test_what_is_no_index(autojump_clock: trio.testing.MockClock, after: object) -> None:
     async with running_objects(Register, seed=1) as cluster:
-        with pytest.raises(ConfigError, match="the index of an entry is a whole number"):
+        with pytest.raises(ConfigError, match="a log index must be a non-negative integer"):
             await cluster.object(1).wait_change(after)
 
 
