@@ -565,7 +565,7 @@ class Placement:
     ) -> bool:
         """Make every node a voter or learner of the directory. Return whether that is already so."""
         status, nodes = group.status(), self._directory.nodes
-        former = {  # nodes with a new replica: remove first, re-add later
+        former = {  # have a new replica: remove first, re-add later
             node_id
             for node_id, at in status.replicas.items()
             if node_id in nodes and at.index < nodes[node_id]["joined"]
