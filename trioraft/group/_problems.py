@@ -17,7 +17,7 @@ import enum
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from .._errors import StateMachineError, explain as explain_error
+from .._errors import StateMachineError, explain as explain_error, name_nodes
 from .._types import Millis
 from ..core import Role, age_of, why_behind, why_not_changed, why_not_committed
 from ._leadership import why_not_applied
@@ -159,7 +159,22 @@ def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
 def _why_too_old(driver: Driver) -> str | None:
     levels = driver.requests.levels
     rejection = None if levels is None else levels.rejection(driver.core.configuration.members())
-    return None if rejection is None else str(rejection)
+    return _why_code_too_old(driver) if rejection is None else str(rejection)
+
+
+def _why_code_too_old(driver: Driver) -> str | None:
+    """On the leader, name the live members whose application code cannot apply the log."""
+    core, now = driver.core, driver.host.now()
+    if core.role is not Role.LEADER:
+        return None
+    older = driver.host.with_older_code(driver.id, core.configuration.members())
+    older = sorted(each for each in older if now < core.live_until(each))
+    if not older:
+        return None
+    return (
+        f"the code on {name_nodes(older)} lacks the version that the group uses, so the replica"
+        " stops: deploy the new code there and restart"
+    )
 
 
 def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:

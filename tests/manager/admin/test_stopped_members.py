@@ -8,7 +8,8 @@ import trio.testing
 
 import trioraft
 from tests.manager.cluster import eventually, running_cluster
-from trioraft.manager import node_report
+from tests.manager.test_code_versions import deploy, releases, shop
+from trioraft.manager import group_report, node_report
 
 
 async def test_the_last_replica_names_the_method_and_the_error(
@@ -36,3 +37,25 @@ async def test_the_last_replica_names_the_method_and_the_error(
             assert "Journal.apply() failed" in text
             assert "RuntimeError: a bug in the machine" in text
             assert "disk" not in text
+
+
+async def test_the_leader_reports_a_follower_that_stopped_because_its_code_is_older(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    classes = {1: shop(2), 2: shop(2), 3: shop(1)}
+    with trio.fail_after(60):
+        async with releases(classes) as cluster:
+            group = cluster.nodes[1].group()
+            await cluster.leader()
+            await group.transfer_leadership(1)
+            await group.machine.upgrade(force=True)
+            await eventually(lambda: cluster.nodes[3].group().failure is not None)
+            await group.machine.order()
+            for text in (
+                str(group.explain()),
+                group_report(cluster.nodes[1].up, 1)["trouble"]["text"],
+            ):
+                assert "the code on node 3 lacks the version" in text
+                assert "disk" not in text
+            await deploy(cluster, classes, 3, shop(2))
+            await eventually(lambda: group.explain() is None)
