@@ -1,26 +1,20 @@
-"""Measures the library on this machine: real processes, real sockets, real disks, the sync on.
+"""Benchmarks trioraft on this host, with real processes, sockets and synced disk writes.
 
     python examples/bench.py --seconds 5 --json
     python examples/bench.py --scenario years --proposals 5000000
 
-The scenarios are:
+Each scenario is a module in ``benchmarks/``:
 
-- ``throughput``: proposals a second and their latency, beside what the machine allows
-  (throughput.py), then reads (reads.py);
-- ``years``: a node that has taken millions of proposals: its directory, its restart, and a fresh
-  node that catches up (years.py);
-- ``groups``: thousands of groups when the log begins a new file, and at a restart
-  (groups.py);
-- ``scale``: thousands of groups on three nodes: their elections, what they cost when they are idle,
-  and how they share a node when they are busy (scale.py);
-- ``snapshot``: a large state on its way to a fresh node: speed, memory, and the delays of other
-  work (snapshot.py);
-- ``tls``: proposals a second with TLS between the nodes, beside those without (tls.py);
-- ``clients``: writes of programs that are no members, beside those of the leader's process, and
-  beside etcd (clients.py).
+- ``throughput``: write throughput and latency against a hardware baseline, then reads;
+- ``years``: disk use, restart and catch-up after millions of proposals;
+- ``groups``: pauses at log rollover, and restart time, with thousands of groups on one node;
+- ``scale``: elections, idle cost and fairness with thousands of groups on three nodes;
+- ``snapshot``: speed, memory and event loop lag while a large snapshot is transferred;
+- ``tls``: throughput with and without TLS;
+- ``clients``: writes from client processes, compared with the leader's process and with etcd.
 
-The defaults take about a minute each, and five for ``scale``. ``--peers`` measures other systems
-beside this library, in about four minutes (peers.py), and then runs ``scale``.
+``--peers`` compares trioraft with other systems, and then runs ``scale``. See docs/performance.md
+for results and running times.
 """
 
 import sys

@@ -1,16 +1,15 @@
-"""A Multi-Raft cluster in one command: real processes, real sockets, real disks, and faults on
-demand.
+"""Runs a Multi-Raft cluster of real processes under load, injects faults, and audits the result.
 
     python examples/cluster.py --seconds 60 --kill-every 8
 
-starts the nodes (see raft_multi_node.py) with their own directories and free ports, keeps a steady
-load of writes on all groups, shows a live table, and at the end reads everything back from every
-replica. The exit status is 0 only if no acknowledged write is lost, none was applied twice, no
-replicas differ, every group has a leader, and no directory grew beyond its bound. With ``--churn``
-members, leaders and whole groups change meanwhile.
+This starts nodes (see raft_multi_node.py) with their own directories and ports, writes to all
+groups, shows a live table, and finally reads every replica. The exit status is 0 only if no
+acknowledged write was lost or applied twice, all replicas are equal, every group has a leader, and
+no data directory exceeded its size bound. ``--churn`` also changes members, leaders and groups
+during the run. README.md describes the options.
 
-Ctrl-C ends the load early, and the program still reads everything back. A second Ctrl-C, or
-SIGTERM, ends everything. In both cases no process is left behind.
+Ctrl-C stops the load early and still runs the audit. A second Ctrl-C, or SIGTERM, aborts the run.
+No process is left behind in either case.
 """
 
 import sys

@@ -16,11 +16,11 @@ and in a fourth:
     curl http://127.0.0.1:8002/status
     curl -X PUT --data '{"target": 3}' http://127.0.0.1:8001/groups/7/leader
 
-Ctrl-C or SIGTERM ends the node in order. A second one ends it at once, which is safe too:
-everything that was acknowledged is on disk.
+Ctrl-C or SIGTERM shuts the node down gracefully. A second signal exits immediately, which is also
+safe: every acknowledged write is on disk.
 
-Exit status: 0: ended when told to; 1: failed; 2: the command line contradicts itself; 3: the node
-cannot listen at an address.
+The exit status is 0 after a requested shutdown, 1 after a failure, 2 for an invalid command line,
+and 3 if the node cannot bind an address.
 """
 
 from __future__ import annotations
@@ -59,26 +59,28 @@ _log = logging.getLogger("node")
 
 
 class Stop:
-    """The order to end: at once while the node still starts, in order once it serves."""
+    """A shutdown request. It cancels a node that is still starting, and stops a serving node
+    gracefully.
+    """
 
     def __init__(self) -> None:
-        self.asked = trio.Event()
+        self.requested = trio.Event()
         self.starting = trio.CancelScope()
         self._is_serving = False
 
-    def ask(self) -> None:
-        """End the node."""
-        self.asked.set()
+    def request(self) -> None:
+        """Request the shutdown."""
+        self.requested.set()
         if not self._is_serving:
             self.starting.cancel()
 
     def serving(self) -> None:
-        """Note that the start is over: from now on the order cancels nothing."""
+        """Mark startup as complete, so that a request no longer cancels anything."""
         self._is_serving = True
 
 
 async def run(options: NodeOptions) -> None:
-    """Run a node until a signal, or the end of a watched stdin, ends it."""
+    """Run a node until it gets a signal, or its watched stdin is closed."""
     stop = Stop()
     async with trio.open_nursery() as watchers:
         await watchers.start(_watch_signals, stop)
@@ -90,7 +92,7 @@ async def run(options: NodeOptions) -> None:
 
 
 async def run_node(options: NodeOptions, stop: Stop) -> None:
-    """Open the node and its groups, serve HTTP if wanted, and end in order once told to stop."""
+    """Open the node and its groups, and serve until shutdown is requested."""
     async with open_manager(
         node_id=options.node_id,
         cluster_id=options.cluster_id,
@@ -105,14 +107,13 @@ async def run_node(options: NodeOptions, stop: Stop) -> None:
         await open_groups(manager, options)
         stop.serving()
         await _serve(options, manager, stop)
-        _log.info("node %d is ending", options.node_id)
+        _log.info("node %d is shutting down", options.node_id)
 
 
 async def open_groups(manager: MultiRaftManager, options: NodeOptions) -> None:
-    """Open all groups that are on the disk, and begin those that this node is to begin.
+    """Open the groups that are on disk, and bootstrap those with this node as an initial voter.
 
-    NB: a group that was removed here stays away, though the command line still names it: the group
-    has left a tombstone.
+    A group that was removed from this node has left a tombstone, so it is not bootstrapped again.
     """
     on_disk = manager.group_ids
     for group_id in on_disk:
@@ -144,7 +145,7 @@ async def _serve(options: NodeOptions, manager: MultiRaftManager, stop: Stop) ->
             options.own,
             where,
         )
-        await stop.asked.wait()
+        await stop.requested.wait()
         if server is not None:
             server.stop()
 
@@ -155,16 +156,16 @@ async def _watch_signals(
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         task_status.started()
         async for signal_number in signals:
-            if stop.asked.is_set():
-                _log.warning("second signal: ending at once")
+            if stop.requested.is_set():
+                _log.warning("second signal: exiting immediately")
                 os._exit(128 + signal_number)
-            stop.ask()
+            stop.request()
 
 
 async def _watch_stdin(stop: Stop) -> None:
     await wait_stdin_closed()
-    _log.warning("stdin is closed: whoever started this node is gone")
-    stop.ask()
+    _log.warning("stdin is closed: the parent process has exited")
+    stop.request()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

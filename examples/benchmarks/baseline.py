@@ -1,13 +1,12 @@
-"""What the machine allows: replication to a majority with nothing in it but sockets and syncs.
+"""The hardware baseline: majority replication with only sockets and syncs, and no consensus.
 
-Three processes run on loopback. The leader sends a batch to two followers, and each of the three
-does one write and one fdatasync. A batch counts once the leader and one follower have it on disk.
-The next batch goes out at once. All calls are blocking, without any framework. So no program that
-replicates with a sync on the same disk can be quicker for one batch; it can only put more into a
-batch.
+Three processes run on loopback with blocking calls. The leader sends a batch to two followers, and
+each process does one write and one fdatasync. A batch is complete when the leader and one follower
+have synced it, and the next one starts immediately. No system that syncs to the same disk can
+replicate a batch faster; it can only use larger batches.
 
-bench.py runs this program. A follower prints its port and serves one leader. A leader reads one
-JSON request a line and answers with one.
+bench.py starts this program. A follower prints its port and serves one leader. The leader reads one
+JSON request per line and writes one response.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ _DONE = b"\x01"
 
 
 class SyncedFile:
-    """A file that is on disk after each write."""
+    """A file that is synced after each write."""
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -47,11 +46,11 @@ class SyncedFile:
         os.fdatasync(self._descriptor)
 
     def clear(self) -> None:
-        """Begin the file anew, so that rounds are alike and the disk does not fill."""
+        """Truncate the file, so that rounds are comparable and the disk does not fill up."""
         os.ftruncate(self._descriptor, 0)
 
 
-class Floor:
+class Baseline:
     """The leader's side."""
 
     def __init__(self, path: Path, ports: Sequence[int]) -> None:
@@ -60,10 +59,10 @@ class Floor:
         for follower in self._followers:
             follower.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._owed = dict.fromkeys(self._followers, 0)
-        """How many answers each follower still owes; the slower one may lag behind."""
+        """The outstanding acknowledgements per follower. The slower one may lag behind."""
 
     def measure(self, batch_bytes: int, seconds: float) -> list[int]:
-        """Replicate batch after batch; return the time of each in microseconds."""
+        """Replicate batches sequentially; return the latency of each in microseconds."""
         self._file.clear()
         data = os.urandom(batch_bytes)
         frame = _LENGTH.pack(batch_bytes) + data
@@ -80,21 +79,21 @@ class Floor:
         return took
 
     def _wait_one(self) -> None:
-        """Wait until one follower has everything: a majority, with the leader's own copy."""
+        """Wait until one follower has caught up, which makes a majority with the leader."""
         while all(self._owed.values()):
-            self._take_answers()
+            self._read_acks()
 
     def _wait_all(self) -> None:
         while any(self._owed.values()):
-            self._take_answers()
+            self._read_acks()
 
-    def _take_answers(self) -> None:
+    def _read_acks(self) -> None:
         ready, _, _ = select.select(self._followers, [], [])
         for follower in ready:
-            answers = follower.recv(4096)
-            if not answers:
-                raise ConnectionError("a follower of the floor is gone")
-            self._owed[follower] -= len(answers)
+            responses = follower.recv(4096)
+            if not responses:
+                raise ConnectionError("a baseline follower has disconnected")
+            self._owed[follower] -= len(responses)
 
 
 def follow(path: Path) -> None:
@@ -111,15 +110,15 @@ def follow(path: Path) -> None:
 
 
 def lead(path: Path, ports: Sequence[int]) -> None:
-    """Answer requests to measure."""
-    floor = Floor(path, ports)
+    """Handle measurement requests."""
+    baseline = Baseline(path, ports)
     for line in sys.stdin:
         request: dict[str, Any] = json.loads(line)
-        print(json.dumps(floor.measure(request["bytes"], request["seconds"])), flush=True)
+        print(json.dumps(baseline.measure(request["bytes"], request["seconds"])), flush=True)
 
 
 def main() -> None:
-    """Run as a follower, or, if ports of followers are given, as a leader."""
+    """Run as the leader if follower ports are given, and as a follower otherwise."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--file", type=typed_path, required=True)
     parser.add_argument("--follower", type=int, action="append", default=[], metavar="PORT")

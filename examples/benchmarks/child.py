@@ -1,5 +1,6 @@
-"""The processes of a benchmark. Each answers a line of JSON to each line of JSON, and ends when its
-stdin is closed.
+"""The child processes of a benchmark.
+
+Each reads one JSON request per line, writes one JSON response per line, and exits on EOF.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _END_SECONDS = 10
 
 
 class Child:
-    """One process: a program in Python that stands beside this one, or any other by its path."""
+    """A child process: a dotted module name in this package, or the path of an executable."""
 
     def __init__(self, program: str, *arguments: str) -> None:
         self._program = Path(program).name
@@ -43,36 +44,38 @@ class Child:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Closing its stdin ends it; if not, it is killed."""
+        """Close the child's stdin so that it exits, and kill it if it does not."""
         with self.process:
             if self.process.stdin is not None:
-                with suppress(BrokenPipeError):  # it has ended by itself
+                with suppress(BrokenPipeError):  # it has already exited
                     self.process.stdin.close()
             try:
                 self.process.wait(_END_SECONDS)
             except subprocess.TimeoutExpired:
                 self.process.kill()
 
-    def ask(self, request: dict[str, Any]) -> None:
-        """Send a request; `answer` reads the answer to it."""
+    def send(self, request: dict[str, Any]) -> None:
+        """Send a request. Use `receive` to read the response."""
         if self.process.stdin is None:
             raise SystemExit("the process has no stdin")
         print(json.dumps(request), file=self.process.stdin, flush=True)
 
-    def answer(self) -> Any:
-        """Read one answer. A process that ends instead ends the program."""
+    def receive(self) -> Any:
+        """Read one response. Aborts the benchmark if the child has exited."""
         line = self.process.stdout.readline() if self.process.stdout is not None else ""
         if not line:
-            raise SystemExit(f"error: {self._program} ended with status {self.process.wait()}")
+            raise SystemExit(f"error: {self._program} exited with status {self.process.wait()}")
         return json.loads(line)
 
     def call(self, name: str, **arguments: Any) -> Any:
-        """Send a request to a node and wait for its answer."""
-        self.ask({"do": name, **arguments})
-        return self.answer()
+        """Send a request to a node and wait for the response."""
+        self.send({"do": name, **arguments})
+        return self.receive()
 
     def memory(self) -> Memory:
-        """Return the memory that the process uses."""
+        """Return the child's memory use. The peak is ``VmHWM``, because ``ru_maxrss`` would include
+        the peak of the parent.
+        """
         lines = Path(f"/proc/{self.process.pid}/status").read_text().splitlines()
         kilobytes = {
             name: int(value.split()[0])
@@ -81,14 +84,14 @@ class Child:
         }
         return Memory(kilobytes["VmRSS"] * 1024, kilobytes["VmHWM"] * 1024)
 
-    def forget_peak(self) -> None:
-        """Measure the peak of its memory from now on."""
+    def reset_peak(self) -> None:
+        """Reset the peak memory counter."""
         Path(f"/proc/{self.process.pid}/clear_refs").write_text("5")
 
 
 @attrs.frozen
 class Memory:
-    """Bytes that a process has resident."""
+    """The resident memory of a process, in bytes."""
 
     now: int
     peak: int
@@ -96,18 +99,18 @@ class Memory:
 
 @attrs.frozen
 class NodeDirectory:
-    """A node of a benchmark while it does not run: its number, its directory, its settings."""
+    """Everything needed to start a benchmark node: its id, directory and settings."""
 
     number: int
     ports: Sequence[int]
-    """The ports of all nodes, in the order of their numbers."""
+    """The ports of all nodes, ordered by node id."""
     data_dir: Path
     groups: int = 1
     machine: str = "counting"
     machine_size: int = 1
     limits: LogLimits = attrs.Factory(LogLimits)
     certificates: Path | None = None
-    """The directory of `trioraft certificates`. None: plain text."""
+    """The output directory of `trioraft certificates`, or None for plaintext."""
 
     @property
     def path(self) -> Path:
@@ -135,7 +138,7 @@ class NodeDirectory:
 
 @contextmanager
 def killed_after(seconds: float, children: Collection[Child]) -> Iterator[None]:
-    """Run the benchmark. If its processes hang, the program ends instead of waiting for them."""
+    """Kill the children if the block takes too long, so that a hang aborts the benchmark."""
 
     def kill() -> None:
         for child in tuple(children):

@@ -31,7 +31,7 @@ LIMITS = {
 
 def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Read the command line."""
-    parser = argparse.ArgumentParser(description="Measure a cluster on this machine.")
+    parser = argparse.ArgumentParser(description="Benchmark a cluster on this host.")
     parser.add_argument(
         "--scenario",
         choices=SCENARIOS,
@@ -43,34 +43,42 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
         nargs="?",
         const="",
         metavar="PAGE",
-        help="measure other systems too; write the figures into this page of the documentation",
+        help="compare with other systems; optionally write the results into this docs page",
     )
     parser.add_argument(
         "--seconds",
         type=float,
         default=5.0,
-        help="for each load, beside the warm-up (default %(default)g)",
+        help="duration of each load, excluding warm-up (default %(default)g)",
     )
     parser.add_argument(
-        "--proposals", type=int, default=200_000, help="years: how many (default %(default)s)"
+        "--proposals",
+        type=int,
+        default=200_000,
+        help="number of proposals in years (default %(default)s)",
     )
     parser.add_argument(
-        "--groups", type=int, default=10_000, help="groups, scale: how many (default %(default)s)"
+        "--groups",
+        type=int,
+        default=10_000,
+        help="number of groups in groups and scale (default %(default)s)",
     )
     parser.add_argument(
         "--bytes",
         type=int,
         default=1 << 30,
-        help="snapshot: size of the state (default %(default)s)",
+        help="size of the state in snapshot (default %(default)s)",
     )
     parser.add_argument(
-        "--json", action="store_true", help="one JSON object, the last line of stdout"
+        "--json", action="store_true", help="print the result as JSON on the last line of stdout"
     )
     parser.add_argument(
         "--check", action="store_true", help="exit with status 1 if a target is missed"
     )
     parser.add_argument(
-        "--data-dir", type=typed_path, help="where the disk under test is (default: temporary)"
+        "--data-dir",
+        type=typed_path,
+        help="a directory on the disk to measure (default: temporary)",
     )
     given = parser.parse_args(arguments)
     for name, (low, high) in LIMITS.items():
@@ -80,7 +88,7 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
 
 
 def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
-    """Run one scenario, or the peers; returns the figures, ``targets`` among them."""
+    """Run one scenario or the comparison, and return its results, including ``targets``."""
     if given.peers is not None:
         return peers.run_peers(
             given.seconds, given.groups, data_dir, typed_path(given.peers) if given.peers else None
@@ -102,7 +110,7 @@ def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
 
 
 def draw(result: dict[str, Any]) -> Table:
-    """A row per figure."""
+    """Build a table with a row per figure."""
     table = Table(show_header=False)
     table.add_column()
     table.add_column(justify="right")
@@ -126,7 +134,7 @@ def _figures(prefix: str, value: Any) -> Iterator[tuple[str, str]]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Measure and print; returns the exit status."""
+    """Run a benchmark and print the results; return the exit status."""
     given = parse_arguments(arguments)
     with tempfile.TemporaryDirectory(prefix="trioraft-bench-", dir=given.data_dir) as path:
         result = run(given, Path(path))

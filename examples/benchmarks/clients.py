@@ -1,14 +1,13 @@
-"""Scenario "clients": what it costs to be no member.
+"""Scenario "clients": the cost of calling a group from outside the cluster.
 
-500 tasks write to one object of three nodes, as quickly as they are answered:
+500 tasks write to one replicated object on three nodes, in up to three setups:
 
-- ``inside``: in the process of the leader;
-- ``outside``: in two processes of their own, which use `trioraft.connect`;
-- ``etcd``: in two such processes, with etcd instead of this library. It is left out where it is not
-  installed.
+- ``inside``: in the leader's process;
+- ``outside``: in two client processes that use `trioraft.connect`;
+- ``etcd``: in two client processes against etcd, if it is installed.
 
-They take turns, in an order that changes with each round. `ratio` is the median of the rounds'
-ratios of ``outside`` to another place.
+The setups are measured in turn, in reverse order every other round. ``ratio`` is the median of the
+per-round ratios of ``outside`` to each other setup.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ ROUNDS = 5
 CLIENTS = 500
 PROCESSES = 2
 WARM_UP_SECONDS = 1.0
-"""In this time the processes connect as well."""
+"""Includes the time to connect."""
 _SLACK_SECONDS = 120.0
 
 
 class Outside:
-    """Clients in processes of their own."""
+    """Clients in separate processes."""
 
     def __init__(self, ending: ExitStack, kind: str, addresses: Sequence[str]) -> None:
         self.processes = [
@@ -45,10 +44,10 @@ class Outside:
         ]
         self._addresses = [*addresses]
         for process in self.processes:
-            process.answer()
+            process.receive()
 
     def measure(self, seconds: float) -> Round:
-        """Run all clients for a time."""
+        """Run one round."""
         share = CLIENTS // PROCESSES
         request = {
             "addresses": self._addresses,
@@ -58,22 +57,22 @@ class Outside:
             "seconds": seconds,
         }
         for number, process in enumerate(self.processes):
-            process.ask({**request, "first": number * share})
-        latencies = [latency for process in self.processes for latency in process.answer()]
+            process.send({**request, "first": number * share})
+        latencies = [latency for process in self.processes for latency in process.receive()]
         if not latencies:
             raise SystemExit(f"error: no write was acknowledged in {seconds:g} s: try --seconds")
         return summarise(latencies, len(latencies), seconds)
 
 
 def run_clients(seconds: float, data_dir: Path) -> dict[str, Any]:
-    """Start everything, measure in turn, end everything.
+    """Run the scenario; return the figures and the targets.
 
     Args:
-        seconds: for each place, in all rounds together.
+        seconds: the total duration of each setup, over all rounds.
     """
     seconds, ports = seconds / ROUNDS, free_ports(3)
     with ExitStack() as ending:
-        # NB: before the threads of the watchdog, because of how it starts its processes.
+        # NB: start etcd before the watchdog thread, because `preexec_fn` is not thread-safe.
         etcd, version = _start_etcd(ending, data_dir / "etcd")
         nodes = [
             ending.enter_context(NodeDirectory(n, ports, data_dir, machine="store").start())
@@ -86,26 +85,26 @@ def run_clients(seconds: float, data_dir: Path) -> dict[str, Any]:
         load = Clients("inside", CLIENTS, (1,))
         outside = Outside(ending, "trioraft", [f"127.0.0.1:{port}" for port in ports])
         started += outside.processes
-        places: dict[str, Callable[[], Round]] = {
+        setups: dict[str, Callable[[], Round]] = {
             "inside": lambda: inside.measure_nodes(load)[0],
             "outside": lambda: outside.measure(seconds),
         }
         if etcd is not None:
             beside = Outside(ending, "etcd", [f"127.0.0.1:{etcd.leader_port}"])
             started += beside.processes
-            places["etcd"] = lambda: beside.measure(seconds)
-        rounds: dict[str, list[Round]] = {name: [] for name in places}
-        order = list(places)
+            setups["etcd"] = lambda: beside.measure(seconds)
+        rounds: dict[str, list[Round]] = {name: [] for name in setups}
+        order = list(setups)
         for _ in range(ROUNDS):
             for name in order:
-                rounds[name].append(places[name]())
+                rounds[name].append(setups[name]())
             order.reverse()
     ratios = {
         name: [
             own.per_second / other.per_second
             for own, other in zip(rounds["outside"], rounds[name], strict=True)
         ]
-        for name in places
+        for name in setups
         if name != "outside"
     }
     return {
@@ -133,15 +132,15 @@ def run_clients(seconds: float, data_dir: Path) -> dict[str, Any]:
 
 
 def _start_etcd(ending: ExitStack, data_dir: Path) -> tuple[Etcd | None, str]:
-    """Return the servers and their version, or why there are none."""
+    """Return the servers and their version, or None and the reason for skipping etcd."""
     data_dir.mkdir()
     try:
         importlib.import_module("grpc")
         version = find_etcd(data_dir)
     except ImportError:
-        return None, "left out: gRPC is not installed: pip install grpcio"
+        return None, "skipped: gRPC is not installed: pip install grpcio"
     except Missing as missing:
-        return None, f"left out: {missing}"
+        return None, f"skipped: {missing}"
     servers = Etcd(data_dir, 1, is_synced=True)
     ending.callback(servers.end)
     servers.start()

@@ -1,9 +1,9 @@
-"""What it costs to keep the state of an object in a database.
+"""Measures the cost of keeping an object's state in SQLite.
 
-Three objects have the same methods and are on one node. One is in memory, one is in memory and runs
-in worker threads, and one is a `ReplicatedDatabase`. Each figure is the number of calls a second of
-so many tasks, and behind it the processor time of a call in microseconds, which other programs on
-the machine change less. The log is on a real disk, in a temporary directory::
+One node hosts three objects with the same methods: one in memory, one in memory that runs in worker
+threads, and a `ReplicatedDatabase`. Each cell shows calls per second, then CPU time per call in
+microseconds, which is less sensitive to other load on the host. The log is on disk, in a temporary
+directory::
 
     python examples/benchmarks/database.py --seconds 2
 """
@@ -66,7 +66,7 @@ class InDatabase(ReplicatedDatabase):
 async def calls_per_second(
     call: Callable[[], Awaitable[Any]], tasks: int, seconds: float
 ) -> tuple[float, float]:
-    """Return the calls a second, and the microseconds of processor time for each."""
+    """Return calls per second, and CPU time per call in microseconds."""
     count, begun, worked = 0, time.perf_counter(), time.process_time()
 
     async def work() -> None:
@@ -83,7 +83,7 @@ async def calls_per_second(
 
 
 async def measure(seconds: float, rounds: int = 3) -> dict[tuple[str, str, int], tuple[int, int]]:
-    """Return the figures by object, call and number of tasks: medians of some rounds."""
+    """Return the median figures by object, method and number of tasks."""
     found: dict[tuple[str, str, int], list[tuple[float, float]]] = {}
     with tempfile.TemporaryDirectory() as name:
         base = Path(name)
@@ -119,7 +119,7 @@ def bound(each: Any, method: str, arguments: tuple[Any, ...]) -> Callable[[], An
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--seconds", type=float, default=1.0, help="for each figure")
+    parser.add_argument("--seconds", type=float, default=1.0, help="duration of each measurement")
     found = trio.run(measure, parser.parse_args().seconds)
     print(f"{'':24}" + "".join(f"{tasks:>8} tasks" for tasks in TASKS))
     for name, method in dict.fromkeys(key[:2] for key in found):

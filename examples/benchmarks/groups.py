@@ -1,10 +1,9 @@
-"""Scenario "groups": how thousands of quiet groups are delayed when the log begins a new file.
+"""Scenario "groups": the pause at a log rollover with thousands of idle groups.
 
-There is one node, so that each group is its own majority and all of the time is the node's own.
-Some groups take a load of large commands, at a steady pace, and fill one log file after the other.
-Each file begins with a row for each group. Meanwhile a quiet group proposes one small command after
-the other, and a task of the event loop notes how late it is woken. At the end the node is killed
-with -9 and started again.
+A single node runs single-voter groups, so no time is spent on the network. A few groups take large
+commands at a steady rate, and fill one log file after another. Each new file starts with the
+metadata of every group. Meanwhile another group proposes small commands sequentially, and a task
+measures event loop lag. Finally the node is killed with SIGKILL and restarted.
 """
 
 from __future__ import annotations
@@ -24,19 +23,19 @@ BUSY_GROUPS = 8
 CLIENTS = 16
 COMMAND_BYTES = 16 * 1024
 FILE_SECONDS = 1.5
-"""The pace of the load: a log file is full after about this time."""
+"""The load is paced to fill a log file in about this time."""
 ROLL_OVERS = 5
 AROUND_SECONDS = (0.2, 1.0)
-"""The time before and after a new log file is seen. Delays within it count as the roll-over's."""
+"""Delays in this window before and after a new log file appears are attributed to the rollover."""
 PAUSE_SECONDS_MAX = 0.1
 RESTART_SECONDS_MAX = 5.0
-_ROW_SHARE_BYTES = 800
-"""The size of a log file for each group. It is several times the size of a row, so that the rows
-are a small part of the file.
+_BYTES_PER_GROUP = 800
+"""The log file size per group. It is several times the size of a group's metadata, so that metadata
+is a small part of each file.
 """
 _LOG_FILE_SIZE_MIN = 256 * 1024
-_LOOK_SECONDS = 0.01
-_TELL_SECONDS = 5.0
+_POLL_SECONDS = 0.01
+_LOG_SECONDS = 5.0
 _LOAD_SECONDS_MAX = 120.0
 _SLACK_SECONDS = 400.0
 
@@ -45,13 +44,13 @@ class Groups:
     """One run."""
 
     def __init__(self, groups: int, data_dir: Path, reporter: PlainReporter) -> None:
-        self._groups, self._tell = groups, reporter.event
-        limits = LogLimits(log_file_size=max(_LOG_FILE_SIZE_MIN, groups * _ROW_SHARE_BYTES))
+        self._groups, self._log = groups, reporter.event
+        limits = LogLimits(log_file_size=max(_LOG_FILE_SIZE_MIN, groups * _BYTES_PER_GROUP))
         self._directory = NodeDirectory(1, free_ports(1), data_dir, groups=groups, limits=limits)
         self._nodes = BenchNodes([self._directory])
 
     def run(self) -> dict[str, Any]:
-        """Make the groups, load some, restart; return the figures."""
+        """Create the groups, run the load and restart the node; return the figures."""
         with self._nodes as nodes, killed_after(_SLACK_SECONDS, nodes.running.values()):
             made = self._make()
             memory = nodes.memory()["1"]
@@ -73,13 +72,11 @@ class Groups:
         begun = time.monotonic()
         self._nodes.start(1).call("wait_leaders", groups=list(range(1, self._groups + 1)))
         seconds = time.monotonic() - begun
-        self._tell(f"{self._groups:,} groups made and led after {seconds:.1f} s")
+        self._log(f"{self._groups:,} groups created, with leaders, after {seconds:.1f} s")
         return round(seconds, 2)
 
     def _roll_over(self) -> dict[str, Any]:
-        """Fill some log files, and return the delays of the others, near to a new file and far from
-        any.
-        """
+        """Fill several log files, and return the delays during and between rollovers."""
         child = self._nodes.running[1]
         busy = list(range(2, min(self._groups, BUSY_GROUPS + 1) + 1))
         child.call("watch", group=1)
@@ -89,9 +86,9 @@ class Groups:
         )
         moments = self._wait_files()
         progress = child.call("load", stop=True)
-        noticed = child.call("watched")
-        near_ticks, far_ticks = _split(noticed["ticks"], moments)
-        near, far = _split(noticed["proposals"], moments)
+        samples = child.call("watched")
+        near_ticks, far_ticks = _split(samples["ticks"], moments)
+        near, far = _split(samples["proposals"], moments)
         return {
             "roll_overs": len(moments),
             "longest_proposal_ms": {"at_roll_overs": _longest(near), "otherwise": _longest(far)},
@@ -99,33 +96,31 @@ class Groups:
                 "at_roll_overs": _longest(near_ticks),
                 "otherwise": _longest(far_ticks),
             },
-            "median_proposal_ms": _median(noticed["proposals"]),
+            "median_proposal_ms": _median(samples["proposals"]),
             "busy_groups": {
                 "acknowledged": progress["acknowledged"],
                 "p99_ms": round(progress["p99_ms"], 1),
             },
-            "errors": progress["errors"] + noticed["errors"],
+            "errors": progress["errors"] + samples["errors"],
         }
 
     def _wait_files(self) -> list[float]:
-        """Wait for some new log files; return when each was seen."""
+        """Wait for `ROLL_OVERS` new log files; return when each appeared."""
         folder = self._directory.path / "wal"
         known = {path.name for path in folder.iterdir()}
         moments: list[float] = []
-        begun = last_told = time.monotonic()
+        begun = last_logged = time.monotonic()
         while len(moments) < ROLL_OVERS:
             now = time.monotonic()
             if now - begun > _LOAD_SECONDS_MAX:
-                raise SystemExit(
-                    f"error: only {len(moments)} roll-overs in {_LOAD_SECONDS_MAX:g} s"
-                )
+                raise SystemExit(f"error: only {len(moments)} rollovers in {_LOAD_SECONDS_MAX:g} s")
             for name in {path.name for path in folder.iterdir()} - known:
                 known.add(name)
                 moments.append(now)
-            if now - last_told > _TELL_SECONDS:
-                last_told = now
-                self._tell(f"{len(moments)} of {ROLL_OVERS} roll-overs")
-            time.sleep(_LOOK_SECONDS)
+            if now - last_logged > _LOG_SECONDS:
+                last_logged = now
+                self._log(f"{len(moments)} of {ROLL_OVERS} rollovers")
+            time.sleep(_POLL_SECONDS)
         time.sleep(AROUND_SECONDS[1])
         return moments
 
@@ -138,8 +133,8 @@ class Groups:
         serving = time.monotonic() - begun
         child.call("propose", group=1)
         proposed = time.monotonic() - begun
-        self._tell(
-            f"restarted: serves after {serving:.2f} s, first proposal acknowledged after"
+        self._log(
+            f"restarted: serving after {serving:.2f} s, first proposal acknowledged after"
             f" {proposed:.2f} s"
         )
         return {
@@ -150,12 +145,12 @@ class Groups:
 
 
 def _split(
-    noticed: list[tuple[float, float]], moments: list[float]
+    samples: list[tuple[float, float]], moments: list[float]
 ) -> tuple[list[float], list[float]]:
-    """Durations in seconds, kept apart by whether a new log file was seen near to them."""
+    """Split durations into those near a rollover and all others."""
     before, after = AROUND_SECONDS
     near, far = [], []
-    for at, took in noticed:
+    for at, took in samples:
         is_near = any(at - took <= moment + after and at >= moment - before for moment in moments)
         (near if is_near else far).append(took)
     return near, far
@@ -165,8 +160,8 @@ def _longest(seconds: list[float]) -> float:
     return round(max(seconds, default=0.0) * 1000, 1)
 
 
-def _median(noticed: list[tuple[float, float]]) -> float:
-    ordered = sorted(took for _, took in noticed)
+def _median(samples: list[tuple[float, float]]) -> float:
+    ordered = sorted(took for _, took in samples)
     return round(ordered[len(ordered) // 2] * 1000, 1) if ordered else 0.0
 
 

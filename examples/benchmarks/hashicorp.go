@@ -1,7 +1,7 @@
 // One node of hashicorp/raft under measurement, with its clients in the same process.
 //
-// peers.py builds and runs this program. It answers the same requests as a node of this
-// library (node.py): one line of JSON each. The log is raft-boltdb, which syncs each write.
+// peers.py builds and runs this program. It handles the same requests as node.py,
+// one JSON object per line. The log is raft-boltdb, which syncs each write.
 package main
 
 import (
@@ -30,7 +30,7 @@ func (machine *counting) Release()                             {}
 func open(address, file string, members []string) *raft.Raft {
 	config := raft.DefaultConfig()
 	config.LocalID = raft.ServerID(address)
-	config.MaxAppendEntries = 1024 // quicker with many in flight than the default, 64
+	config.MaxAppendEntries = 1024 // faster with many in flight than the default, 64
 	config.LogOutput = io.Discard
 	store, err := raftboltdb.NewBoltStore(file)
 	check(err)
@@ -62,7 +62,7 @@ type result struct {
 	Errors    int     `json:"errors"`
 }
 
-// measure runs clients for a time. Each writes again once its last write is acknowledged.
+// measure runs a timed load. Each client has one write in flight.
 func measure(replica *raft.Raft, asked request) result {
 	command := make([]byte, asked.Bytes)
 	_, err := rand.Read(command)
@@ -100,20 +100,20 @@ func check(err error) {
 	}
 }
 
-// main gets the address of the node, the file of its log, and the addresses of all members.
+// main takes the node's address, its log file, and the addresses of all members.
 func main() {
 	replica := open(os.Args[1], os.Args[2], os.Args[3:])
 	lines := bufio.NewScanner(os.Stdin)
-	answers := json.NewEncoder(os.Stdout)
+	responses := json.NewEncoder(os.Stdout)
 	for lines.Scan() {
 		var asked request
 		check(json.Unmarshal(lines.Bytes(), &asked))
 		if asked.Do == "measure" {
-			check(answers.Encode(measure(replica, asked)))
+			check(responses.Encode(measure(replica, asked)))
 		} else if replica.State() == raft.Leader {
-			check(answers.Encode(asked.Groups))
+			check(responses.Encode(asked.Groups))
 		} else {
-			check(answers.Encode([]int{}))
+			check(responses.Encode([]int{}))
 		}
 	}
 }

@@ -1,5 +1,6 @@
-"""The clients of the benchmarks. Each client is a task in the process of a node, and runs for a
-time (`Measurement`) or until told to stop (`SteadyLoad`).
+"""Load generators that run inside a node's process, with one task per client.
+
+`Measurement` runs for a fixed time, and `SteadyLoad` until a count is reached or it is stopped.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ _RETRY_SECONDS = 0.01
 _log = logging.getLogger("bench")
 
 
-def _tell_first(error: RaftError, errors_before: int) -> None:
-    """Say why the first request of a load has failed. The others are only counted."""
+def _log_first_error(error: RaftError, errors_before: int) -> None:
+    """Log the first error of a load. Later ones are only counted."""
     if not errors_before:
-        _log.error("a request has failed: %s: %s", type(error).__name__, error)
+        _log.error("a request failed: %s: %s", type(error).__name__, error)
 
 
 class Measurement:
-    """One run of some clients, and the latency of each of their proposals, or of their reads."""
+    """A timed run that records the latency of each write or read."""
 
     def __init__(self, manager: MultiRaftManager, request: dict[str, Any]) -> None:
         self._manager, self._request = manager, request
@@ -39,7 +40,7 @@ class Measurement:
         self._errors = 0
 
     async def run(self) -> dict[str, Any]:
-        """Run all clients to the end. Readers that run beside writers are not measured."""
+        """Run all clients until the time is up. In a mixed load, only the writers are measured."""
         groups, level = self._request["groups"], self._request.get("level")
         async with trio.open_nursery() as nursery:
             for client in range(self._request["clients"]):
@@ -69,7 +70,7 @@ class Measurement:
             try:
                 await ask()
             except RaftError as error:
-                _tell_first(error, self._errors)
+                _log_first_error(error, self._errors)
                 self._errors += 1
                 await trio.sleep(_RETRY_SECONDS)
                 continue
@@ -79,13 +80,13 @@ class Measurement:
 
 
 class SteadyLoad:
-    """Clients that propose until so many proposals are acknowledged, or until `stop`."""
+    """Clients that propose until a number of proposals is acknowledged, or `stop` is called."""
 
     def __init__(self, manager: MultiRaftManager, request: dict[str, Any]) -> None:
-        """
-        Args:
-            request: ``groups``, ``clients`` in all, ``bytes`` of a command, ``count`` of proposals
-                (None: no end), and ``pause`` seconds of each client after each proposal.
+        """Args:
+        request: ``groups``, the total number of ``clients``, ``bytes`` per command, the
+            ``count`` of proposals (None for no limit), and a ``pause`` in seconds after each
+            proposal.
         """
         self._manager, self._request = manager, request
         self._left = float("inf") if request["count"] is None else request["count"]
@@ -102,7 +103,7 @@ class SteadyLoad:
         self._is_over.set()
 
     async def stop(self) -> None:
-        """Propose no more, and wait for the proposals under way."""
+        """Stop proposing, and wait for the proposals in flight."""
         self._left = 0
         await self._is_over.wait()
 
@@ -125,9 +126,9 @@ class SteadyLoad:
             try:
                 await group.propose(command)
             except RaftError as error:
-                _tell_first(error, self._errors)
-                # NB: the outcome may be unknown. Then there is one proposal more than counted,
-                # which does not matter to a benchmark.
+                _log_first_error(error, self._errors)
+                # NB: if the outcome is unknown, the retry may add one uncounted proposal. That does
+                # not matter for a benchmark.
                 self._errors += 1
                 self._left += 1
                 await trio.sleep(_RETRY_SECONDS)

@@ -1,13 +1,12 @@
-"""What a small request costs on Trio, on asyncio, on AnyIO and through the thread of `trioraft`.
+"""Measures the cost of a small request on Trio, asyncio, AnyIO and through trioraft's thread.
 
     python examples/benchmarks/loops.py
 
-prints two tables. In the first one, a process answers each request of 64 bytes with the same bytes,
-and the client does nothing but I/O: that is what a client could gain by another event loop. In the
-second one, the client is that of trioraft, and asks a node for the value of a counter.
+This prints two tables. The first is a plain 64-byte echo, which shows the most that a client could
+gain from another event loop. In the second, a trioraft client reads a counter from a node.
 
-The ways take turns. Each figure is the best of the rounds, because other work on the machine can
-only make it worse.
+The variants are measured in turn. Each figure is the best of all rounds, because other load on the
+host can only make it worse.
 """
 
 from __future__ import annotations
@@ -61,36 +60,36 @@ class Counter(trioraft.Replicated):
 
 class Figures(NamedTuple):
     rate: float
-    """Requests a second."""
+    """Requests per second."""
     median: float
-    """Seconds for half of the requests, at most."""
-    processor: float
-    """Seconds of processor time that the client takes for a request."""
+    """The median latency in seconds."""
+    cpu: float
+    """The client's CPU time per request, in seconds."""
 
 
 Call = Callable[[], Awaitable[Any]]
 
 
 async def load(call: Call, gather: Callable[[list[Call]], Awaitable[Any]], given: Any) -> Figures:
-    """Have so many tasks call again and again."""
+    """Run ``given.tasks`` tasks that each call in a loop."""
     times: list[float] = []
-    begun, processor = time.perf_counter(), time.process_time()
+    begun, cpu = time.perf_counter(), time.process_time()
 
-    async def ask() -> None:
-        answered = begun
-        while answered < begun + given.seconds:
+    async def repeat() -> None:
+        done = begun
+        while done < begun + given.seconds:
             sent = time.perf_counter()
             await call()
-            answered = time.perf_counter()
-            times.append(answered - sent)
+            done = time.perf_counter()
+            times.append(done - sent)
 
-    await gather([ask] * given.tasks)
-    return summarise(times, begun, processor)
+    await gather([repeat] * given.tasks)
+    return summarise(times, begun, cpu)
 
 
-def summarise(times: list[float], begun: float, processor: float) -> Figures:
-    took, processor = time.perf_counter() - begun, time.process_time() - processor
-    return Figures(len(times) / took, sorted(times)[len(times) // 2], processor / len(times))
+def summarise(times: list[float], begun: float, cpu: float) -> Figures:
+    took, cpu = time.perf_counter() - begun, time.process_time() - cpu
+    return Figures(len(times) / took, sorted(times)[len(times) // 2], cpu / len(times))
 
 
 async def gather_on_trio(calls: list[Call]) -> None:
@@ -112,10 +111,8 @@ async def gather_on_asyncio(calls: list[Call]) -> None:
 # --- bare requests --------------------------------------------------------------------------------
 
 
-class Line:
-    """A connection that many tasks share, on any event loop. What they send at the same time
-    travels together.
-    """
+class SharedConnection:
+    """A connection shared by many tasks, on any event loop. Concurrent requests are batched."""
 
     def __init__(
         self,
@@ -127,11 +124,11 @@ class Line:
         self.waiting, self.unsent, self.wake = list[Any](), 0, event()
 
     async def call(self) -> None:
-        answered = self.event()
-        self.waiting.append(answered)
+        done = self.event()
+        self.waiting.append(done)
         self.unsent += 1
         self.wake.set()
-        await answered.wait()
+        await done.wait()
 
     async def write(self) -> None:
         while True:
@@ -143,28 +140,28 @@ class Line:
         size = 0
         while True:
             size += len(await self.receive())
-            answered, size = divmod(size, SIZE)
-            for each in self.waiting[:answered]:
+            done, size = divmod(size, SIZE)
+            for each in self.waiting[:done]:
                 each.set()
-            del self.waiting[:answered]
+            del self.waiting[:done]
 
 
 @asynccontextmanager
-async def open_trio_line(port: int) -> AsyncIterator[Line]:
+async def open_trio_connection(port: int) -> AsyncIterator[SharedConnection]:
     async with (
         await trio.open_tcp_stream("127.0.0.1", port) as stream,
         trio.open_nursery() as nursery,
     ):
-        line = Line(trio.Event, stream.send_all, stream.receive_some)
-        nursery.start_soon(line.read)
-        nursery.start_soon(line.write)
-        yield line
+        connection = SharedConnection(trio.Event, stream.send_all, stream.receive_some)
+        nursery.start_soon(connection.read)
+        nursery.start_soon(connection.write)
+        yield connection
         nursery.cancel_scope.cancel()
 
 
 async def echo_on_trio(port: int, given: Any) -> Figures:
-    async with open_trio_line(port) as line:
-        return await load(line.call, gather_on_trio, given)
+    async with open_trio_connection(port) as connection:
+        return await load(connection.call, gather_on_trio, given)
 
 
 async def echo_on_anyio(port: int, given: Any) -> Figures:
@@ -172,10 +169,10 @@ async def echo_on_anyio(port: int, given: Any) -> Figures:
         await anyio.connect_tcp("127.0.0.1", port) as stream,
         anyio.create_task_group() as group,
     ):
-        line = Line(anyio.Event, stream.send, stream.receive)
-        group.start_soon(line.read)
-        group.start_soon(line.write)
-        figures = await load(line.call, gather_on_anyio, given)
+        connection = SharedConnection(anyio.Event, stream.send, stream.receive)
+        group.start_soon(connection.read)
+        group.start_soon(connection.write)
+        figures = await load(connection.call, gather_on_anyio, given)
         group.cancel_scope.cancel()
     return figures
 
@@ -187,9 +184,9 @@ async def echo_on_asyncio(port: int, given: Any) -> Figures:
         writer.write(data)
         await writer.drain()
 
-    line = Line(asyncio.Event, send, partial(reader.read, 1 << 16))
-    tasks = [asyncio.create_task(each) for each in (line.read(), line.write())]
-    figures = await load(line.call, gather_on_asyncio, given)
+    connection = SharedConnection(asyncio.Event, send, partial(reader.read, 1 << 16))
+    tasks = [asyncio.create_task(each) for each in (connection.read(), connection.write())]
+    figures = await load(connection.call, gather_on_asyncio, given)
     for task in tasks:
         task.cancel()
     writer.close()
@@ -197,8 +194,8 @@ async def echo_on_asyncio(port: int, given: Any) -> Figures:
 
 
 async def echo_through_the_thread(port: int, given: Any) -> Figures:
-    async with open_on_asyncio(open_trio_line(port), is_node=False) as line:
-        return await load(line.call, gather_on_asyncio, given)
+    async with open_on_asyncio(open_trio_connection(port), is_node=False) as connection:
+        return await load(connection.call, gather_on_asyncio, given)
 
 
 ECHOES: dict[str, Callable[[int, Any], Figures]] = {
@@ -214,7 +211,7 @@ ECHOES: dict[str, Callable[[int, Any], Figures]] = {
 # --- the client of trioraft -----------------------------------------------------------------------
 
 
-async def ask_a_node(
+async def read_counter(
     gather: Callable[[list[Call]], Awaitable[Any]], address: str, given: Any
 ) -> Figures:
     async with trioraft.connect([address], cluster_id="bench") as cluster:
@@ -223,7 +220,7 @@ async def ask_a_node(
         return await load(counter.get, gather, given)
 
 
-def ask_in_threads(address: str, given: Any) -> Figures:
+def read_counter_in_threads(address: str, given: Any) -> Figures:
     times: list[float] = []
     with (
         trioraft.blocking.connect([address], cluster_id="bench") as cluster,
@@ -231,29 +228,29 @@ def ask_in_threads(address: str, given: Any) -> Figures:
     ):
         counter = cluster.open(1, Counter)
         counter.get()
-        begun, processor = time.perf_counter(), time.process_time()
+        begun, cpu = time.perf_counter(), time.process_time()
 
-        def ask(_: int) -> None:
-            answered = begun
-            while answered < begun + given.seconds:
+        def repeat(_: int) -> None:
+            done = begun
+            while done < begun + given.seconds:
                 sent = time.perf_counter()
                 counter.get()
-                answered = time.perf_counter()
-                times.append(answered - sent)
+                done = time.perf_counter()
+                times.append(done - sent)
 
-        list(threads.map(ask, range(given.tasks)))
-        return summarise(times, begun, processor)
+        list(threads.map(repeat, range(given.tasks)))
+        return summarise(times, begun, cpu)
 
 
 CLIENTS: dict[str, Callable[[str, Any], Figures]] = {
-    "Trio": lambda address, given: trio.run(ask_a_node, gather_on_trio, address, given),
-    "asyncio": lambda address, given: asyncio.run(ask_a_node(gather_on_asyncio, address, given)),
-    "threads": ask_in_threads,
+    "Trio": lambda address, given: trio.run(read_counter, gather_on_trio, address, given),
+    "asyncio": lambda address, given: asyncio.run(read_counter(gather_on_asyncio, address, given)),
+    "threads": read_counter_in_threads,
 }
 
 
 async def run_node() -> None:
-    """Run a node until the program that has started it closes the pipe."""
+    """Run a node until stdin is closed."""
     async with trioraft.open_manager(
         node_id=1,
         cluster_id="bench",
@@ -284,23 +281,23 @@ def started(*command: str) -> Iterator[str]:
             process.kill()
 
 
-def measure(ways: dict[str, Callable[[Any, Any], Figures]], target: Any, given: Any) -> None:
+def measure(variants: dict[str, Callable[[Any, Any], Figures]], target: Any, given: Any) -> None:
     """Print a table."""
     found: dict[tuple[str, int], list[Figures]] = {}
     for _ in range(given.rounds):
-        for name, way in ways.items():
+        for name, variant in variants.items():
             for tasks in TASKS:
-                figures = way(target, argparse.Namespace(seconds=given.seconds, tasks=tasks))
+                figures = variant(target, argparse.Namespace(seconds=given.seconds, tasks=tasks))
                 found.setdefault((name, tasks), []).append(figures)
-    heads = (f"{number} at a time: a second | ms | µs of processor" for number in TASKS)
+    heads = (f"{number} in flight: per second | ms | CPU µs" for number in TASKS)
     print("| |", " | ".join(heads), "|")
     print("|---" * (1 + 3 * len(TASKS)) + "|")
-    for name in ways:
+    for name in variants:
         cells = [name]
         for tasks in TASKS:
-            rates, medians, processors = zip(*found[name, tasks], strict=True)
+            rates, medians, cpus = zip(*found[name, tasks], strict=True)
             cells += [f"{max(rates):,.0f}", f"{min(medians) * 1e3:.2g}"]
-            cells += [f"{min(processors) * 1e6:.0f}"]
+            cells += [f"{min(cpus) * 1e6:.0f}"]
         print("| " + " | ".join(cells) + " |")
     print()
 
@@ -311,9 +308,12 @@ def main(arguments: list[str] | None = None) -> None:
     )
     parser.add_argument("--rounds", type=int, default=20, help="(default %(default)s)")
     parser.add_argument(
-        "--seconds", type=float, default=0.2, help="for each figure (default %(default)s)"
+        "--seconds",
+        type=float,
+        default=0.2,
+        help="duration of each measurement (default %(default)s)",
     )
-    parser.add_argument("--node", action="store_true", help="be the node that is asked")
+    parser.add_argument("--node", action="store_true", help="run as the node under test")
     given = parser.parse_args(arguments)
     if given.node:
         trio.run(run_node)

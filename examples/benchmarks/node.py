@@ -1,7 +1,7 @@
-"""One node under measurement, with the client tasks in the same process.
+"""A trioraft node under measurement, with client tasks in the same process.
 
-The scenarios of bench.py run this program. They send one JSON request a line and get one answer to
-each: ``{"do": "leads", "groups": [...]}`` and so on, one method of `BenchNode` for each.
+The scenarios of bench.py start this program and send it one JSON request per line, such as ``{"do":
+"leads", "groups": [...]}``. ``do`` names a method of `BenchNode`.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ MACHINES: dict[str, Callable[[int], StateMachine]] = {
     "store": lambda _: Store(),
 }
 GC_THRESHOLDS = (50_000, 20, 100)
-"""As the guide advises for programs with very many writes or groups."""
+"""The recommended thresholds for programs with many writes or groups."""
 
 _RECEIVE_BYTES = 64 * 1024
 _ADDED_AT_ONCE = 256
 
 
 class Events(Instrument):
-    """Which groups the node leads, when snapshots were taken, and which errors they had."""
+    """Tracks the groups that the node leads, and its saved and failed snapshots."""
 
     def __init__(self) -> None:
         self.noted: list[dict[str, Any]] = []
@@ -73,7 +73,7 @@ class Events(Instrument):
 
 
 class BenchNode:
-    """Answers requests: each public method is one."""
+    """Handles requests, with one public method for each kind."""
 
     def __init__(
         self, manager: MultiRaftManager, nursery: trio.Nursery, events: Events, members: set[int]
@@ -83,10 +83,10 @@ class BenchNode:
         self._load: SteadyLoad | None = None
         self._probe: Probe | None = None
 
-    async def answer(self, request: dict[str, Any]) -> Any:
-        """Carry out a request."""
+    async def dispatch(self, request: dict[str, Any]) -> Any:
+        """Dispatch a request."""
         name = request.pop("do")
-        if name.startswith("_") or name == "answer":
+        if name.startswith("_") or name == "dispatch":
             raise ValueError(f"no such request: {name!r}")
         return await getattr(self, name)(**request)
 
@@ -99,11 +99,11 @@ class BenchNode:
         return len(self._events.led)
 
     async def open_groups(self, count: int) -> None:
-        """Create the groups from 1 to `count`, or open them if they are on the disk."""
+        """Create groups 1 to `count`, or open them if they are on disk."""
         await _add_groups(self._manager, list(range(1, count + 1)), self._members)
 
-    async def processor_time(self) -> float:
-        """Return the seconds for which this process has used a processor."""
+    async def cpu_time(self) -> float:
+        """Return the CPU time of this process, in seconds."""
         return time.process_time()
 
     async def lateness(self, seconds: float, *, computes: bool) -> list[int]:
@@ -111,16 +111,16 @@ class BenchNode:
         return await measure_lateness(seconds, computes=computes)
 
     async def measure(self, **request: Any) -> dict[str, Any]:
-        """Run clients for a time; return their latencies in microseconds."""
+        """Run a timed load; return its latencies in microseconds."""
         return await Measurement(self._manager, request).run()
 
     async def start_load(self, **request: Any) -> None:
-        """Start clients, and return at once."""
+        """Start a background load."""
         self._load = SteadyLoad(self._manager, request)
         self._nursery.start_soon(self._load.run)
 
     async def load(self, *, stop: bool = False) -> dict[str, Any]:
-        """Return how many proposals the clients have done; first stop them if that is asked for."""
+        """Return the progress of the background load, optionally stopping it first."""
         if self._load is None:
             raise ValueError("no load was started")
         if stop:
@@ -128,18 +128,18 @@ class BenchNode:
         return self._load.progress()
 
     async def watch(self, group: int | None) -> None:
-        """Start to watch the node from inside."""
+        """Start a `Probe`."""
         self._probe = Probe(self._manager, group)
         self._nursery.start_soon(self._probe.run)
 
     async def watched(self) -> dict[str, Any]:
-        """Return the delays that were noticed since the last call."""
+        """Return the probe's measurements since the last call."""
         if self._probe is None:
-            raise ValueError("nobody watches")
+            raise ValueError("no probe was started")
         return self._probe.take()
 
     async def status(self, group: int) -> dict[str, Any]:
-        """Return one group on this node, as it is now; open the group first if it is closed."""
+        """Return the status of a group's local replica, opening it if necessary."""
         replica = self._manager.get_group(group)
         status, counters = replica.status(), self._manager.counters
         machine = replica.machine
@@ -158,7 +158,7 @@ class BenchNode:
         }
 
     async def propose(self, group: int, count: int = 1) -> dict[str, float]:
-        """Propose so many small commands, all at once; return when the last one is applied."""
+        """Propose `count` small commands concurrently, and wait until all are applied."""
         replica = self._manager.get_group(group)
         await replica.wait_leader()
         async with trio.open_nursery() as nursery:
@@ -173,18 +173,18 @@ class BenchNode:
         return {"seconds": time.monotonic() - started}
 
     async def wait_caught_up(self, group: int, index: int) -> dict[str, float]:
-        """Return when this replica has applied everything up to that index."""
+        """Wait until the local replica has applied `index`."""
         await self._manager.get_group(group).wait_applied(index)
         return {"at": time.monotonic()}
 
     async def wait_leaders(self, groups: list[int]) -> None:
-        """Return when each of these groups has a leader."""
+        """Wait until each of these groups has a leader."""
         for group_id in groups:
             await self._manager.get_group(group_id).wait_leader()
 
 
 async def run(given: argparse.Namespace, limits: LogLimits) -> None:
-    """Open the node and answer requests until stdin is closed."""
+    """Open the node and handle requests until stdin is closed."""
     addresses = {number: f"127.0.0.1:{port}" for number, port in enumerate(given.port, start=1)}
     make_machine = partial(MACHINES[given.machine], given.machine_size)
     events = Events()
@@ -208,12 +208,12 @@ async def run(given: argparse.Namespace, limits: LogLimits) -> None:
             set(addresses),
         )
         gc.freeze()
-        # NB: `print` would stop the node until a long answer is read. If two nodes stood still
-        # like that, the writes of the third one would fail.
+        # NB: `print` would block the node until a long response is read. With two nodes blocked
+        # like that, the writes of the third would fail.
         async with trio.lowlevel.FdStream(os.dup(1)) as stdout, trio.open_nursery() as nursery:
             node = BenchNode(manager, nursery, events, set(addresses))
             async for request in _requests():
-                await stdout.send_all(json.dumps(await node.answer(request)).encode() + b"\n")
+                await stdout.send_all(json.dumps(await node.dispatch(request)).encode() + b"\n")
             nursery.cancel_scope.cancel()
 
 
@@ -225,7 +225,7 @@ def _tls(given: argparse.Namespace) -> TlsConfig | None:
 
 
 async def _add_groups(manager: MultiRaftManager, group_ids: list[int], members: set[int]) -> None:
-    """Add groups, many at a time: each waits for a sync, which they then share."""
+    """Add groups in concurrent batches, so that they share syncs."""
     for start in range(0, len(group_ids), _ADDED_AT_ONCE):
         async with trio.open_nursery() as nursery:
             for group_id in group_ids[start : start + _ADDED_AT_ONCE]:
@@ -247,18 +247,18 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--node-id", type=int, required=True)
     parser.add_argument(
-        "--port", type=int, action="append", required=True, help="of each node, in order"
+        "--port", type=int, action="append", required=True, help="one per node, in id order"
     )
     parser.add_argument("--data-dir", type=typed_path, required=True)
     parser.add_argument(
         "--groups",
         type=int,
         required=True,
-        help="to be there, numbered from 1; those on the disk wait until touched",
+        help="number of groups, with ids from 1; those on disk are opened on demand",
     )
     parser.add_argument("--machine", choices=sorted(MACHINES), default="counting")
     parser.add_argument("--machine-size", type=int, default=1, help="slots or records")
-    parser.add_argument("--certificates", type=typed_path, help="the directory of the authority")
+    parser.add_argument("--certificates", type=typed_path, help="the certificate directory")
     add_limits(parser)
     given = parser.parse_args()
     die_with_parent()

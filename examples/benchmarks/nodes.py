@@ -1,6 +1,4 @@
-"""The nodes of one benchmark: they are started, killed and started again. The task that opens them
-ends them.
-"""
+"""Starts, kills and restarts the nodes of a benchmark."""
 
 from __future__ import annotations
 
@@ -12,11 +10,11 @@ from typing import Any, Self
 from benchmarks.child import Child, NodeDirectory
 
 LEADER_SECONDS = 30.0
-_LOOK_SECONDS = 0.05
+_POLL_SECONDS = 0.05
 
 
 class BenchNodes:
-    """The processes by number."""
+    """The node processes by id. Leaving the ``with`` block stops them."""
 
     def __init__(self, directories: Sequence[NodeDirectory]) -> None:
         self.directories = {directory.number: directory for directory in directories}
@@ -35,28 +33,28 @@ class BenchNodes:
             self.running.pop(number).__exit__(kind, error, traceback)
 
     def start(self, number: int) -> Child:
-        """Start a node; the node gives its first answer when it serves."""
+        """Start a node. It responds to its first request once it is serving."""
         child = self.running[number] = self.directories[number].start()
         return child
 
     def kill(self, number: int) -> None:
-        """kill -9."""
+        """Kill a node with SIGKILL."""
         child = self.running.pop(number)
         child.process.kill()
         child.__exit__()
 
     def leader(self, group: int = 1) -> int:
-        """Return the node that leads; wait until there is one."""
+        """Wait for a leader, and return its node id."""
         end = time.monotonic() + LEADER_SECONDS
         while time.monotonic() < end:
             for number, child in self.running.items():
                 if child.call("leads", groups=[group]):
                     return number
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
         raise SystemExit(f"error: group {group} has no leader after {LEADER_SECONDS:g} s")
 
     def statuses(self, group: int = 1) -> dict[int, dict[str, Any]]:
-        """Return the state of each node's replica. A replica that failed ends the program."""
+        """Return the status of each node's replica. Aborts the benchmark if one has failed."""
         found = {
             number: child.call("status", group=group) for number, child in self.running.items()
         }
@@ -68,7 +66,7 @@ class BenchNodes:
         return found
 
     def memory(self) -> dict[str, dict[str, float]]:
-        """MB that each process has resident, now and at its peak."""
+        """Return the current and peak resident memory of each process, in MB."""
         memories = {number: child.memory() for number, child in self.running.items()}
         return {
             str(number): {"now": megabytes(memory.now), "peak": megabytes(memory.peak)}
@@ -77,5 +75,5 @@ class BenchNodes:
 
 
 def megabytes(size: float) -> float:
-    """Bytes as MB, for a report."""
+    """Convert bytes to rounded MB."""
     return round(size / 1e6, 1)

@@ -1,10 +1,9 @@
-"""The page of the documentation that has the figures of ``bench.py --peers``, and its plots.
+"""Writes the results of ``bench.py --peers`` into docs/performance.md, and draws its plots.
 
-The page has parts that are written by this program, each between two comments:
-``<!-- systems -->`` and ``<!-- end of systems -->``. The rest of the page stays as it is.
+Only text between markers such as ``<!-- systems -->`` and ``<!-- end of systems -->`` is replaced.
 
-The plots are SVG without a background. All colours are half dark, so that they can be read on a
-light page and on a dark one.
+The plots are SVG with a transparent background and mid-tone colors, so that they are readable on
+light and dark pages.
 """
 
 from __future__ import annotations
@@ -19,24 +18,24 @@ import attrs
 
 PARTS = ("systems", "scale", "steps")
 _WIDTH, _LABEL, _BARS = 720, 160, 380
-"""Pixels: of a plot, of the names at its left, and of the longest bar."""
+"""The widths in pixels of a plot, its labels, and its longest bar."""
 _ROW, _BAR, _TITLE = 24, 14, 34
 _TEXT, _OWN, _OTHER = "#7d7d7d", "#d9702b", "#4b8fc0"
 _MILLISECONDS = (0.1, 1000.0)
 
 
 class Page:
-    """A page with parts to write."""
+    """A Markdown page with generated sections."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         text = path.read_text()
         for part in PARTS:
             if not 0 <= text.find(_begin(part)) < text.find(_end(part)):
-                raise SystemExit(f"error: {path} has no place for {_begin(part)} {_end(part)}")
+                raise SystemExit(f"error: {path} lacks the markers {_begin(part)} {_end(part)}")
 
     def write(self, result: dict[str, Any], **parts: str) -> None:
-        """Write the parts, and the plots beside the page."""
+        """Replace the generated sections, and write the plots next to the page."""
         text = self._path.read_text()
         for part, content in parts.items():
             before, _, rest = text.partition(_begin(part))
@@ -56,7 +55,7 @@ def _end(part: str) -> str:
 
 
 def markdown(rows: Sequence[Sequence[str]]) -> str:
-    """Return a table; the first row is its head."""
+    """Format a Markdown table. The first row is the header."""
     head, *others = (f"| {' | '.join(row)} |".replace("\n", "<br>") for row in rows)
     return "\n".join((head, "|---" * len(rows[0]) + "|", *others))
 
@@ -89,7 +88,7 @@ def draw_writes(result: dict[str, Any]) -> str:
 
 
 def draw_latency(result: dict[str, Any]) -> str:
-    """Return a bar for each system, from its median to its 99th percentile."""
+    """Return a plot with a bar from p50 to p99 for each system."""
     bars = [
         Bar(
             system,
@@ -104,7 +103,7 @@ def draw_latency(result: dict[str, Any]) -> str:
 
 
 def _with_load(result: dict[str, Any], load: str) -> list[tuple[dict[str, Any], dict[str, float]]]:
-    """Return the systems that were measured under a load; not the floor, which is no system."""
+    """Return the systems that were measured under a load, without the baseline."""
     return [
         (system, system["loads"][load])
         for system in result["systems"]

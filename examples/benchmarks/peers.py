@@ -1,13 +1,11 @@
-"""Other systems beside this library: ``bench.py --peers``.
+"""Comparison with other systems: ``bench.py --peers``.
 
-Each system is three processes on loopback. All of them run at the same time, and take turns: one
-works, the others are idle. So a slow moment of the machine does not hit one of them alone. With
-many groups each runs alone, because there a system that is idle still takes much of a core. Each
-figure is the median of all rounds.
+Each system is three processes on loopback. All systems run at once and are measured in turn, so
+that a temporary slowdown of the host does not penalize just one. With many groups each system runs
+alone, because even an idle one can use much of a core. Each figure is the median of all rounds.
 
-A library has its clients in the process of the leader. Servers have theirs in one process of their
-own (servers.py). A system that is not installed or that fails is left out, and a line says
-why.
+Clients of a library run in the leader's process, and clients of a server in one separate process
+(servers.py). A system that is not installed or that fails is skipped, and the output says why.
 """
 
 from __future__ import annotations
@@ -36,33 +34,33 @@ from benchmarks import scale
 from benchmarks.child import Child, NodeDirectory, killed_after
 from benchmarks.page import Page, markdown
 from benchmarks.servers import find_program
-from benchmarks.throughput import LOADS, Clients, Round, Throughput, median, start_floor
+from benchmarks.throughput import LOADS, Clients, Round, Throughput, median, start_baseline
 
 ROUNDS = 5
 LIMIT_SECONDS = 120.0
-"""A system that takes longer than this to start, or for one load, has failed."""
+"""The time limit for a system to start, or to finish one load."""
 CLIENT_CORES = 0.9
-"""If the clients of a server take so much of a core, they are the limit, and not the server."""
+"""Above this CPU share, the clients are the bottleneck and not the servers."""
 _BUILD_SECONDS = 300.0
 _GO_SOURCES = Path("/usr/share/gocode")
 _GO_PROGRAM = "hashicorp"
 
 
 class Missing(Exception):
-    """A system is not installed here. The text says what brings it."""
+    """A system is not installed. The message explains how to install it."""
 
 
 Find: TypeAlias = Callable[[Path], str]
-"""Returns the version, or raises `Missing`. It gets a folder for what must be built."""
+"""Takes a build directory, and returns the system's version or raises `Missing`."""
 Start: TypeAlias = Callable[[Path, int], Iterator[Child]]
-"""Starts the processes that answer `leads` and `measure`. It gets an empty folder within that of
-`Find`, and the number of groups.
+"""Starts the processes that handle ``leads`` and ``measure`` requests. Takes an empty subdirectory
+of the build directory, and the number of groups.
 """
 
 
 @attrs.frozen
 class Peer:
-    """One system, as its users run it."""
+    """A system to compare, in its usual configuration."""
 
     name: str
     find: Find
@@ -70,7 +68,7 @@ class Peer:
     is_synced: bool
     """Whether a write is on disk before it is acknowledged."""
     setting: str
-    """What decides that."""
+    """The setting that determines `is_synced`."""
     has_groups: bool = True
     is_server: bool = False
 
@@ -88,9 +86,9 @@ def _package(name: str) -> Find:
 def _program(name: str, package: str) -> Find:
     def find(_folder: Path) -> str:
         if (path := find_program(name)) is None:
-            raise Missing(f"there is no {name}: apt-get install {package}")
-        told = subprocess.run([path, "--version"], capture_output=True, text=True, check=False)
-        version = re.search(r"\d+(\.\d+)+", told.stdout)
+            raise Missing(f"{name} not found: apt-get install {package}")
+        output = subprocess.run([path, "--version"], capture_output=True, text=True, check=False)
+        version = re.search(r"\d+(\.\d+)+", output.stdout)
         return version[0] if version else "of unknown version"
 
     return find
@@ -117,12 +115,12 @@ def _start_pysyncobj(_data_dir: Path, _groups: int) -> Iterator[Child]:
 
 
 def _build_hashicorp(folder: Path) -> str:
-    """Build the program on the library's sources, as Debian installs them."""
+    """Build hashicorp.go against the library sources that Debian installs."""
     sources = _GO_SOURCES / "src/github.com/hashicorp"
     go = find_program("go")
     if go is None or not (sources / "raft-boltdb").is_dir():
         packages = "golang-go golang-github-hashicorp-raft-boltdb-dev"
-        raise Missing(f"there is no Go, or no such library: apt-get install {packages}")
+        raise Missing(f"Go or the library is missing: apt-get install {packages}")
     built = subprocess.run(
         [go, "build", "-o", str(folder / _GO_PROGRAM), "hashicorp.go"],
         cwd=Path(__file__).resolve().parent,
@@ -134,9 +132,9 @@ def _build_hashicorp(folder: Path) -> str:
     )
     if built.returncode:
         raise Missing(f"go build: {built.stderr.strip()[-300:]}")
-    asking = ["dpkg-query", "--show", "--showformat=${Version}", "golang-github-hashicorp-raft-dev"]
-    told = subprocess.run(asking, capture_output=True, text=True, check=False)
-    return told.stdout.partition("-")[0]
+    query = ["dpkg-query", "--show", "--showformat=${Version}", "golang-github-hashicorp-raft-dev"]
+    output = subprocess.run(query, capture_output=True, text=True, check=False)
+    return output.stdout.partition("-")[0]
 
 
 def _start_hashicorp(data_dir: Path, _groups: int) -> Iterator[Child]:
@@ -152,7 +150,7 @@ _find_nats = _program("nats-server", "nats-server")
 def _find_synced_nats(folder: Path) -> str:
     version = _find_nats(folder)
     if [int(part) for part in version.split(".")[:2]] < [2, 10]:
-        raise Missing(f"version {version} cannot sync each write; 2.10 can, as in Debian 13")
+        raise Missing(f"version {version} cannot sync every write; 2.10 (Debian 13) can")
     return version
 
 
@@ -211,19 +209,18 @@ class Running:
     nodes: list[Child]
     cluster: Throughput
     ending: ExitStack
-    """Ends its processes."""
+    """Stops its processes."""
 
 
 class Comparison:
-    """All systems, and the floor beside them."""
+    """Measures all systems and the baseline."""
 
-    def __init__(self, folder: Path, floor: Child, seconds: float) -> None:
+    def __init__(self, folder: Path, baseline: Child, seconds: float) -> None:
+        """Args:
+        seconds: the duration of each load in each round, excluding warm-up.
         """
-        Args:
-            seconds: for each load in each round, beside the warm-up.
-        """
-        self._folder, self._floor, self._seconds = folder, floor, seconds
-        self._tell = PlainReporter().event
+        self._folder, self._baseline, self._seconds = folder, baseline, seconds
+        self._log = PlainReporter().event
         self.left_out: dict[str, str] = {}
         self._versions: dict[str, str] = {}
         self._rounds: defaultdict[tuple[str, str], list[Round]] = defaultdict(list)
@@ -236,7 +233,7 @@ class Comparison:
             try:
                 self._versions[peer.name] = peer.find(self._folder)
             except Missing as missing:
-                self._leave_out(peer, str(missing))
+                self._skip(peer, str(missing))
         by_groups = defaultdict[int, list[Clients]](list)
         for load in LOADS:
             by_groups[len(load.groups)].append(load)
@@ -244,46 +241,46 @@ class Comparison:
             for peers in [PEERS] if groups == 1 else [[peer] for peer in PEERS if peer.has_groups]:
                 with ExitStack() as ending:
                     self._run_rounds(self._start_all(ending, peers, groups), loads)
-        self._tell("all is measured; removing the directories")
+        self._log("measurements complete; removing the directories")
 
-    def _leave_out(self, peer: Peer, reason: str) -> None:
+    def _skip(self, peer: Peer, reason: str) -> None:
         self.left_out[peer.name] = reason
-        self._tell(f"{peer.name} is left out: {reason}")
+        self._log(f"{peer.name} is skipped: {reason}")
 
     def _start_all(self, ending: ExitStack, peers: Sequence[Peer], groups: int) -> list[Running]:
         running = []
         for peer in peers:
             if peer.name in self.left_out:
                 continue
-            self._tell(f"{peer.name} starts with {groups} group{'s' * (groups > 1)}")
+            self._log(f"{peer.name} starts with {groups} group{'s' * (groups > 1)}")
             data_dir = Path(tempfile.mkdtemp(dir=self._folder))
             nodes: list[Child] = []
             own_ending = ending.enter_context(ExitStack())
             try:
                 with killed_after(LIMIT_SECONDS, nodes):
                     nodes.extend(map(own_ending.enter_context, peer.start(data_dir, groups)))
-                    cluster = Throughput(nodes, self._floor, self._seconds)
+                    cluster = Throughput(nodes, self._baseline, self._seconds)
                     cluster.wait_leaders(range(1, groups + 1))
             except (SystemExit, OSError) as error:
                 own_ending.close()
-                self._leave_out(peer, str(error))
+                self._skip(peer, str(error))
             else:
                 running.append(Running(peer, nodes, cluster, own_ending))
         return running
 
     def _run_rounds(self, systems: Sequence[Running], loads: Sequence[Clients]) -> None:
-        floor = Throughput([], self._floor, self._seconds)
+        baseline = Throughput([], self._baseline, self._seconds)
         for number in range(1, ROUNDS + 1):
             for load in loads:
-                self._tell(f"round {number} of {ROUNDS}: {load.name}")
-                self._rounds["floor", load.name].append(floor.measure_floor(load))
+                self._log(f"round {number} of {ROUNDS}: {load.name}")
+                self._rounds["floor", load.name].append(baseline.measure_baseline(load))
                 for system in systems:
                     if system.peer.name not in self.left_out:
                         try:
                             self._measure(system, load)
                         except (SystemExit, OSError) as error:
                             system.ending.close()
-                            self._leave_out(system.peer, str(error))
+                            self._skip(system.peer, str(error))
 
     def _measure(self, system: Running, load: Clients) -> None:
         peer, place = system.peer, (system.peer.name, load.name)
@@ -294,11 +291,11 @@ class Comparison:
             if peer.is_server:
                 self._cores[place] = max(self._cores[place], system.nodes[0].call("cores"))
         if not peer.is_synced:
-            os.sync()  # else the system writes to the disk while others are measured
+            os.sync()  # or writeback would disturb the next system's measurement
 
     def result(self) -> dict[str, Any]:
         """Return the medians."""
-        floor = {"name": "floor", "version": "", "is_synced": True, "setting": "no consensus"}
+        baseline = {"name": "floor", "version": "", "is_synced": True, "setting": "no consensus"}
         peers = [
             {
                 "name": peer.name,
@@ -316,7 +313,7 @@ class Comparison:
             "rounds": ROUNDS,
             "seconds": self._seconds,
             "systems": [
-                {**peer, "loads": self._loads(str(peer["name"]))} for peer in (*peers, floor)
+                {**peer, "loads": self._loads(str(peer["name"]))} for peer in (*peers, baseline)
             ],
             "left_out": self.left_out,
         }
@@ -337,12 +334,12 @@ class Comparison:
 
 
 def run_peers(seconds: float, groups: int, folder: Path, page: Path | None) -> dict[str, Any]:
-    """Measure all systems, then this library alone with so many `groups` (scale.py). Write
-    the page as well if there is one.
+    """Compare all systems, then run the ``scale`` scenario with `groups` groups. Update `page` if
+    given.
     """
     written = None if page is None else Page(page)
     with ExitStack() as ending:
-        comparison = Comparison(folder, start_floor(ending, folder), seconds / ROUNDS)
+        comparison = Comparison(folder, start_baseline(ending, folder), seconds / ROUNDS)
         comparison.run()
     at_scale = scale.run_scale(groups, seconds, folder)
     result = comparison.result()
@@ -359,8 +356,8 @@ def run_peers(seconds: float, groups: int, folder: Path, page: Path | None) -> d
 
 
 def targets(systems: Sequence[dict[str, Any]]) -> dict[str, bool]:
-    """Return the targets that name another system, and whether each is reached. A target is left
-    out together with its system.
+    """Return whether each target relative to another system was met. Targets for skipped systems
+    are omitted.
     """
     loads = {system["name"]: system["loads"] for system in systems}
     found = {}
@@ -381,7 +378,7 @@ def _is_far_ahead(ours: float, theirs: float) -> bool:
 
 
 def _trace() -> str:
-    """Return the way of a proposal as a table."""
+    """Return the per-task trace of a proposal as a Markdown table."""
     program = str(Path(__file__).with_name("trace_proposal.py"))
     traced = subprocess.run(
         [sys.executable, program, "--steps"], stdout=subprocess.PIPE, text=True, check=True
@@ -390,11 +387,12 @@ def _trace() -> str:
 
 
 def cells(result: dict[str, Any]) -> list[list[str]]:
-    """Return the table: its head, and a row for each system. Cells may have two lines."""
+    """Return the header and a row per system. Cells can have two lines."""
     rows = [["system", "synced", *(load.name for load in LOADS)]]
     for system in result["systems"]:
         synced = "yes" if system["is_synced"] else "no"
-        name = f"{system['name']}\n{system['version']}".strip()
+        label = "baseline" if system["name"] == "floor" else system["name"]
+        name = f"{label}\n{system['version']}".strip()
         found = (system["loads"].get(load.name) for load in LOADS)
         rows.append([name, f"{synced}\n{system['setting']}", *map(_cell, found)])
     return rows
@@ -409,14 +407,14 @@ def _cell(figures: dict[str, float] | None) -> str:
 
 
 def _short(milliseconds: float) -> str:
-    """Three digits, but never less than whole milliseconds."""
+    """Format with three significant digits, or as whole milliseconds from 100 up."""
     return f"{milliseconds:.3g}" if milliseconds < 100 else f"{milliseconds:.0f}"
 
 
 def draw(result: dict[str, Any]) -> Table:
     """Return the table for a terminal."""
     head, *rows = cells(result)
-    title = "writes a second, then p50 and p99 in ms; 128-byte commands, three processes"
+    title = "writes per second, then p50 and p99 in ms; 128-byte commands, three processes"
     table = Table(*head, title=title, caption="\n".join(notes(result)), show_lines=True)
     for row in rows:
         table.add_row(*row)
@@ -424,13 +422,13 @@ def draw(result: dict[str, Any]) -> Table:
 
 
 def notes(result: dict[str, Any]) -> list[str]:
-    """Return what must be known about the table: a line each."""
+    """Return the footnotes of the table."""
     where = f"{result['machine']}, Python {result['python']}, {result['date']}."
-    how = f"Medians; rounds: {result['rounds']}, each {result['seconds']:g} s for each load."
+    how = f"Medians of {result['rounds']} rounds of {result['seconds']:g} s per load."
     loads = [load for system in result["systems"] for load in system["loads"].values()]
-    limit = "*: here the clients were the limit, and not the servers."
+    limit = "*: the clients were the bottleneck, not the servers."
     return [
         f"{where} {how}",
         *([limit] if any(load["client_cores"] > CLIENT_CORES for load in loads) else []),
-        *(f"Left out: {name}: {reason}" for name, reason in result["left_out"].items()),
+        *(f"Skipped: {name}: {reason}" for name, reason in result["left_out"].items()),
     ]

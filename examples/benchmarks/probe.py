@@ -1,7 +1,6 @@
-"""Delays of other work: how late the event loop and the pulse are, and how long one quiet group
-waits for its proposals.
+"""Measures event loop lag, gaps between node heartbeats, and the latency of a lightly used group.
 
-Times are those of `time.monotonic`, which is one clock for all processes of a machine.
+Timestamps come from `time.monotonic`, which is shared by all processes on a host.
 """
 
 from __future__ import annotations
@@ -17,15 +16,15 @@ from trioraft import MultiRaftManager, RaftError
 TICK_SECONDS = 0.005
 _PROPOSE_SECONDS = 0.01
 _NOTED_SECONDS = 0.002
-"""Smaller delays of the loop are not noted: there would be one for each tick."""
+"""Smaller lags are not recorded, because every tick has one."""
 _NOTED_MAX = 100_000
 
 
 async def measure_lateness(seconds: float, *, computes: bool) -> list[int]:
-    """Sleep for 10 ms again and again; return by how many microseconds each sleep was too long.
+    """Sleep for 10 ms repeatedly; return how late each wakeup was, in microseconds.
 
     Args:
-        computes: another task computes meanwhile, in pieces of 1 ms.
+        computes: whether to run a CPU-bound task concurrently, in 1 ms slices.
     """
     late, end = [], time.monotonic() + seconds
 
@@ -45,38 +44,37 @@ async def measure_lateness(seconds: float, *, computes: bool) -> list[int]:
 
 
 class Probe:
-    """Watches a node from inside, while it runs."""
+    """Measures delays from inside a running node."""
 
     def __init__(self, manager: MultiRaftManager, group_id: int | None) -> None:
-        """
-        Args:
-            group_id: the group that gets proposals, one at a time; None: no group does.
+        """Args:
+        group_id: the group to probe with sequential proposals, or None.
         """
         self._manager, self._group_id = manager, group_id
         self._ticks: list[tuple[float, float]] = []
         self._proposals: list[tuple[float, float]] = []
-        self._pulses = {
+        self._heartbeats = {
             "out": Gap(lambda: manager.counters.pulses_out),
             "in": Gap(lambda: manager.counters.pulses_in),
         }
         self._errors = 0
 
     async def run(self) -> None:
-        """Watch until cancelled."""
+        """Measure until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._tick)
             if self._group_id is not None:
                 nursery.start_soon(self._propose, self._group_id)
 
     def take(self) -> dict[str, Any]:
-        """Return the delays since the last call: (moment, seconds late) of the loop, (moment,
-        seconds) of each proposal; pulses.
+        """Return and reset the measurements: (time, seconds) pairs for loop lag and proposal
+        latency, and the longest heartbeat gaps.
         """
         taken = {
             "ticks": self._ticks,
             "proposals": self._proposals,
             "errors": self._errors,
-            **{f"pulse_{name}_gap": gap.take() for name, gap in self._pulses.items()},
+            **{f"pulse_{name}_gap": gap.take() for name, gap in self._heartbeats.items()},
         }
         self._ticks, self._proposals, self._errors = [], [], 0
         return taken
@@ -88,8 +86,8 @@ class Probe:
             now = time.monotonic()
             if now - due > _NOTED_SECONDS and len(self._ticks) < _NOTED_MAX:
                 self._ticks.append((now, now - due))
-            for gap in self._pulses.values():
-                gap.look(now)
+            for gap in self._heartbeats.values():
+                gap.sample(now)
 
     async def _propose(self, group_id: int) -> None:
         group = self._manager.get_group(group_id)
@@ -106,7 +104,7 @@ class Probe:
 
 
 class Gap:
-    """The longest time for which a counter stood still."""
+    """Tracks the longest time for which a counter did not change."""
 
     def __init__(self, read: Callable[[], int]) -> None:
         self._read = read
@@ -114,8 +112,8 @@ class Gap:
         self._since = time.monotonic()
         self._longest = 0.0
 
-    def look(self, now: float) -> None:
-        """Note whether the counter has changed."""
+    def sample(self, now: float) -> None:
+        """Sample the counter."""
         self._longest = max(self._longest, now - self._since)
         count = self._read()
         if count != self._last:

@@ -1,8 +1,7 @@
-"""One node of PySyncObj under measurement, with its clients in the same process, as its users have
-it: the settings are its defaults, so the log is in memory.
+"""A PySyncObj node under measurement, with its clients in the same process.
 
-peers.py runs this program. It answers the same requests as a node of this library
-(node.py).
+It uses the default settings, so its log is in memory. peers.py starts this program, and sends it
+the same requests as node.py.
 """
 
 from __future__ import annotations
@@ -19,8 +18,10 @@ from typing import Any
 from kv_node.parent import die_with_parent
 from pysyncobj import SyncObj, replicated
 
-ANSWER_SECONDS = 10.0
-"""After this time a write counts as lost: PySyncObj may forget callers of a leader that fell."""
+RESPONSE_SECONDS = 10.0
+"""After this time a write counts as lost. PySyncObj does not call the callbacks of a deposed leader
+until other clients have overwritten the same log indexes.
+"""
 
 
 class Counting(SyncObj):
@@ -39,7 +40,7 @@ class Counting(SyncObj):
 def measure(
     node: Counting, *, clients: int, seconds: float, warm_up: float, **size: int
 ) -> dict[str, Any]:
-    """Run clients for a time; return their latencies in microseconds."""
+    """Run a timed load; return its latencies in microseconds."""
     command = os.urandom(size["bytes"])
     begin = time.perf_counter() + warm_up
     end = begin + seconds
@@ -50,7 +51,7 @@ def measure(
     def write() -> None:
         started = time.perf_counter()
 
-        def answered(_result: object, error: object) -> None:
+        def on_result(_result: object, error: object) -> None:
             now = time.perf_counter()
             if error:
                 errors.append(str(error))
@@ -61,11 +62,11 @@ def measure(
             else:
                 have_ended.release()
 
-        node.put(command, callback=answered)
+        node.put(command, callback=on_result)
 
     for _ in range(clients):
         write()
-    limit = end + ANSWER_SECONDS
+    limit = end + RESPONSE_SECONDS
     ended = sum(
         have_ended.acquire(timeout=max(0, limit - time.perf_counter())) for _ in range(clients)
     )
@@ -76,20 +77,20 @@ def main() -> None:
     """Run a node for peers.py, until stdin is closed."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--node-id", type=int, required=True)
-    parser.add_argument("--port", type=int, action="append", required=True, help="of each node")
+    parser.add_argument("--port", type=int, action="append", required=True, help="one per node")
     given = parser.parse_args()
     die_with_parent()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the benchmark closes stdin then
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the parent closes stdin
     addresses = [f"127.0.0.1:{port}" for port in given.port]
     node = Counting(addresses.pop(given.node_id - 1), addresses)
     for line in sys.stdin:
         request = json.loads(line)
         groups = request.pop("groups")
         if request.pop("do") == "leads":
-            answer: Any = groups if node._isLeader() else []
+            response: Any = groups if node._isLeader() else []
         else:
-            answer = measure(node, **request)
-        print(json.dumps(answer), flush=True)
+            response = measure(node, **request)
+        print(json.dumps(response), flush=True)
     node.destroy()
 
 

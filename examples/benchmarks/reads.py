@@ -1,12 +1,11 @@
-"""Reads, beside writes of the same clients: the second half of the scenario "throughput".
+"""The second half of the "throughput" scenario: reads, compared with writes.
 
-Clients run in the process of the leader, one read or write per client task at a time.
-`linearizable` reads wait for a round trip that they share. `lease` reads do not wait while the last
-round is recent. A `stale` read costs only the question to the machine. `ratio` is the number of
-reads for each write of as many clients. The last row has writers and readers side by side. It shows
-what a write costs then, beside what it costs alone.
+Clients run in the leader's process, with one request in flight each. Linearizable reads share a
+round trip to a quorum, lease reads skip it while the lease is valid, and stale reads only query the
+state machine. ``ratio`` is the read rate divided by the write rate of the same number of clients.
+The last row compares writes with and without concurrent readers.
 
-Each figure is the median of some rounds; reads and writes take turns.
+Reads and writes alternate, and each figure is the median of several rounds.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ ROUNDS = 3
 CLIENTS = (64, 500)
 LEVELS = ("linearizable", "lease", "stale")
 READS_PER_WRITE = 3.0
-"""The target: at least so many linearizable reads for each write."""
+"""The target ratio of linearizable reads to writes."""
 
 Measure: TypeAlias = Callable[..., dict[str, float]]
-"""Runs clients beside the leader for a time. It takes ``clients``, and ``level`` of reads or None
-for writes, or ``readers`` beside the writers. It returns ``per_second``, ``p50_ms``, ``p99_ms`` and
-``errors``. If there are readers and writers, these are the figures of the writes.
+"""Runs one round in the leader's process. Takes ``clients`` and either a read ``level``, or for
+writes an optional number of concurrent ``readers``. Returns ``per_second``, ``p50_ms``, ``p99_ms``
+and ``errors``; in a mixed load these describe the writes.
 """
 
 
@@ -83,7 +82,7 @@ def targets(rows: list[dict[str, Any]]) -> dict[str, bool]:
 
 def draw(rows: list[dict[str, Any]]) -> Table:
     """Return a row per load."""
-    table = Table(title="reads beside the leader; the writes of as many clients for comparison")
+    table = Table(title="reads at the leader, compared with writes by as many clients")
     table.add_column("clients")
     for name in ("per s", "writes/s", "p50 ms", "writes", "p99 ms", "ratio", "errors"):
         table.add_column(name, justify="right", style="dim" if name.startswith("writes") else None)

@@ -1,8 +1,7 @@
-"""Clients in a process of their own, which is no member of the cluster.
+"""A client process for the "clients" scenario.
 
-clients.py runs this program. Each client is a task that writes again once its last write is
-acknowledged. Those of this library run on Trio. Those of etcd run on asyncio and call gRPC's own
-library for Python directly: client libraries for etcd are built on it, and add work to each call.
+Each client is a task with one write in flight. trioraft's clients run on Trio. etcd's run on
+asyncio and use grpcio directly, because etcd client libraries only add overhead on top of it.
 """
 
 from __future__ import annotations
@@ -29,14 +28,13 @@ Put: TypeAlias = Callable[[str, bytes], Awaitable[object]]
 
 
 class Load:
-    """Some clients, and the latency of each of their writes in microseconds."""
+    """A set of clients, and the latency of each write in microseconds."""
 
     def __init__(self, request: dict[str, Any]) -> None:
-        """
-        Args:
-            request: ``addresses`` of the nodes, the numbers ``first`` and ``clients`` of the
-                clients, ``bytes`` of a value, and the time: ``begin`` and ``seconds``. The clock is
-                the same for all processes of a machine.
+        """Args:
+        request: the node ``addresses``, the ``first`` client number, the number of ``clients``,
+            ``bytes`` per value, the ``begin`` time on the host's monotonic clock, and the
+            duration in ``seconds``.
         """
         self.addresses: list[str] = request["addresses"]
         self.clients = range(request["first"], request["first"] + request["clients"])
@@ -56,7 +54,7 @@ class Load:
 
 
 async def run_trioraft(load: Load) -> None:
-    """Run the clients of this library."""
+    """Run trioraft clients."""
     async with (
         trioraft.connect(load.addresses, cluster_id="bench") as cluster,
         trio.open_nursery() as nursery,
@@ -67,8 +65,8 @@ async def run_trioraft(load: Load) -> None:
 
 
 async def run_etcd(load: Load) -> None:
-    """Run clients of etcd, on one connection."""
-    import grpc.aio  # only needed beside etcd
+    """Run etcd clients that share one connection."""
+    import grpc.aio  # only needed for etcd
 
     async with grpc.aio.insecure_channel(load.addresses[0]) as channel:
         call = channel.unary_unary("/etcdserverpb.KV/Put")
@@ -80,18 +78,18 @@ async def run_etcd(load: Load) -> None:
 
 
 def put_request(key: bytes, value: bytes) -> bytes:
-    """Return a `PutRequest` of etcd: the fields 1 and 2, for keys below 128 bytes."""
+    """Encode fields 1 and 2 of etcd's `PutRequest`. The key must be shorter than 128 bytes."""
     size = bytes((len(value) & 127 | 128, len(value) >> 7))
     return b"\x0a%c%b\x12%b%b" % (len(key), key, size, value)
 
 
 def main() -> None:
-    """Say that the program is ready, and answer requests until stdin is closed."""
+    """Report readiness, then handle requests until stdin is closed."""
     parser = argparse.ArgumentParser()
     parser.add_argument("kind", choices=("trioraft", "etcd"))
     given = parser.parse_args()
     die_with_parent()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the benchmark closes stdin then
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the parent closes stdin
     gc.freeze()
     print(json.dumps("ready"), flush=True)
     for line in sys.stdin:

@@ -1,15 +1,15 @@
-"""Thousands of groups on three nodes: ``bench.py --scenario scale``.
+"""Scenario "scale": thousands of groups on three nodes.
 
-A round has three parts, each with a new cluster. Each figure is the median of all rounds.
+Each round has three parts, each on a new cluster. Each figure is the median of all rounds.
 
-1. *Elections.* The groups are created, and left idle. All nodes are killed and started again. Then
-   one node is killed. Each time, the clock runs until all groups have leaders.
-2. *The application's own tasks.* A task wakes every 10 ms, and notes how late it is: beside a full
-   load, and beside a task that computes all the time.
-3. *A flood.* Each of 99 groups has one client, with and without 500 clients on one more group.
+1. *Elections.* Create the groups and leave them idle. Kill and restart all nodes, then kill one.
+   Each time, measure how long it takes until all groups have leaders.
+2. *Event loop lag.* A task wakes every 10 ms and records its delay, first next to a CPU-bound task
+   and then under full load.
+3. *Fairness.* 99 groups have one client each, with and without 500 clients on one more group.
 
-After the rounds, a node alone gets ten times as many groups. It is killed and started once for each
-round, and the clock runs until it has acknowledged a write.
+Finally, a single node gets ten times as many groups. It is killed and restarted once per round, and
+timed until it acknowledges a write.
 """
 
 from __future__ import annotations
@@ -33,49 +33,49 @@ from benchmarks.throughput import COMMAND_BYTES, MANY_GROUPS, summarise
 ROUNDS = 5
 FLOOD_GROUPS, FLOOD_CLIENTS = 100, 500
 ALONE_TIMES = 10
-"""A node alone gets so many times the groups."""
+"""The single node gets this multiple of the number of groups."""
 LIMIT_SECONDS = 600.0
-"""A part that takes longer than this, beside its loads, has failed."""
+"""The time limit for one part, excluding its loads."""
 SETTLE_SECONDS = 3.0
-"""For so long after their elections, a node still looks whether its groups are well."""
+"""How long the health monitor keeps checking groups after their elections."""
 _QUIET_CORES = 0.1
-_LOOK_SECONDS = 0.05
+_POLL_SECONDS = 0.05
 
 FIGURES = {
-    "opened_s": "first start: {groups:,} groups are created on all nodes, seconds",
-    "led_after_opened_s": "... and led, seconds later",
-    "idle_percent": "all groups are idle: per cent of a core, for a node",
-    "idle_kilobytes": "... and kilobytes of resident memory for a group",
-    "restart_s": "all nodes are killed and started: all groups are led, seconds",
-    "failover_s": "one node is killed: all groups are led, seconds",
-    "late_beside_load_ms": "a task beside {busy} busy groups is late, p99 in ms",
-    "late_beside_task_ms": "... and beside a task that computes",
-    "beside_flood_ms": "one of {flooded} groups floods: a write to another one, p99 in ms",
-    "without_flood_ms": "... and without the flood",
-    "alone_megabytes": "a node alone has {alone:,} open groups: megabytes of resident memory",
-    "alone_restart_s": "... it is killed and started: a write is acknowledged, seconds",
+    "opened_s": "create {groups:,} groups on all nodes, s",
+    "led_after_opened_s": "... then until all have a leader, s",
+    "idle_percent": "all groups idle: CPU per node, % of a core",
+    "idle_kilobytes": "... resident memory per group, KB",
+    "restart_s": "restart of all nodes: until all groups have a leader, s",
+    "failover_s": "one node is killed: until all groups have a leader, s",
+    "late_beside_load_ms": "event loop lag with {busy} busy groups, p99 in ms",
+    "late_beside_task_ms": "... with a CPU-bound task instead",
+    "beside_flood_ms": "write latency while another of {flooded} groups is flooded, p99 in ms",
+    "without_flood_ms": "... without the flood",
+    "alone_megabytes": "single node with {alone:,} open groups: resident memory, MB",
+    "alone_restart_s": "... restart: until the first write is acknowledged, s",
 }
 
 
 def run_scale(groups: int, seconds: float, data_dir: Path) -> dict[str, Any]:
-    """Measure all rounds; return the medians, and the targets.
+    """Run all rounds; return the medians and the targets.
 
     Args:
-        seconds: for each load in each round.
+        seconds: the duration of each load in each round.
     """
-    tell, rounds = PlainReporter().event, []
+    log, rounds = PlainReporter().event, []
     for number in range(1, ROUNDS + 1):
         figures: dict[str, float] = {}
         for name, count, measure in (
             ("elections", groups, _measure_elections),
-            ("other tasks", min(groups, MANY_GROUPS), _measure_lateness),
-            ("a flood", min(groups, FLOOD_GROUPS), _measure_flood),
+            ("event loop lag", min(groups, MANY_GROUPS), _measure_lateness),
+            ("fairness", min(groups, FLOOD_GROUPS), _measure_flood),
         ):
-            tell(f"round {number} of {ROUNDS}: {name}, with {count:,} groups")
+            log(f"round {number} of {ROUNDS}: {name}, with {count:,} groups")
             with _cluster(data_dir, 2 * seconds) as nodes:
                 figures |= measure(nodes, count, seconds)
         rounds.append(figures)
-    tell(f"a node alone, with {ALONE_TIMES * groups:,} groups")
+    log(f"single node, with {ALONE_TIMES * groups:,} groups")
     for figures, more in zip(rounds, _measure_alone(data_dir, ALONE_TIMES * groups), strict=True):
         figures |= more
     found = {name: round(statistics.median(each[name] for each in rounds), 2) for name in FIGURES}
@@ -97,7 +97,7 @@ def _targets(found: dict[str, float]) -> dict[str, bool]:
 
 
 def cells(result: dict[str, Any]) -> list[list[str]]:
-    """Return the table: its head, and a row for each figure."""
+    """Return the header and a row per figure."""
     groups = result["groups"]
     counts = {
         "groups": groups,
@@ -106,7 +106,7 @@ def cells(result: dict[str, Any]) -> list[list[str]]:
         "flooded": min(groups, FLOOD_GROUPS),
     }
     rows = [[text.format(**counts), f"{result[name]:.1f}"] for name, text in FIGURES.items()]
-    return [["figure", "median"], *rows]
+    return [["measurement", "median"], *rows]
 
 
 def draw(result: dict[str, Any]) -> Table:
@@ -160,10 +160,10 @@ def _measure_flood(nodes: BenchNodes, groups: int, seconds: float) -> dict[str, 
         request = {"do": "measure", "seconds": seconds, "warm_up": 0.2, "bytes": COMMAND_BYTES}
         leads = _call_all(nodes, "leads", groups=list(range(2, groups + 1)))
         for node, led in zip(nodes.running.values(), leads, strict=True):
-            node.ask({**request, "groups": led, "clients": len(led)})
-        answers = [node.answer() for node in nodes.running.values()]
-        _check_errors(answers)
-        return _p99([answer["latencies"] for answer in answers])
+            node.send({**request, "groups": led, "clients": len(led)})
+        responses = [node.receive() for node in nodes.running.values()]
+        _check_errors(responses)
+        return _p99([response["latencies"] for response in responses])
 
     _call_all(nodes, "open_groups", count=groups)
     _wait_led(nodes, groups)
@@ -190,7 +190,7 @@ def _measure_alone(data_dir: Path, groups: int) -> Iterator[dict[str, float]]:
 
 @contextmanager
 def _cluster(data_dir: Path, seconds: float, size: int = 3) -> Iterator[BenchNodes]:
-    """Run nodes that serve, and have no groups yet, for loads of so many seconds."""
+    """Run a cluster without groups. `seconds` is the total duration of its loads."""
     ports, numbers = free_ports(size), range(1, size + 1)
     with (
         tempfile.TemporaryDirectory(dir=data_dir) as path,
@@ -202,18 +202,18 @@ def _cluster(data_dir: Path, seconds: float, size: int = 3) -> Iterator[BenchNod
         _call_all(nodes, "count_led")
         yield nodes
         for number in tuple(nodes.running):
-            nodes.kill(number)  # a node that stops in order would hand all its groups over
+            nodes.kill(number)  # a graceful shutdown would transfer leadership of every group
 
 
 def _call_all(nodes: BenchNodes, name: str, **arguments: Any) -> list[Any]:
-    """Have all nodes carry out a request at the same time."""
+    """Send a request to all nodes concurrently, and return their responses."""
     for node in nodes.running.values():
-        node.ask({"do": name, **arguments})
-    return [node.answer() for node in nodes.running.values()]
+        node.send({"do": name, **arguments})
+    return [node.receive() for node in nodes.running.values()]
 
 
 def _start_load(nodes: BenchNodes, groups: Sequence[int], *, clients: int) -> None:
-    """Start so many clients for each group, beside its leader."""
+    """Start `clients` clients per group, in the process of its leader."""
     load = {"bytes": COMMAND_BYTES, "count": None, "pause": 0}
     for node in nodes.running.values():
         led = node.call("leads", groups=list(groups))
@@ -224,31 +224,31 @@ def _stop_load(nodes: BenchNodes) -> None:
     _check_errors(_call_all(nodes, "load", stop=True))
 
 
-def _check_errors(answers: list[dict[str, Any]]) -> None:
-    """End the program if writes have failed: a load that fails would give the best figures."""
-    if errors := sum(answer["errors"] for answer in answers):
-        raise SystemExit(f"error: {errors} writes have failed, so the figures do not count")
+def _check_errors(responses: list[dict[str, Any]]) -> None:
+    """Abort if any write failed, because a failing load would make the figures look better."""
+    if errors := sum(response["errors"] for response in responses):
+        raise SystemExit(f"error: {errors} writes failed, so the measurement is invalid")
 
 
 def _wait_led(nodes: BenchNodes, groups: int) -> float:
     """Wait until all groups have leaders; return the time."""
     while sum(_call_all(nodes, "count_led")) < groups:
-        time.sleep(_LOOK_SECONDS)  # each question takes time from the elections
+        time.sleep(_POLL_SECONDS)  # polling takes CPU time from the elections
     return time.monotonic()
 
 
 def _wait_quiet(nodes: BenchNodes) -> None:
-    """Wait until the nodes have done what follows from the elections."""
+    """Wait until the background work that follows the elections is done."""
     while _measure_cores(nodes, 0.3) > _QUIET_CORES:
         pass
-    time.sleep(SETTLE_SECONDS)  # that work is too light to be seen above
+    time.sleep(SETTLE_SECONDS)  # the health monitor uses too little CPU to show above
 
 
 def _measure_cores(nodes: BenchNodes, seconds: float) -> float:
-    """Return how much of a core a node takes in the next seconds."""
-    before = statistics.mean(_call_all(nodes, "processor_time"))
-    time.sleep(seconds)  # no request may disturb the nodes meanwhile
-    return (statistics.mean(_call_all(nodes, "processor_time")) - before) / seconds
+    """Measure the mean CPU share of a node over the next `seconds`."""
+    before = statistics.mean(_call_all(nodes, "cpu_time"))
+    time.sleep(seconds)  # send no requests during the measurement
+    return (statistics.mean(_call_all(nodes, "cpu_time")) - before) / seconds
 
 
 def _memory(nodes: BenchNodes) -> float:
@@ -256,6 +256,6 @@ def _memory(nodes: BenchNodes) -> float:
 
 
 def _p99(of_nodes: list[list[int]]) -> float:
-    """Return the 99th percentile of the microseconds of all nodes, in milliseconds."""
+    """Combine the samples of all nodes, in microseconds, and return their p99 in milliseconds."""
     times = [each for of_node in of_nodes for each in of_node]
     return summarise(times, len(times), 1).p99_us / 1000

@@ -1,11 +1,10 @@
-"""etcd or NATS under measurement: three servers on loopback, and their clients in one process.
+"""etcd or NATS under measurement: three servers on loopback, with their clients in this process.
 
-peers.py runs this program. It starts the servers, waits until they take writes, and answers
-the same requests as a node of this library (node.py). The servers end with it.
+peers.py starts this program, and sends it the same requests as node.py. The servers exit with it.
 
-The protocols are spoken directly over sockets. The clients share the cores with the servers, and a
-client library in Python would take more of them than a server does. Where a group has a leader, its
-clients are connected to the leader's server.
+The clients implement the protocols directly on sockets, because they share the cores with the
+servers and a Python client library would use more CPU than a server does. Each client connects to
+the leader of its group.
 """
 
 from __future__ import annotations
@@ -33,39 +32,39 @@ from launcher.ports import free_ports
 
 HOST = "127.0.0.1"
 READY_SECONDS = 60.0
-ANSWER_SECONDS = 10.0
-"""A write without an answer for this long is an error."""
+RESPONSE_SECONDS = 10.0
+"""The timeout of a write."""
 SERVERS = (1, 2, 3)
 _RECEIVE_BYTES = 1 << 18
-_LOOK_SECONDS = 0.1
+_POLL_SECONDS = 0.1
 _SILENT_SECONDS = 2.0
 
 
 def find_program(name: str) -> str | None:
-    """Find a server. Debian has some where only the administrator looks."""
+    """Find an executable on PATH or in /usr/sbin, where Debian installs some servers."""
     return shutil.which(name, path=os.pathsep.join((os.environ.get("PATH", ""), "/usr/sbin")))
 
 
 class Connection:
-    """One connection, with many writes under way at once."""
+    """A connection with many writes in flight."""
 
     def __init__(self, port: int) -> None:
-        self.socket = socket.create_connection((HOST, port), ANSWER_SECONDS)
+        self.socket = socket.create_connection((HOST, port), RESPONSE_SECONDS)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.waiting: dict[int, int] = {}
-        """The client of each write under way, by the number of the write."""
+        """The client of each write in flight, by request number."""
         self._sent, self._received = bytearray(), bytearray()
 
     def write(self, client: int, group: int, command: bytes) -> None:
-        """Write a command for a client. `flush` sends it."""
+        """Buffer a write for a client. `flush` sends it."""
         raise NotImplementedError
 
     def receive(self) -> list[int]:
-        """Read what has come, and return the clients whose writes are acknowledged."""
+        """Read the available responses; return the clients whose writes were acknowledged."""
         raise NotImplementedError
 
     def flush(self) -> None:
-        """Send all that is to be sent."""
+        """Send the buffered data."""
         if self._sent:
             self.socket.sendall(self._sent)
             self._sent.clear()
@@ -94,7 +93,7 @@ class Servers:
         raise NotImplementedError
 
     def wait_ready(self) -> None:
-        """Return when each group has a leader."""
+        """Wait until each group has a leader."""
         raise NotImplementedError
 
     def connect(self, client: int, group: int) -> Connection:
@@ -102,10 +101,10 @@ class Servers:
         raise NotImplementedError
 
     def start(self) -> None:
-        """Start all, and wait until they take writes."""
+        """Start the servers, and wait until they accept writes."""
         program = find_program(self.program)
         if program is None:
-            raise SystemExit(f"error: there is no program {self.program!r}")
+            raise SystemExit(f"error: program {self.program!r} not found")
         for server in SERVERS:
             directory = self._data_dir / str(server)
             directory.mkdir()
@@ -115,26 +114,26 @@ class Servers:
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    process_group=0,  # Ctrl-C is for the benchmark, which ends them
+                    process_group=0,  # only the benchmark gets Ctrl-C, and then stops them
                     preexec_fn=die_with_parent,  # noqa: PLW1509  # there is no other thread
                 )
             self._processes.append(process)
         self.wait_ready()
 
-    def look_again(self, end: float, answer: object = "") -> None:
-        """Wait for a moment. If a server has ended or the time is up, the program ends."""
+    def wait_before_retry(self, end: float, response: object = "") -> None:
+        """Sleep before the next poll. Abort if a server has exited or the deadline has passed."""
         for server, process in zip(SERVERS, self._processes, strict=True):
             if process.poll() is not None:
                 text = (self._data_dir / str(server) / "log").read_text(errors="replace")
-                raise SystemExit(f"error: {self.program} has ended: {text.strip()[-300:]}")
+                raise SystemExit(f"error: {self.program} exited: {text.strip()[-300:]}")
         if time.monotonic() > end:
             raise SystemExit(
-                f"error: {self.program} takes no writes after {READY_SECONDS:g} s {answer}"
+                f"error: {self.program} is not ready after {READY_SECONDS:g} s {response}"
             )
-        time.sleep(_LOOK_SECONDS)
+        time.sleep(_POLL_SECONDS)
 
     def end(self) -> None:
-        """Kill all: their directories are temporary."""
+        """Kill the servers. Their data is temporary."""
         for process in self._processes:
             process.kill()
         for process in self._processes:
@@ -154,7 +153,7 @@ def _frame(kind: int, flags: int, stream: int, body: bytes) -> bytes:
 
 
 def _header(name: bytes, value: bytes) -> bytes:
-    """A header that is not compressed: each length takes one byte."""
+    """Encode a literal HPACK header with one-byte lengths."""
     return b"\0" + bytes((len(name),)) + name + bytes((len(value),)) + value
 
 
@@ -172,10 +171,10 @@ _PUT = b"".join(
 
 
 class EtcdConnection(Connection):
-    """gRPC as far as `Put` needs it: one HTTP/2 stream a write, numbered 1, 3, 5..."""
+    """A minimal gRPC client for `Put`, with one HTTP/2 stream (1, 3, 5...) per write."""
 
     CLIENTS: ClassVar[int] = 250
-    """So many clients share a connection: their commands fit into its first window of 64 KiB."""
+    """The clients per connection, so that their commands fit in the initial 64 KiB window."""
 
     def __init__(self, port: int) -> None:
         super().__init__(port)
@@ -193,7 +192,7 @@ class EtcdConnection(Connection):
         self._sent += _frame(_DATA, _END_STREAM, self._stream, message)
 
     def receive(self) -> list[int]:
-        data, at, answered = self._read(), 0, []
+        data, at, acknowledged = self._read(), 0, []
         while len(data) - at >= 9:
             size = int.from_bytes(data[at : at + 3], "big")
             kind, flags, stream = struct.unpack_from(">BBI", data, at + 3)
@@ -201,22 +200,22 @@ class EtcdConnection(Connection):
             if following > len(data):
                 break
             if kind == _DATA and stream in self.waiting:
-                answered.append(self.waiting.pop(stream))
-            elif kind == _GO_AWAY or (  # a server may reset a stream after its answer
+                acknowledged.append(self.waiting.pop(stream))
+            elif kind == _GO_AWAY or (  # a reset after the response is allowed
                 stream in self.waiting
                 and (kind == _RESET or (kind == _HEADERS and flags & _END_STREAM))
             ):
-                raise SystemExit(f"error: etcd refuses a write: {bytes(data[at:following])!r}")
+                raise SystemExit(f"error: etcd rejected a write: {bytes(data[at:following])!r}")
             elif kind in (_SETTINGS, _PING) and not flags & _ACK:
                 body = bytes(data[at + 9 : following]) if kind == _PING else b""
                 self._sent += _frame(kind, _ACK, 0, body)
             at = following
         del data[:at]
-        return answered
+        return acknowledged
 
 
 class Etcd(Servers):
-    """One group. It syncs its log before it answers."""
+    """An etcd cluster: one Raft group that syncs its log before it acknowledges a write."""
 
     program = "etcd"
 
@@ -243,21 +242,21 @@ class Etcd(Servers):
     def wait_ready(self) -> None:
         end = time.monotonic() + READY_SECONDS
         while (leader := self._find_leader()) is None:
-            self.look_again(end)
+            self.wait_before_retry(end)
         self.leader_port = leader
         self._connections: dict[int, Connection] = {}
 
     def _find_leader(self) -> int | None:
-        """Ask each server whether it leads; return the port of the one that does."""
+        """Return the client port of the leader, if there is one."""
         for port in self._ports:
-            asking = http.client.HTTPConnection(HOST, port, timeout=ANSWER_SECONDS)
+            connection = http.client.HTTPConnection(HOST, port, timeout=RESPONSE_SECONDS)
             try:
-                asking.request("POST", "/v3/maintenance/status", b"{}")
-                status = json.loads(asking.getresponse().read())
+                connection.request("POST", "/v3/maintenance/status", b"{}")
+                status = json.loads(connection.getresponse().read())
             except (OSError, http.client.HTTPException, ValueError):
                 continue
             finally:
-                asking.close()
+                connection.close()
             if status.get("leader", "0") == status.get("header", {}).get("member_id"):
                 return port
         return None
@@ -273,7 +272,7 @@ class Etcd(Servers):
 
 
 class NatsConnection(Connection):
-    """Messages to JetStream; the answer to each goes to a subject with its number."""
+    """A JetStream publisher. Each message has a numbered reply subject."""
 
     def __init__(self, port: int) -> None:
         super().__init__(port)
@@ -286,35 +285,34 @@ class NatsConnection(Connection):
         self.waiting[self._number] = client
 
     def receive(self) -> list[int]:
-        answered = []
-        for number, answer in self._messages():
-            if b'"error"' in answer:
-                raise SystemExit(f"error: NATS refuses a write: {answer.decode()}")
+        acknowledged = []
+        for number, response in self._messages():
+            if b'"error"' in response:
+                raise SystemExit(f"error: NATS rejected a write: {response.decode()}")
             if number in self.waiting:
-                answered.append(self.waiting.pop(number))
-        return answered
+                acknowledged.append(self.waiting.pop(number))
+        return acknowledged
 
-    def ask(self, questions: dict[str, Any]) -> dict[str, Any]:
-        """Ask JetStream itself many things at once; return the answers. Both are by subject.
-
-        While it has no leader it does not answer.
+    def request_many(self, requests: dict[str, Any]) -> dict[str, Any]:
+        """Send JetStream API requests concurrently, and return the responses by subject. JetStream
+        does not respond while it has no leader.
         """
-        subjects, answers = {}, {}
-        for subject, question in questions.items():
-            self._publish(b"$JS.API." + subject.encode(), json.dumps(question).encode())
+        subjects, responses = {}, {}
+        for subject, request in requests.items():
+            self._publish(b"$JS.API." + subject.encode(), json.dumps(request).encode())
             subjects[self._number] = subject
         self.flush()
         self.socket.settimeout(_SILENT_SECONDS)
         try:
-            while len(answers) < len(subjects):
-                for number, answer in self._messages():
+            while len(responses) < len(subjects):
+                for number, response in self._messages():
                     if number in subjects:
-                        answers[subjects[number]] = json.loads(answer)
+                        responses[subjects[number]] = json.loads(response)
         except TimeoutError:
-            pass  # the caller asks again
+            pass  # the caller retries
         finally:
-            self.socket.settimeout(ANSWER_SECONDS)
-        return answers
+            self.socket.settimeout(RESPONSE_SECONDS)
+        return responses
 
     def _publish(self, subject: bytes, body: bytes) -> None:
         self._number += 1
@@ -336,7 +334,7 @@ class NatsConnection(Connection):
             elif line.startswith(b"PING"):
                 self._sent += b"PONG\r\n"
             elif line.startswith(b"-ERR"):
-                raise SystemExit(f"error: NATS refuses: {line.decode()}")
+                raise SystemExit(f"error: NATS reported: {line.decode()}")
             at = following
         del data[:at]
         return messages
@@ -373,8 +371,8 @@ class Nats(Servers):
                 for server, port in zip(SERVERS, self._ports, strict=True):
                     self._connections[str(server)] = NatsConnection(port)
             except ConnectionRefusedError:
-                self.look_again(end)
-        making = {
+                self.wait_before_retry(end)
+        creates = {
             f"STREAM.CREATE.group-{group}": {
                 "name": f"group-{group}",
                 "subjects": [f"bench.{group}"],
@@ -383,22 +381,24 @@ class Nats(Servers):
             }
             for group in range(1, self._groups + 1)
         }
-        self._ask_all(making, lambda answer: "config" in answer, end)
-        looking = {f"STREAM.INFO.group-{group}": None for group in range(1, self._groups + 1)}
-        found = self._ask_all(looking, lambda answer: "leader" in answer.get("cluster", {}), end)
-        self._leaders = [found[question]["cluster"]["leader"] for question in looking]
+        self._request_all(creates, lambda response: "config" in response, end)
+        infos = {f"STREAM.INFO.group-{group}": None for group in range(1, self._groups + 1)}
+        found = self._request_all(
+            infos, lambda response: "leader" in response.get("cluster", {}), end
+        )
+        self._leaders = [found[request]["cluster"]["leader"] for request in infos]
 
-    def _ask_all(
-        self, questions: dict[str, Any], is_answer: Callable[[dict[str, Any]], bool], end: float
+    def _request_all(
+        self, requests: dict[str, Any], is_acceptable: Callable[[dict[str, Any]], bool], end: float
     ) -> dict[str, Any]:
-        """Ask until there is an answer to each question."""
-        answers: dict[str, Any] = {}
-        while left := {key: value for key, value in questions.items() if key not in answers}:
-            told = self._connections["1"].ask(left)
-            answers |= {key: value for key, value in told.items() if is_answer(value)}
-            if len(answers) < len(questions):
-                self.look_again(end, next(iter(told.values()), ""))
-        return answers
+        """Retry until each request has an acceptable response."""
+        responses: dict[str, Any] = {}
+        while left := {key: value for key, value in requests.items() if key not in responses}:
+            received = self._connections["1"].request_many(left)
+            responses |= {key: value for key, value in received.items() if is_acceptable(value)}
+            if len(responses) < len(requests):
+                self.wait_before_retry(end, next(iter(received.values()), ""))
+        return responses
 
     def connect(self, client: int, group: int) -> Connection:
         return self._connections[self._leaders[group - 1]]
@@ -408,27 +408,24 @@ class Nats(Servers):
 
 
 class Clients:
-    """All clients: each writes again once its last write is acknowledged.
-
-    Each public method answers one request.
-    """
+    """The clients, each with one write in flight. Each public method handles a request."""
 
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
         self._cores = 0.0
 
     def leads(self, groups: list[int]) -> list[int]:
-        """Return all groups: their clients are here."""
+        """Return all groups, because this process runs the clients of all of them."""
         return groups
 
     def cores(self) -> float:
-        """Return the share of a core that the clients took in the last measurement."""
+        """Return the clients' CPU share during the last measurement."""
         return self._cores
 
     def measure(
         self, *, groups: Sequence[int], clients: int, seconds: float, warm_up: float, **size: int
     ) -> dict[str, Any]:
-        """Run clients for a time; return their latencies in microseconds."""
+        """Run a timed load; return its latencies in microseconds."""
         command = os.urandom(size["bytes"])
         targets = [groups[client % len(groups)] for client in range(clients)]
         home = [self._servers.connect(client, group) for client, group in enumerate(targets)]
@@ -449,13 +446,15 @@ class Clients:
                 selector.register(connection.socket, selectors.EVENT_READ, connection)
                 connection.flush()
             while any(connection.waiting for connection in connections):
-                ready = selector.select(ANSWER_SECONDS)
+                ready = selector.select(RESPONSE_SECONDS)
                 if not ready:
-                    raise SystemExit(f"error: a write has no answer after {ANSWER_SECONDS:g} s")
+                    raise SystemExit(
+                        f"error: a write got no response within {RESPONSE_SECONDS:g} s"
+                    )
                 for key, _ in ready:
-                    answered = key.data.receive()
+                    acknowledged = key.data.receive()
                     now = time.perf_counter()
-                    for client in answered:
+                    for client in acknowledged:
                         if begin <= now < end:
                             latencies.append(round((now - started[client]) * 1e6))
                         if now < end:
@@ -475,7 +474,7 @@ def main() -> None:
     parser.add_argument("--synced", action="store_true", help="NATS: sync each write")
     given = parser.parse_args()
     die_with_parent()
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the benchmark closes stdin then
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the parent closes stdin
     gc.disable()
     servers = kinds[given.kind](given.data_dir, given.groups, is_synced=given.synced)
     try:

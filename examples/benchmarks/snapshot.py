@@ -1,9 +1,9 @@
-"""Scenario "snapshot": a large state goes from one node to another.
+"""Scenario "snapshot": taking, streaming and restoring a large snapshot.
 
-Two nodes of a group of three hold a state that takes no memory: it is generated, record by record,
-and checked when it arrives. So any growth of the processes is the memory that the library needs.
-The leader takes a snapshot, and a third node with an empty directory gets it. Meanwhile the group
-takes small proposals, and each process notes how late its event loop and its pulses come.
+Two of three nodes hold a generated state that takes no memory, so any memory growth is the
+library's. The leader takes a snapshot, and streams it to the third node, which starts empty.
+Meanwhile the group handles small proposals, and each process measures its event loop lag and the
+gaps between its node heartbeats.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from benchmarks.state_machines import RECORD_BYTES
 
 LIMITS = LogLimits(snapshot_entries=20_000)
 ENTRIES = 4_000
-"""More entries than the log keeps, so that the third node finds none of them there; and fewer than
-make the group take a snapshot by itself.
+"""More than the log retains, so that the third node needs a snapshot, but too few to trigger an
+automatic one.
 """
 _AT_ONCE = 500
 LOOP_DELAY_MS_MAX = 100.0
-PULSE_GAP_MS_MAX = 500.0
-"""Half of an election timeout: a pulse that is so late has nearly cost a leader."""
+HEARTBEAT_GAP_MS_MAX = 500.0
+"""Half an election timeout. A heartbeat this late comes close to causing an election."""
 RISE_MB_MAX = 64.0
-_LOOK_SECONDS = 0.02
-_TELL_SECONDS = 5.0
+_POLL_SECONDS = 0.02
+_LOG_SECONDS = 5.0
 _SLACK_SECONDS = 300.0
 _SLOWEST_PER_SECOND = 2e6
 
@@ -41,7 +41,7 @@ class SnapshotRun:
     """One run."""
 
     def __init__(self, size: int, data_dir: Path, reporter: PlainReporter) -> None:
-        self._tell = reporter.event
+        self._log = reporter.event
         self._records = max(1, size // RECORD_BYTES)
         node = NodeDirectory(
             1,
@@ -79,33 +79,33 @@ class SnapshotRun:
         phase = Phase(child)
         seconds = child.call("snapshot", group=1)["seconds"]
         size = self._nodes.directories[leader].measure().size.snapshots
-        self._tell(f"taken: {megabytes(size)} MB in {seconds:.1f} s")
+        self._log(f"taken: {megabytes(size)} MB in {seconds:.1f} s")
         return {"seconds": round(seconds, 2), "mb_per_second": _rate(size, seconds), **phase.end()}
 
     def _move(self, leader: int) -> dict[str, Any]:
-        """Start the third node; it gets the snapshot, and restores it."""
+        """Start the third node, and wait until it has received and restored the snapshot."""
         nodes = self._nodes
         sending = Phase(nodes.running[leader])
         fresh = nodes.start(3)
         fresh.call("watch", group=None)
         receiving = Phase(fresh)
         began: float | None = None
-        last_told = time.monotonic()
+        last_logged = time.monotonic()
         while (status := fresh.call("status", group=1))["applied"] < ENTRIES:
             now = time.monotonic()
             if began is None and status["snapshot_bytes_in"]:
                 began = now
-            if now - last_told > _TELL_SECONDS:
-                last_told = now
-                self._tell(f"{megabytes(status['snapshot_bytes_in'])} MB received")
+            if now - last_logged > _LOG_SECONDS:
+                last_logged = now
+                self._log(f"{megabytes(status['snapshot_bytes_in'])} MB received")
             failures = [event["failed"] for event in status["events"] if "failed" in event]
             if failures or status["failure"] is not None:
                 raise SystemExit(f"error: {failures or status['failure']}")
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
         restored = time.monotonic()
         (event,) = (event for event in status["events"] if event.get("received"))
         streamed = event["at"] - (event["at"] if began is None else began)
-        self._tell(f"streamed in {streamed:.1f} s, restored in {restored - event['at']:.1f} s")
+        self._log(f"streamed in {streamed:.1f} s, restored in {restored - event['at']:.1f} s")
         return {
             "streamed": {
                 "seconds": round(streamed, 2),
@@ -121,28 +121,28 @@ class SnapshotRun:
 
 
 class Phase:
-    """The additional memory of a process, and its delays, from one moment to another."""
+    """Measures the memory growth and delays of a process over an interval."""
 
     def __init__(self, child: Child) -> None:
         self._child = child
         child.call("watched")
-        child.forget_peak()
+        child.reset_peak()
         self._before = child.memory().now
 
     def end(self) -> dict[str, float | None]:
         """Return the figures of the phase."""
-        noticed = self._child.call("watched")
+        samples = self._child.call("watched")
         rise = self._child.memory().peak - self._before
         return {
             "memory_rise_mb": megabytes(max(0, rise)),
-            "longest_loop_delay_ms": _longest(noticed["ticks"]),
-            "longest_pulse_gap_ms": round(noticed["pulse_out_gap"] * 1000, 1),
-            "longest_proposal_ms": _longest(noticed["proposals"]),
+            "longest_loop_delay_ms": _longest(samples["ticks"]),
+            "longest_pulse_gap_ms": round(samples["pulse_out_gap"] * 1000, 1),
+            "longest_proposal_ms": _longest(samples["proposals"]),
         }
 
 
-def _longest(noticed: list[tuple[float, float]]) -> float | None:
-    return round(max(took for _, took in noticed) * 1000, 1) if noticed else None
+def _longest(samples: list[tuple[float, float]]) -> float | None:
+    return round(max(took for _, took in samples) * 1000, 1) if samples else None
 
 
 def _rate(size: float, seconds: float) -> float:
@@ -166,6 +166,6 @@ def targets(result: dict[str, Any]) -> dict[str, bool]:
             (phase["longest_loop_delay_ms"] or 0) <= LOOP_DELAY_MS_MAX for phase in phases
         ),
         "no pulse is half an election timeout late": all(
-            phase["longest_pulse_gap_ms"] <= PULSE_GAP_MS_MAX for phase in phases
+            phase["longest_pulse_gap_ms"] <= HEARTBEAT_GAP_MS_MAX for phase in phases
         ),
     }

@@ -1,6 +1,4 @@
-"""The state machines of the benchmarks. They do as little work as possible, so that the benchmarks
-measure the library.
-"""
+"""Minimal state machines, so that the benchmarks measure the library and not the application."""
 
 from __future__ import annotations
 
@@ -16,9 +14,7 @@ from trioraft import ApplyContext, Replicated, StateMachine, command
 RECORD_BYTES = 64 * 1024
 _BLOCK_BYTES = 1 << 20
 _STEP_BYTES = 70_001
-"""More bytes than a record has: if a record overlapped with the record before it, compression would
-shrink it to nothing.
-"""
+"""Larger than a record, because overlapping records would compress well."""
 _SLOTS_IN_RECORD = 512
 
 
@@ -44,7 +40,7 @@ class CountingMachine(StateMachine):
 
 
 class Store(Replicated):
-    """Keeps a value for each key, which is what a server such as etcd does with a write."""
+    """A key-value store, for comparison with etcd."""
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
@@ -62,18 +58,17 @@ class Ring:
     slots: list[bytes]
     applied: int = 0
     checksum: int = 0
-    """A digest of everything that was ever applied: equal on replicas that have applied the same.
-    """
+    """A checksum of all applied commands, for comparing replicas."""
 
 
 class RingMachine(StateMachine):
-    """Keeps the last commands, so that the state stops growing after a while."""
+    """Keeps only the most recent commands, so that the state has a fixed size."""
 
     def __init__(self, slots: int) -> None:
         self.ring = Ring([b""] * slots)
 
     def apply(self, command: Any, context: ApplyContext) -> int:
-        """Put a command in the place of the oldest one."""
+        """Overwrite the oldest command."""
         ring = self.ring
         ring.slots[ring.applied % len(ring.slots)] = command
         ring.applied += 1
@@ -81,7 +76,7 @@ class RingMachine(StateMachine):
         return ring.applied
 
     def snapshot(self) -> Iterable[Any]:
-        """Return the ring as it is now: commands never change, so a copy of the list is enough."""
+        """Return a point-in-time view. Commands are immutable, so a shallow copy is enough."""
         return _ring_records(attrs.evolve(self.ring, slots=self.ring.slots.copy()))
 
     def restore(self, records: Iterator[Any]) -> None:
@@ -97,10 +92,10 @@ def _ring_records(ring: Ring) -> Iterator[Any]:
 
 
 class GeneratedMachine(StateMachine):
-    """A state of any size that takes no memory. Its records are made when they are wanted, and
-    compared when they come back.
+    """A state of any size that takes no memory: records are generated for a snapshot, and verified
+    on restore.
 
-    So any growth of a process while a snapshot is sent is the memory that the library needs for it.
+    Any memory growth during a snapshot transfer is therefore the library's.
     """
 
     _block = random.Random(0).randbytes(_BLOCK_BYTES)
@@ -128,12 +123,12 @@ class GeneratedMachine(StateMachine):
         number = -1
         for number, record in enumerate(records):
             if record != self._record(number):
-                raise ValueError(f"record {number} came back changed")
+                raise ValueError(f"record {number} is corrupt")
         if number + 1 != count:
-            raise ValueError(f"{number + 1} records came back of {count}")
+            raise ValueError(f"expected {count} records, got {number + 1}")
         self.records, self.applied = count, applied
 
     def _record(self, number: int) -> bytes:
-        """Return bytes that no compression makes smaller, different ones for each number."""
+        """Return an incompressible record that differs for each number."""
         start = number * _STEP_BYTES % (_BLOCK_BYTES - RECORD_BYTES)
         return number.to_bytes(8, "little") + self._block[start + 8 : start + RECORD_BYTES]

@@ -1,15 +1,14 @@
-"""Scenario "throughput": clients that propose as quickly as they can, and beside each figure what
-the machine allows.
+"""Scenario "throughput": write throughput and latency, compared with a hardware baseline.
 
-There are four loads of 128-byte commands, with one `propose` per client task, and the clients in
-the process of the leader: one client that writes in sequence; 64 and 500 clients on one group; 500
-clients on 500 groups (where the leaders are spread over the nodes, each client runs beside its
-group's leader). The floor (baseline.py) is measured in the same rounds, on the same disk: a
-batch of as many commands as there are clients. `ratio` says how many times the floor's time a
-command
-takes: p50 for the client in sequence, time per command for the others.
+There are four loads of 128-byte commands: one sequential client, 64 and 500 clients on one group,
+and 500 clients on 500 groups. Each client is a task in the process of its group's leader, with one
+`propose` in flight.
 
-Then the reads follow (reads.py). Each figure is the median of some rounds.
+The baseline (baseline.py) runs in the same rounds and on the same disk, with one command per client
+in each batch. Its JSON keys start with ``floor``. ``ratio`` is trioraft's time divided by the
+baseline's: p50 for the sequential client, and time per command otherwise.
+
+Reads are measured afterwards (reads.py). Each figure is the median of several rounds.
 """
 
 from __future__ import annotations
@@ -34,13 +33,13 @@ ROUNDS = 3
 WARM_UP_SECONDS = 0.5
 ELECTION_SECONDS = 30.0
 READS = 10
-"""Loads that `reads` measures."""
+"""The number of loads that `reads` measures."""
 _SLACK_SECONDS = 120.0
 
 
 @attrs.frozen
 class Clients:
-    """Some clients on some groups."""
+    """A load: a number of clients spread over some groups."""
 
     name: str
     clients: int
@@ -65,14 +64,13 @@ class Round:
 
 
 class Throughput:
-    """All six processes: three nodes, and the three of the floor."""
+    """Measures three nodes, and the three processes of the baseline."""
 
-    def __init__(self, nodes: Sequence[Child], floor: Child, seconds: float) -> None:
+    def __init__(self, nodes: Sequence[Child], baseline: Child, seconds: float) -> None:
+        """Args:
+        seconds: the duration of each load in each round, excluding warm-up.
         """
-        Args:
-            seconds: for each load in each round, beside the warm-up.
-        """
-        self._nodes, self._floor, self._seconds = nodes, floor, seconds
+        self._nodes, self._baseline, self._seconds = nodes, baseline, seconds
 
     def wait_leaders(self, groups: Sequence[int]) -> None:
         """Wait until each of these groups has a leader."""
@@ -85,43 +83,43 @@ class Throughput:
             )
 
     def measure(self, load: Clients) -> dict[str, Any]:
-        """Run some rounds of the floor and of the nodes, in turn; return the medians."""
-        floors, rafts, errors = [], [], 0
+        """Alternate rounds of the baseline and the nodes; return the medians."""
+        baselines, rafts, errors = [], [], 0
         for _ in range(ROUNDS):
-            floors.append(self.measure_floor(load))
+            baselines.append(self.measure_baseline(load))
             raft, failed = self.measure_nodes(load)
             rafts.append(raft)
             errors += failed
-        floor, raft = median(floors), median(rafts)
+        baseline, raft = median(baselines), median(rafts)
         ratio = (
-            raft.p50_us / floor.p50_us
+            raft.p50_us / baseline.p50_us
             if load.clients == 1
-            else floor.per_second / max(raft.per_second, 1e-9)
+            else baseline.per_second / max(raft.per_second, 1e-9)
         )
         return {
             "scenario": load.name,
             "per_second": round(raft.per_second, 1),
             "p50_ms": round(raft.p50_us / 1000, 3),
             "p99_ms": round(raft.p99_us / 1000, 3),
-            "floor_per_second": round(floor.per_second, 1),
-            "floor_p50_ms": round(floor.p50_us / 1000, 3),
-            "floor_p99_ms": round(floor.p99_us / 1000, 3),
+            "floor_per_second": round(baseline.per_second, 1),
+            "floor_p50_ms": round(baseline.p50_us / 1000, 3),
+            "floor_p99_ms": round(baseline.p99_us / 1000, 3),
             "ratio": round(ratio, 2),
             "leaders_on_nodes": sum(1 for led in self._leads(load.groups) if led),
             "errors": errors,
         }
 
-    def measure_floor(self, load: Clients) -> Round:
-        """Replicate batches of as many commands as there are clients."""
-        self._floor.ask({"bytes": COMMAND_BYTES * load.clients, "seconds": self._seconds / 3})
-        took = self._floor.answer()
+    def measure_baseline(self, load: Clients) -> Round:
+        """Replicate batches with one command per client."""
+        self._baseline.send({"bytes": COMMAND_BYTES * load.clients, "seconds": self._seconds / 3})
+        took = self._baseline.receive()
         return summarise(took, len(took) * load.clients, sum(took) / 1e6)
 
-    def measure_beside_leader(self, **request: Any) -> dict[str, float]:
+    def measure_at_leader(self, **request: Any) -> dict[str, float]:
         """Run one round of clients on group 1; for `reads`."""
         seconds = self._seconds
         node = next(node for node, led in zip(self._nodes, self._leads((1,)), strict=True) if led)
-        node.ask(
+        node.send(
             {
                 "do": "measure",
                 "groups": [1],
@@ -131,21 +129,21 @@ class Throughput:
                 **request,
             }
         )
-        answer = node.answer()
-        if not answer["latencies"]:
+        response = node.receive()
+        if not response["latencies"]:
             raise SystemExit(
-                f"error: nothing was answered in {seconds:g} s of {request}: try more --seconds"
+                f"error: no request completed in {seconds:g} s of {request}: try more --seconds"
             )
-        took = summarise(answer["latencies"], len(answer["latencies"]), seconds)
+        took = summarise(response["latencies"], len(response["latencies"]), seconds)
         return {
             "per_second": took.per_second,
             "p50_ms": took.p50_us / 1000,
             "p99_ms": took.p99_us / 1000,
-            "errors": answer["errors"],
+            "errors": response["errors"],
         }
 
     def measure_nodes(self, load: Clients) -> tuple[Round, int]:
-        """Run the clients, each beside its group's leader."""
+        """Run one round, with each client in the process of its group's leader."""
         seconds = self._seconds
         busy = []
         for node, led in zip(self._nodes, self._leads(load.groups), strict=True):
@@ -159,27 +157,27 @@ class Throughput:
                 "warm_up": WARM_UP_SECONDS,
                 "bytes": COMMAND_BYTES,
             }
-            node.ask({"do": "measure", **request})
+            node.send({"do": "measure", **request})
             busy.append(node)
-        answers = [node.answer() for node in busy]
-        latencies = [latency for answer in answers for latency in answer["latencies"]]
+        responses = [node.receive() for node in busy]
+        latencies = [latency for response in responses for latency in response["latencies"]]
         if not latencies:
             raise SystemExit(
                 f"error: no write was acknowledged in {seconds:g} s of {load.name!r}: try more"
                 " --seconds"
             )
         return summarise(latencies, len(latencies), seconds), sum(
-            answer["errors"] for answer in answers
+            response["errors"] for response in responses
         )
 
     def _leads(self, groups: Sequence[int]) -> list[list[int]]:
         for node in self._nodes:
-            node.ask({"do": "leads", "groups": list(groups)})
-        return [node.answer() for node in self._nodes]
+            node.send({"do": "leads", "groups": list(groups)})
+        return [node.receive() for node in self._nodes]
 
 
 def summarise(latencies: list[int], count: int, seconds: float) -> Round:
-    """Return the figures of `count` commands in so many seconds."""
+    """Summarize `count` commands that completed in `seconds`."""
     ordered = sorted(latencies)
     return Round(
         ordered[len(ordered) // 2],
@@ -198,25 +196,25 @@ def median(rounds: Sequence[Round]) -> Round:
     )
 
 
-def start_floor(children: ExitStack, data_dir: Path) -> Child:
-    """Start the three processes of the floor; return the leader."""
+def start_baseline(children: ExitStack, data_dir: Path) -> Child:
+    """Start the three processes of the baseline; return the leader."""
     followers = [
         children.enter_context(
-            Child("benchmarks.baseline", "--file", str(data_dir / f"floor-{number}"))
+            Child("benchmarks.baseline", "--file", str(data_dir / f"baseline-{number}"))
         )
         for number in (2, 3)
     ]
-    answering = [word for follower in followers for word in ("--follower", str(follower.answer()))]
+    ports = [word for follower in followers for word in ("--follower", str(follower.receive()))]
     return children.enter_context(
-        Child("benchmarks.baseline", "--file", str(data_dir / "floor-1"), *answering)
+        Child("benchmarks.baseline", "--file", str(data_dir / "baseline-1"), *ports)
     )
 
 
 def run_throughput(seconds: float, data_dir: Path) -> dict[str, Any]:
-    """Start everything, measure, end everything."""
+    """Run the scenario; return the figures and the targets."""
     ports = free_ports(3)
     with ExitStack() as children:
-        floor = start_floor(children, data_dir)
+        baseline = start_baseline(children, data_dir)
         directories = [
             NodeDirectory(number, ports, data_dir, groups=MANY_GROUPS) for number in (1, 2, 3)
         ]
@@ -224,10 +222,10 @@ def run_throughput(seconds: float, data_dir: Path) -> dict[str, Any]:
         children.enter_context(
             killed_after(_SLACK_SECONDS + (len(LOADS) + READS) * 3 * seconds, nodes)
         )
-        throughput = Throughput(nodes, floor, seconds / ROUNDS)
+        throughput = Throughput(nodes, baseline, seconds / ROUNDS)
         throughput.wait_leaders(range(1, MANY_GROUPS + 1))
         results = [throughput.measure(load) for load in LOADS]
-        read_results = reads.run_reads(throughput.measure_beside_leader)
+        read_results = reads.run_reads(throughput.measure_at_leader)
     return {
         "scenarios": results,
         "reads": read_results,
@@ -249,10 +247,12 @@ def targets(results: Sequence[dict[str, Any]]) -> dict[str, bool]:
 
 def draw(results: Sequence[dict[str, Any]]) -> Table:
     """Return a row per load."""
-    table = Table(title=f"{COMMAND_BYTES}-byte commands, three processes on loopback, sync on")
+    table = Table(
+        title=f"{COMMAND_BYTES}-byte commands, 3 synced processes on loopback; base = baseline"
+    )
     table.add_column("scenario")
-    for name in ("acked/s", "floor", "p50 ms", "floor", "p99 ms", "floor", "ratio", "errors"):
-        table.add_column(name, justify="right", style="dim" if name == "floor" else None)
+    for name in ("acked/s", "base", "p50 ms", "base", "p99 ms", "base", "ratio", "errors"):
+        table.add_column(name, justify="right", style="dim" if name == "base" else None)
     for result in results:
         table.add_row(
             result["scenario"],

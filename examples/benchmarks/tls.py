@@ -1,8 +1,7 @@
-"""Scenario "tls": what encryption costs.
+"""Scenario "tls": the throughput cost of TLS.
 
-Two clusters of three nodes run on this machine, one with TLS between its nodes and one without.
-They take turns: one is idle while the other is measured. Each round starts with the one that came
-last in the round before. `ratio` is the median of the rounds' ratios.
+Two three-node clusters run on this host, one with TLS and one without. They are measured in turn,
+in reverse order every other round. ``ratio`` is the median of the per-round ratios.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ _SLACK_SECONDS = 120.0
 
 
 def make_certificates(directory: Path) -> Path:
-    """Make an authority and the certificates of three nodes."""
+    """Create a certificate authority, and certificates for three nodes."""
     commands = [
         ["init", "--cluster", "bench"],
         *(["add-node", "--node", str(n)] for n in (1, 2, 3)),
@@ -34,12 +33,12 @@ def make_certificates(directory: Path) -> Path:
     with redirect_stdout(io.StringIO()):
         for name, *options in commands:
             if trioraft(["certificates", name, str(directory), *options]):
-                raise SystemExit("error: no certificates could be made")
+                raise SystemExit("error: could not create certificates")
     return directory
 
 
 def run_tls(seconds: float, data_dir: Path) -> dict[str, Any]:
-    """Start both clusters, measure them in turn, end them."""
+    """Run the scenario; return the figures and the targets."""
     load = Clients(f"{CLIENTS} in flight", CLIENTS, (1,))
     places = {"plain": None, "tls": make_certificates(data_dir / "certificates")}
     rates: dict[str, list[float]] = {name: [] for name in places}

@@ -1,19 +1,17 @@
-"""The way of a proposal through trioraft: a map for readers of the code.
+"""Traces the path of a proposal through trioraft, as a guide to reading the code.
 
 Three real nodes run in three processes, on Unix sockets and real files. The leader proposes one
-command at a time, and this program counts the calls that its process makes until the answer is
-there::
+command at a time, and this program counts the calls that the leader's process makes until the
+result arrives::
 
     python examples/benchmarks/trace_proposal.py            # calls per file
     python examples/benchmarks/trace_proposal.py --calls    # each call, in order
     python examples/benchmarks/trace_proposal.py --steps    # each task, its calls and its time
 
-The clock of a node causes calls of its own meanwhile, so the program shows the proposal with the
-fewest calls.
+A node's timers cause unrelated calls, so the program shows the proposal with the fewest calls.
 
-With ``--steps``, it looks at the leader and at one follower until the answer is there. It shows the
-medians of all proposals, task by task, as a table in Markdown. The nodes run twice, because
-counting takes time: the second time for the counts.
+With ``--steps``, it traces the leader and one follower, and prints per-task medians as a Markdown
+table. The cluster runs twice, once for timings and once for counts, because counting is slow.
 """
 
 from __future__ import annotations
@@ -41,7 +39,7 @@ PACKAGE = str(Path(trioraft.__file__).parent) + os.sep
 NODES = (1, 2, 3)
 PROPOSALS = 50
 PAUSE_SECONDS = 0.02
-"""Between two proposals with ``--steps``, so that each finds nodes at rest."""
+"""The pause between proposals with ``--steps``, so that each starts on idle nodes."""
 SECONDS_MAX = 60
 SYSTEM_CALLS = {
     *("poll", "register", "modify", "unregister"),  # epoll
@@ -49,11 +47,11 @@ SYSTEM_CALLS = {
     *("read", "write", "pwrite", "fdatasync"),
     "flush",  # io_uring
 }
-"""The functions in C that the nodes use and that call the system."""
+"""The C functions used by the nodes that make a system call."""
 LOOP = "event loop"
 
 Step: TypeAlias = tuple[int, int, str, int, int]
-"""A step of a task: beginning and end in nanoseconds, the task, calls, system calls."""
+"""One step of a task: start and end in nanoseconds, task name, calls, system calls."""
 
 
 class Register(trioraft.StateMachine):
@@ -68,8 +66,8 @@ class Register(trioraft.StateMachine):
 
 
 def is_call(frame: FrameType) -> bool:
-    """Whether a function begins. Not counted: a coroutine that goes on, and a comprehension, which
-    newer versions of Python do not call either.
+    """Return whether a frame is a new function call. Resumed coroutines do not count, nor do
+    comprehensions, which newer versions of Python inline.
     """
     return frame.f_lasti <= first_step(frame.f_code) and not frame.f_code.co_name.endswith("comp>")
 
@@ -116,10 +114,10 @@ async def show_calls(group: trioraft.RaftGroup) -> None:
 
 
 class Steps(trio.abc.Instrument):
-    """Notes each step of each task of this process, and each wait of the event loop."""
+    """Records every task step and every I/O wait of the event loop."""
 
     def __init__(self, *, counts: bool) -> None:
-        self.noted: list[Step] = []
+        self.recorded: list[Step] = []
         self._counts = counts
         self._begun = self._calls = self._system_calls = 0
 
@@ -141,7 +139,7 @@ class Steps(trio.abc.Instrument):
 
     def _note(self, name: str) -> None:
         ended = time.perf_counter_ns()
-        self.noted.append((self._begun, ended, name, self._calls, self._system_calls))
+        self.recorded.append((self._begun, ended, name, self._calls, self._system_calls))
         self._calls = self._system_calls = 0
 
     def _count(self, frame: FrameType, event: str, function: Any) -> None:
@@ -151,8 +149,8 @@ class Steps(trio.abc.Instrument):
             self._system_calls += function.__name__ in SYSTEM_CALLS
 
 
-async def propose_at_rest(group: trioraft.RaftGroup) -> list[tuple[int, int]]:
-    """Propose one command after the other; return when each began and was answered."""
+async def propose_when_idle(group: trioraft.RaftGroup) -> list[tuple[int, int]]:
+    """Propose commands sequentially; return the start and end time of each."""
     proposals = []
     for _ in range(PROPOSALS):
         await trio.sleep(PAUSE_SECONDS)
@@ -165,8 +163,8 @@ async def propose_at_rest(group: trioraft.RaftGroup) -> list[tuple[int, int]]:
 def summarise(
     steps: Sequence[Step], proposals: Sequence[tuple[int, int]]
 ) -> dict[str, list[float]]:
-    """Return for each task of a node, in the order of their beginnings: when it began, its steps,
-    calls, system calls and time. These are medians of all proposals; times are in microseconds.
+    """Return each task's start time, steps, calls, system calls and duration, ordered by start
+    time. Values are medians over all proposals, and times are in microseconds.
     """
     found = defaultdict[str, list[list[float]]](list)
     for begun, ended in proposals:
@@ -197,15 +195,15 @@ def show_steps() -> None:
             steps, calls, system_calls = counts.get(task, [0] * 5)[1:4]
             numbers = (begun, steps, calls, system_calls, took)
             rows.append(" | ".join((node, f"`{task}`", *(f"{number:,.0f}" for number in numbers))))
-    answered = statistics.median(ended - begun for begun, ended in timed["proposals"]) / 1000
-    print("| node | task | begins at µs | steps | calls | system calls | µs |")
+    done = statistics.median(ended - begun for begun, ended in timed["proposals"]) / 1000
+    print("| node | task | starts at µs | steps | calls | system calls | µs |")
     print("|---|---|---|---|---|---|---|")
     print(*(f"| {row} |" for row in rows), sep="\n")
-    print(f"\nThe answer is there after {answered:,.0f} µs.")
+    print(f"\nThe result arrives after {done:,.0f} µs.")
 
 
 async def run_node(node_id: int, base: Path, steps: Steps | None) -> list[tuple[int, int]]:
-    """Run a node until the proposals are done; the leader returns when each began and ended."""
+    """Run a node until the proposals are done. The leader returns their start and end times."""
     addresses = {each: f"unix:{base}/{each}.sock" for each in NODES}
     async with trioraft.open_manager(
         node_id=node_id,
@@ -226,17 +224,17 @@ async def run_node(node_id: int, base: Path, steps: Steps | None) -> list[tuple[
         await become_leader(group)
         with trio.fail_after(SECONDS_MAX):
             if steps is not None:
-                return await propose_at_rest(group)
+                return await propose_when_idle(group)
             await show_calls(group)
             return []
 
 
 def run_cluster(mode: str) -> dict[str, Any]:
-    """Run all nodes: the leader in this process, the others in processes of their own.
+    """Run the leader in this process, and the followers in child processes.
 
     Args:
-        mode: "calls" prints the calls of a proposal; "time" and "count" return the steps of the
-            leader and of a follower, and the proposals.
+        mode: "calls" prints the calls of a proposal. "time" and "count" return the proposals and
+            the steps of the leader and of one follower.
     """
     with tempfile.TemporaryDirectory() as base:
         command = [sys.executable, __file__, mode, base]
@@ -246,10 +244,10 @@ def run_cluster(mode: str) -> dict[str, Any]:
         try:
             proposals = trio.run(run_node, 1, Path(base), steps)
         finally:
-            told = [follower.communicate()[0] for follower in followers]
+            outputs = [follower.communicate()[0] for follower in followers]
     if steps is None:
         return {}
-    return {"proposals": proposals, "leader": steps.noted, "follower": json.loads(told[0])}
+    return {"proposals": proposals, "leader": steps.recorded, "follower": json.loads(outputs[0])}
 
 
 def make_steps(mode: str) -> Steps | None:
@@ -261,7 +259,7 @@ def follow(mode: str, base: str, node_id: str) -> None:
     steps = make_steps(mode)
     trio.run(run_node, int(node_id), Path(base), steps)
     if steps is not None:
-        print(json.dumps(steps.noted))
+        print(json.dumps(steps.recorded))
 
 
 if __name__ == "__main__":

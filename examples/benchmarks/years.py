@@ -1,11 +1,10 @@
-"""Scenario "years": the behaviour of a node that has taken millions of proposals.
+"""Scenario "years": disk use, catch-up and restart after millions of proposals.
 
-Two nodes of a group of three take small proposals, many in flight, with the sync on. The group's
-state is a ring of the last commands, which soon stops growing, and so should the directory. Then,
-while writes go on, the third node starts with an empty directory and catches up by snapshot. When
-the writes have stopped, a follower that has all of them is killed with -9 and started again.
+Two of three nodes take small proposals with many in flight. The state is a ring of recent commands,
+so it stops growing, and the data directory should too. Then the third node starts empty and catches
+up by snapshot under load. Finally an up-to-date follower is killed with SIGKILL and restarted.
 
-With few proposals the settings are small too, so that there are as many snapshots and log files.
+With fewer proposals the settings are scaled down, so that snapshots and rollovers still happen.
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ SLOT_BYTES_MAX = 136
 RESTART_SECONDS_MAX = 5.0
 CATCH_UP_SECONDS_MAX = 120.0
 LEEWAY_SECONDS = 0.5
-"""A node has caught up when it lacks no more than the proposals of this time."""
-_LOOK_SECONDS = 0.1
-_TELL_SECONDS = 5.0
+"""A node has caught up when it is at most this many seconds of proposals behind."""
+_POLL_SECONDS = 0.1
+_LOG_SECONDS = 5.0
 _TIMELINE_POINTS = 40
 _SLACK_SECONDS = 400.0
 _SLOWEST_PER_SECOND = 500
@@ -41,7 +40,7 @@ _KIB = 1 << 10
 
 
 def limits_for(proposals: int) -> LogLimits:
-    """The library's own settings for millions of proposals; in proportion for fewer."""
+    """Return the default settings for millions of proposals, and scaled-down ones for fewer."""
     full = LogLimits()
     return LogLimits(
         log_file_size=max(64 * _KIB, min(full.log_file_size, proposals * ENTRY_BYTES_MAX // 10)),
@@ -53,7 +52,7 @@ class Years:
     """One run."""
 
     def __init__(self, proposals: int, data_dir: Path, reporter: PlainReporter) -> None:
-        self._proposals, self._tell = proposals, reporter.event
+        self._proposals, self._log = proposals, reporter.event
         self._limits = limits_for(proposals)
         self._slots = max(100, min(100_000, proposals // 10))
         ports = free_ports(3)
@@ -105,7 +104,7 @@ class Years:
         """Make all proposals, with two nodes up."""
         leader = self._nodes.leader()
         child = self._nodes.running[leader]
-        started = last_told = time.monotonic()
+        started = last_logged = time.monotonic()
         timeline: list[dict[str, float]] = []
         child.call(
             "start_load",
@@ -120,16 +119,16 @@ class Years:
             size = self._measure(leader)
             if done >= len(timeline) * self._proposals / _TIMELINE_POINTS:
                 timeline.append({"proposals": done, "directory_mb": megabytes(size)})
-            if now - last_told > _TELL_SECONDS:
-                last_told = now
+            if now - last_logged > _LOG_SECONDS:
+                last_logged = now
                 rate, at = done / (now - started), f"{done:,} of {self._proposals:,} proposals"
-                self._tell(
+                self._log(
                     f"{at}, {rate:,.0f}/s, directory {megabytes(size)} MB, {self._left(done, rate)}"
                 )
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
         seconds = time.monotonic() - started
         self._rate = self._proposals / seconds
-        self._tell(f"{self._proposals:,} proposals in {seconds:.1f} s")
+        self._log(f"{self._proposals:,} proposals in {seconds:.1f} s")
         return {
             "seconds": round(seconds, 1),
             "per_second": round(self._rate),
@@ -153,7 +152,7 @@ class Years:
         return use.total
 
     def _catch_up(self) -> dict[str, Any]:
-        """Start the third node, while writes go on."""
+        """Start the third node under load, and wait until it has caught up."""
         nodes, leader = self._nodes, self._nodes.leader()
         nodes.running[leader].call(
             "start_load", groups=[1], clients=CLIENTS, bytes=COMMAND_BYTES, count=None, pause=0
@@ -171,7 +170,7 @@ class Years:
                     f"error: the third node has not caught up after {CATCH_UP_SECONDS_MAX:g} s:"
                     f" {status}"
                 )
-            time.sleep(_LOOK_SECONDS)
+            time.sleep(_POLL_SECONDS)
             self._measure(leader)
             self._measure(3)
             status = fresh.call("status", group=1)
@@ -180,7 +179,7 @@ class Years:
         seconds = time.monotonic() - begun
         received = [event for event in status["events"] if event.get("received")]
         arrived = received[0]["at"] - begun
-        self._tell(
+        self._log(
             f"the third node caught up in {caught_up:.1f} s, {len(received)} snapshots received"
         )
         return {
@@ -199,8 +198,8 @@ class Years:
         return commit - int(status["applied"])
 
     def _is_equal(self) -> bool:
-        """Return whether all three replicas have the same state once they have applied the same.
-        The writes have stopped.
+        """Wait until all replicas have applied the last commit, and return whether their states
+        match. The load must have stopped.
         """
         last = max(status["commit"] for status in self._nodes.statuses().values())
         for child in self._nodes.running.values():
@@ -216,7 +215,7 @@ class Years:
         )
 
     def _restart(self) -> dict[str, Any]:
-        """Kill a follower that has taken all of the load, and start it again."""
+        """Kill and restart a follower that has taken the whole load."""
         nodes, leader = self._nodes, self._nodes.leader()
         number = 1 if leader != 1 else 2
         last = nodes.running[leader].call("status", group=1)["commit"]
@@ -228,8 +227,8 @@ class Years:
         serving = time.monotonic() - begun
         child.call("wait_caught_up", group=1, index=last)
         applied = time.monotonic() - begun
-        self._tell(
-            f"node {number} restarted: serves after {serving:.2f} s, has applied everything after"
+        self._log(
+            f"node {number} restarted: serving after {serving:.2f} s, log applied after"
             f" {applied:.2f} s"
         )
         return {

@@ -1,16 +1,15 @@
-"""Node ids and addresses, read from a command line.
+"""Parsing of node ids and addresses from the command line.
 
-All nodes must come to the same table, though the list that each node gets leaves out another
-address (its own). Therefore:
+Each node is given only its peers, but all nodes must derive the same ids:
 
-- bare peers (``127.0.0.1:5002``) are numbered 1, 2, 3 ... in the sorted order of all addresses,
-  the node's own included;
-- named peers (``2=127.0.0.1:5002``) have the id that they are given;
-- where both are used, every given id must be the one that the order gives. Any other id could
-  differ from node to node.
+- Peers without an id (``127.0.0.1:5002``) are numbered from 1 in the sorted order of all addresses,
+  including the node's own.
+- Peers with an id (``2=127.0.0.1:5002``) keep it.
+- If the two forms are mixed, each explicit id must match the sorted order. Otherwise nodes could
+  disagree.
 
-Addresses are sorted by number, not by text: 127.0.0.1:900 comes before 127.0.0.1:5001. Host names
-come after IP addresses.
+Addresses sort numerically, so 127.0.0.1:900 comes before 127.0.0.1:5001. Host names come after IP
+addresses.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ NODE_ID_MAX = 2**32 - 1
 
 
 class AddressError(ValueError):
-    """The command line contradicts itself. The text says what to change."""
+    """An address or node id is invalid. The message explains what to change."""
 
 
 class Address(NamedTuple):
@@ -48,48 +47,48 @@ def parse_address(text: str) -> Address:
     elif ":" in host:
         raise AddressError(f"{text!r}: write an IPv6 address in brackets, as in [::1]:5001")
     if not separator or not host:
-        raise AddressError(f"{text!r} is no address: write HOST:PORT, as in 127.0.0.1:5001")
+        raise AddressError(f"{text!r} is not an address: write HOST:PORT, as in 127.0.0.1:5001")
     return make_address(host, parse_number(port, 1, 65535, f"port of {text!r}"))
 
 
 def make_address(host: str, port: int) -> Address:
-    """Build an address that can be compared: one spelling for each host.
+    """Build an address with a normalized host, so that addresses can be compared.
 
     Raises:
-        AddressError: the host means "every interface" and so names no node.
+        AddressError: the host is a wildcard or an ambiguous IPv4 address.
     """
     host = "127.0.0.1" if host.lower() == "localhost" else host.lower()
     try:
         parsed = ipaddress.ip_address(host)
     except ValueError:
-        if host.replace(".", "").isdigit():  # the system would read 127.1, or 010 as octal
+        if host.replace(".", "").isdigit():  # the OS would accept 127.1, and read 010 as octal
             raise AddressError(
                 f"{host!r}: write an IPv4 address as four numbers without leading zeros"
             ) from None
         return Address(host, port)
     if parsed.is_unspecified:
         raise AddressError(
-            f"{host} is no address of a node: name the one at which the other nodes reach it"
+            f"{host} is a wildcard address: use the address at which the other nodes reach this one"
         )
     return Address(str(parsed), port)
 
 
 def parse_number(text: str, low: int, high: int, what: str) -> int:
-    """Read a whole number in plain ASCII digits.
+    """Parse an integer written in ASCII digits.
 
     Raises:
-        AddressError: the text is no such number, or the number is out of [low, high].
+        AddressError: the text is not an integer in [low, high].
     """
     if not (text.isascii() and text.isdigit()) or not low <= int(text) <= high:
-        raise AddressError(f"{what} must be a whole number from {low} to {high}, not {text!r}")
+        raise AddressError(f"{what} must be an integer from {low} to {high}, not {text!r}")
     return int(text)
 
 
 def number_nodes(own_id: int, own: Address, peers: Sequence[str]) -> dict[int, Address]:
-    """Give each node of the cluster its id.
+    """Assign an id to each node of the cluster.
 
     Args:
-        own_id: the id that this node was told to have.
+        own_id: the id of this node.
         own: the address of this node.
         peers: the other nodes, as ``HOST:PORT`` or ``ID=HOST:PORT``.
 
@@ -97,7 +96,7 @@ def number_nodes(own_id: int, own: Address, peers: Sequence[str]) -> dict[int, A
         All nodes, by id.
 
     Raises:
-        AddressError: an id or an address twice, an id out of range, or ids that contradict
+        AddressError: an id or address is duplicated, an id is out of range, or the ids contradict
             the order of the addresses.
     """
     if not 1 <= own_id <= NODE_ID_MAX:

@@ -1,21 +1,20 @@
-"""Members, leaders and replicas over HTTP, for curl and for the launcher's operator.
+"""The admin routes of the HTTP API, which manage replicas, members and leaders.
 
 ===================================  ===============================================================
-``GET    /groups/{group}``           this node's replica
-``PUT    /groups/{group}``           have a replica here: ``{"join": true}`` of a group that others
-                                     began, or ``{"members": [1, 2, 3]}`` to begin one, alike on all
-                                     of them; ``"incarnation"`` for one that was removed before
-``DELETE /groups/{group}``           remove the replica of this node; ``?force=1`` although it
-                                     votes, as far as it knows
+``GET    /groups/{group}``           the status of the local replica
+``PUT    /groups/{group}``           create a local replica: ``{"join": true}`` joins an existing
+                                     group, and ``{"members": [1, 2, 3]}`` on each of those nodes
+                                     bootstraps one; add ``"incarnation"`` to re-create a group
+``DELETE /groups/{group}``           delete the local replica; ``?force=1`` even if it is a voter
 ``PUT    /groups/{group}/members``   ``{"voters": [1, 2, 4], "learners": [], "expect": 17}``; 200
                                      with ``{"configuration"}``
 ``PUT    /groups/{group}/leader``    ``{"target": 2}``, or null for any voter; 200 with
                                      ``{"leader"}``
-``POST   /groups/{group}/snapshot``  take one now, on this node; 200 with ``{"index"}``
+``POST   /groups/{group}/snapshot``  take a snapshot on this node; 200 with ``{"index"}``
 ===================================  ===============================================================
 
-Members and leader may be changed at any member. 409 means refused, with the library's own name for
-the reason in ``kind``. 503 and 504 have the same meaning as for the keys (`http_api`).
+Any member accepts membership and leader changes. Status 409 means rejected, with the library's
+reason code in ``kind``. For 503 and 504, see `http_api`.
 """
 
 from __future__ import annotations
@@ -26,27 +25,27 @@ from typing import Any
 
 import attrs
 
-from kv_node.http_responses import answer
+from kv_node.http_responses import respond
 from kv_node.http_server import Request, Response, error_response, json_response
 from kv_node.http_status import replica_json
 from trioraft import ConfigError, GroupNotFoundError, MultiRaftManager, RaftGroup
 
 ADMIN_SECONDS = 30.0
-"""How long a request waits for its outcome. A node that shall vote is brought up to date first, or
-waited for while it is silent.
+"""The timeout of an admin request. It is long because a new voter must catch up first, and may be
+unreachable for a while.
 """
 
 
 @attrs.frozen
 class AdminApi:
-    """Carries out what an operator asks for."""
+    """Handles the admin routes."""
 
     node: MultiRaftManager
 
     async def handle(self, request: Request, group_id: int, what: str) -> Response:
-        """Answer one request; `what` is the part of the path behind the group, or empty."""
+        """Handle one request. `what` is the path segment after the group id, or empty."""
         operations: dict[str, dict[str, Callable[[Request, int], Awaitable[Response]]]] = {
-            "": {"GET": self._look, "PUT": self._add, "DELETE": self._remove},
+            "": {"GET": self._status, "PUT": self._add, "DELETE": self._remove},
             "members": {"PUT": self._change},
             "leader": {"PUT": self._transfer},
             "snapshot": {"POST": self._snapshot},
@@ -54,16 +53,16 @@ class AdminApi:
         operation = operations[what].get(request.method)
         if operation is None:
             methods = ", ".join(operations[what])
-            return error_response(405, "method", f"this takes {methods}", ("allow", methods))
-        return await answer(lambda: operation(request, group_id), ADMIN_SECONDS)
+            return error_response(405, "method", f"allowed methods: {methods}", ("allow", methods))
+        return await respond(lambda: operation(request, group_id), ADMIN_SECONDS)
 
-    async def _look(self, _request: Request, group_id: int) -> Response:
+    async def _status(self, _request: Request, group_id: int) -> Response:
         return json_response(200, replica_json(self._group(group_id)))
 
     async def _add(self, request: Request, group_id: int) -> Response:
         given = _read(request, join=False, members=[], incarnation=1)
         if type(given["join"]) is not bool:
-            raise ConfigError(f"join is true or false, not {given['join']!r}")
+            raise ConfigError(f"join must be true or false, not {given['join']!r}")
         members = _node_ids(given, "members")
         group = await self.node.add_group(
             group_id, members=members, join=given["join"], incarnation=given["incarnation"]
@@ -99,18 +98,18 @@ class AdminApi:
 
 
 def _read(request: Request, **defaults: Any) -> dict[str, Any]:
-    """The JSON object in the body, with these fields and no others."""
+    """Parse the body as a JSON object. `defaults` lists the allowed fields."""
     try:
         given = json.loads(request.body or b"{}")
     except ValueError as error:
-        raise ConfigError(f"the body is no JSON: {error}") from error
+        raise ConfigError(f"the body is not valid JSON: {error}") from error
     if not isinstance(given, dict) or not given.keys() <= defaults.keys():
-        raise ConfigError(f"the body is a JSON object with {', '.join(defaults)}")
+        raise ConfigError(f"the body must be a JSON object; allowed fields: {', '.join(defaults)}")
     return defaults | given
 
 
 def _node_ids(given: dict[str, Any], name: str) -> set[int]:
     value = given[name]
     if not isinstance(value, list) or any(type(node_id) is not int for node_id in value):
-        raise ConfigError(f"{name} is a list of node ids, not {value!r}")
+        raise ConfigError(f"{name} must be a list of node ids, not {value!r}")
     return set(value)

@@ -1,4 +1,4 @@
-"""The key-value store over HTTP, for curl and for the launcher's clients.
+"""The HTTP API of the key-value store.
 
 =====================================  =============================================================
 ``PUT    /groups/{group}/keys/{key}``  the body is the value; 200 with ``{"version", "index"}`` once
@@ -6,22 +6,22 @@
 ``GET    /groups/{group}/keys/{key}``  200 with the value, or 404; linearizable, or
                                        ``?level=follower`` or ``stale``
 ``DELETE /groups/{group}/keys/{key}``  204, or 404 if there was no such key
-``GET    /groups/{group}/keys``        what *this replica* holds now, page by page, for checks:
-                                       ``?offset=0&limit=1000``
+``GET    /groups/{group}/keys``        the contents of the *local* replica, for audits; paginated
+                                       with ``?offset=0&limit=1000``
 ``GET    /status``                     this node and its replicas
 ``/groups/{group}`` and others         members, leaders, replicas: see `http_admin`
 =====================================  =============================================================
 
-Any node that has a replica serves any request, wherever the leader of the group is. The header
-``Raft-Leader`` names the leader, to save a hop next time. A slash inside a key is written ``%2F``.
+Any member of a group serves its requests. The ``Raft-Leader`` response header names the leader, so
+that clients can save a hop. Write a slash inside a key as ``%2F``.
 
-A request is a call of a replicated object, and nothing here tries it again: the library waits for a
-leader, and for room. So a running node answers 503 or 504 only if it has waited for `CALL_SECONDS`,
-or is stopping. The answer says whether a retry may do something twice:
+Each request is one call of a replicated object. This module never retries, because the library
+already waits for a leader and for capacity. A node responds with 503 or 504 only after
+`CALL_SECONDS`, or while it is stopping. The status tells whether a retry is safe:
 
-- 503 (with ``Retry-After``): the request is in no log, so send it again.
-- 504: its outcome is not known; a retry may do it a second time.
-- 410: as 504, and this node's replica was removed meanwhile, so ask another node.
+- 503 (with ``Retry-After``): the request did not reach any log, so a retry is safe.
+- 504: the outcome is unknown, so a retry may apply the request twice.
+- 410: like 504, and the local replica was removed, so use another node.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from typing import Any
 import attrs
 
 from kv_node.http_admin import AdminApi
-from kv_node.http_responses import answer
+from kv_node.http_responses import respond
 from kv_node.http_server import Request, Response, error_response, json_response
 from kv_node.http_status import node_json
 from kv_node.store import KeyValueStore, Row
@@ -41,19 +41,19 @@ from trioraft import MultiRaftManager, RaftGroup
 
 KEY_BYTES_MAX = 512
 PAGE_KEYS_MAX = 5000
-"""Keys in one page: as many as can be written out at once without delaying the other groups."""
+"""The page size limit, so that encoding a page does not delay other groups."""
 CALL_SECONDS = 10.0
-"""How long a request waits for its outcome before the answer is 504."""
+"""How long a request waits for its outcome before it fails with 504."""
 
 
 @attrs.frozen
 class KeyValueApi:
-    """Turns requests into commands, and results into answers."""
+    """Turns HTTP requests into calls of the store."""
 
     node: MultiRaftManager
 
     async def handle(self, request: Request) -> Response:
-        """Answer one request."""
+        """Handle one request."""
         match request.path:
             case ("status",):
                 return self._only_get(request, lambda: json_response(200, node_json(self.node)))
@@ -68,7 +68,7 @@ class KeyValueApi:
         return error_response(
             404,
             "no-such-path",
-            "there are /status, /groups/{group}/keys, /groups/{group}/keys/{key} and some more",
+            "unknown path; try /status, /groups/{group}/keys or /groups/{group}/keys/{key}",
         )
 
     async def _administer(self, request: Request, group_text: str, what: str) -> Response:
@@ -85,18 +85,18 @@ class KeyValueApi:
         )
         if verb is None:
             return error_response(
-                405, "method", "a key takes GET, PUT and DELETE", ("allow", "GET, PUT, DELETE")
+                405, "method", "allowed methods: GET, PUT, DELETE", ("allow", "GET, PUT, DELETE")
             )
         if not 0 < len(key.encode()) <= KEY_BYTES_MAX:
             return error_response(
                 400,
                 "bad-key",
-                f"a key has from 1 to {KEY_BYTES_MAX} bytes; a slash inside it is written %2F",
+                f"a key must have 1 to {KEY_BYTES_MAX} bytes; write a slash inside it as %2F",
             )
         group = self._find(group_text)
         if group is None or not self._is_member(group):
             return self._no_such_group(group_text)
-        response = await answer(lambda: verb(group, key, request), CALL_SECONDS)
+        response = await respond(lambda: verb(group, key, request), CALL_SECONDS)
         if response.status >= 500 and not (
             self._find(group_text) is group and self._is_member(group)
         ):
@@ -109,20 +109,18 @@ class KeyValueApi:
         )
 
     def _is_member(self, group: RaftGroup) -> bool:
-        """Return whether this node's replica is in the group. A replica that has joined and was not
-        added yet, or was removed, serves nothing.
+        """Return whether the local replica is a member. One that has not been added yet, or was
+        removed, does not serve requests.
         """
         status = group.status()
         return self.node.node_id in status.replicas and not status.is_removed
 
     async def put_key(self, group: RaftGroup, key: str, request: Request) -> Response:
-        """Set a key. 200 means: on the disks of a majority, and applied."""
+        """Set a key. Status 200 means that the write is committed and applied."""
         return json_response(200, await _store(group).put(key, request.body))
 
     async def get_key(self, group: RaftGroup, key: str, request: Request) -> Response:
-        """Read a key. Unless another level is asked for, the answer shows everything that was
-        acknowledged before, on any node.
-        """
+        """Read a key. By default the read is linearizable."""
         store, level = _store(group), request.query.get("level", "linearizable")
         read = {
             "linearizable": store.get,
@@ -131,7 +129,9 @@ class KeyValueApi:
         }.get(level)
         if read is None:
             return error_response(
-                400, "bad-level", f"a level is linearizable, follower or stale, not {level[:20]!r}"
+                400,
+                "bad-level",
+                f"level must be linearizable, follower or stale, not {level[:20]!r}",
             )
         found = await read(key)
         if found is None:
@@ -151,10 +151,10 @@ class KeyValueApi:
             else error_response(404, "no-such-key", "the group has no such key")
         )
 
-    def _only_get(self, request: Request, answer: Callable[[], Response]) -> Response:
+    def _only_get(self, request: Request, build: Callable[[], Response]) -> Response:
         if request.method != "GET":
-            return error_response(405, "method", "this takes GET only", ("allow", "GET"))
-        return answer()
+            return error_response(405, "method", "allowed methods: GET", ("allow", "GET"))
+        return build()
 
     def _find(self, text: str) -> RaftGroup | None:
         group_id = _group_id(text)
@@ -165,13 +165,13 @@ class KeyValueApi:
         known = (
             f"there are {len(groups)}, from {min(groups)} to {max(groups)}"
             if groups
-            else "there is none"
+            else "this node has no groups"
         )
         return error_response(404, "no-such-group", f"no group {text[:20]!r} here; {known}")
 
     def _local_keys(self, group_text: str, query: Mapping[str, str]) -> Response:
-        """Return this replica's own copy. It may be behind the others, and no other node is asked.
-        `applied` says how far it is.
+        """Return a page of the local replica's keys, which may be stale. ``applied`` is its applied
+        index.
         """
         group = self._find(group_text)
         if group is None:
@@ -183,7 +183,7 @@ class KeyValueApi:
             or len(offset) > 12
             or len(limit) > 12
         ):
-            return error_response(400, "bad-page", "offset and limit are whole numbers")
+            return error_response(400, "bad-page", "offset and limit must be integers >= 0")
         page = store.page(int(offset), min(int(limit), PAGE_KEYS_MAX))
         return json_response(
             200,
@@ -200,19 +200,19 @@ class KeyValueApi:
 
 
 def _removed(group_text: str, response: Response) -> Response:
-    """The replica was removed while it had the request. It may have passed the request on before,
-    so its outcome cannot be known here.
+    """Build the response for a replica that was removed during the request. It may have forwarded
+    the request, so the outcome can be unknown.
     """
     if response.status == 503:
         return error_response(
             404,
             "no-such-group",
-            f"group {group_text} was removed here meanwhile, and nothing was done",
+            f"group {group_text} was removed from this node, and nothing was done",
         )
     return error_response(
         410,
         "replica-removed",
-        f"group {group_text} was removed here, and the outcome with it",
+        f"group {group_text} was removed from this node, and the outcome is unknown",
         may_be_applied=True,
     )
 

@@ -1,5 +1,6 @@
-"""The answers of the node's HTTP. Each failure has a status and a short stable name, and says
-whether a retry is safe.
+"""Maps the library's errors to HTTP responses.
+
+Each error gets a status and a stable name, and reports whether a retry is safe.
 """
 
 from __future__ import annotations
@@ -27,21 +28,21 @@ from trioraft import (
 _RETRY_AFTER = ("retry-after", "1")
 
 
-async def answer(operation: Callable[[], Awaitable[Response]], seconds: float) -> Response:
-    """Run one operation. For every failure, say whether it is safe to try again."""
+async def respond(operation: Callable[[], Awaitable[Response]], seconds: float) -> Response:
+    """Run an operation with a timeout, and turn its errors into responses."""
     try:
         with trio.fail_after(seconds):
             return await operation()
     except NotLeaderError as error:
-        return _refused("not-leader", str(error))
+        return _rejected("not-leader", str(error))
     except BusyError as error:
-        return _refused("busy", str(error))
+        return _rejected("busy", str(error))
     except ProposalDroppedError as error:
-        return _refused("dropped", str(error))
+        return _rejected("dropped", str(error))
     except GroupStoppedError as error:
-        if error.reason is None:  # the replica is being removed, or the node ends
+        if error.reason is None:  # the replica is being removed, or the node is stopping
             return error_response(404, "no-such-group", f"{error}, and nothing was done")
-        return _refused("group-stopped", f"{error}; ask another node")
+        return _rejected("group-stopped", f"{error}; try another node")
     except ChangeRefusedError as error:
         return error_response(409, "change-refused", str(error), kind=error.kind)
     except TransferRefusedError as error:
@@ -60,13 +61,17 @@ async def answer(operation: Callable[[], Awaitable[Response]], seconds: float) -
         return _unknown(str(error), error.index, error.term)
     except trio.TooSlowError:
         return _unknown(
-            f"no outcome within {seconds:g} s: it may be done or not, now or later", None, None
+            f"no outcome within {seconds:g} s: the request may still be applied", None, None
         )
 
 
-def _refused(error: str, text: str) -> Response:
+def _rejected(error: str, text: str) -> Response:
     return error_response(
-        503, error, f"{text}. Nothing was done: send it again", _RETRY_AFTER, may_be_applied=False
+        503,
+        error,
+        f"{text}. Nothing was done, so it is safe to retry",
+        _RETRY_AFTER,
+        may_be_applied=False,
     )
 
 
@@ -74,7 +79,7 @@ def _unknown(text: str, index: int | None, term: int | None) -> Response:
     return error_response(
         504,
         "outcome-unknown",
-        f"{text}. Look before you send it again",
+        f"{text}. Check the state before you retry",
         may_be_applied=True,
         index=index,
         term=term,

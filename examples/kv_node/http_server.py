@@ -1,17 +1,13 @@
-"""A small HTTP/1.1 server on Trio: h11 speaks the protocol, this file moves the bytes.
+"""A small HTTP/1.1 server on Trio, with h11 for the protocol.
 
-Rules:
-
-- One task serves one connection, with requests one after the other (h11 handles keep-alive and
-  pipelining).
-- Everything from outside is bounded: size of a head, size of a body, number of connections, and the
-  time for each step.
-- Each connection has one cancel scope, whose deadline moves from step to step. If a client is too
-  slow, its connection is closed without an answer.
-- The server closes a connection if it has not read all of a request: it could not tell the bytes
-  that follow from the body.
-- `stop` ends in order: the server takes no new connections, closes idle ones, and answers requests
-  in flight (within a bound). Then `serve` returns.
+- One task serves each connection, one request at a time. h11 handles keep-alive and pipelining.
+- Header size, body size, the number of connections and the time for each phase are limited.
+- Each connection has one cancel scope, with a deadline that moves from phase to phase. A client
+  that is too slow is disconnected without a response.
+- If a request was not read completely, the connection is closed, because the server cannot find the
+  start of the next one.
+- `stop` shuts down gracefully: it stops accepting, closes idle connections, and gives requests in
+  flight a grace period. Then `serve` returns.
 """
 
 from __future__ import annotations
@@ -30,8 +26,8 @@ _log = logging.getLogger("http")
 
 _RECEIVE_BYTES = 64 * 1024
 _LINGER_BYTES = 4 * 1024 * 1024
-"""How much of a refused body is still read, so that closing does not reset the connection before
-the client has read our answer.
+"""How much of a rejected body to drain, so that closing does not reset the connection before the
+client has read the response.
 """
 
 
@@ -43,17 +39,17 @@ class HttpLimits:
     body_bytes_max: int = 1024 * 1024
     connections_max: int = 512
     idle_seconds: float = 60.0
-    """The time between two requests."""
+    """The longest time between two requests."""
     receive_seconds: float = 10.0
-    """The time from the first byte of a request to its last."""
+    """The longest time from the first byte of a request to its last."""
     send_seconds: float = 10.0
     grace_seconds: float = 2.0
-    """The time for requests in flight, after `stop`."""
+    """How long requests in flight may continue after `stop`."""
 
 
 @attrs.frozen
 class Request:
-    """One request that was received completely."""
+    """A fully received request."""
 
     method: str
     path: tuple[str, ...]
@@ -64,7 +60,7 @@ class Request:
 
 @attrs.frozen
 class Response:
-    """One answer, to be sent as a whole."""
+    """A complete response."""
 
     status: int
     body: bytes = b""
@@ -76,9 +72,7 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class BadRequestError(Exception):
-    """The request cannot be served. `status` and the text go to the client, and the connection is
-    closed.
-    """
+    """The request is invalid. The client gets `status` and the message, and is disconnected."""
 
     def __init__(self, status: int, text: str) -> None:
         self.status = status
@@ -86,20 +80,20 @@ class BadRequestError(Exception):
 
 
 def json_response(status: int, value: Any, *headers: tuple[str, str]) -> Response:
-    """Return an answer whose body is JSON, with a newline at its end for users of curl."""
+    """Build a JSON response. The body ends with a newline for the benefit of curl users."""
     return Response(status, json.dumps(value).encode() + b"\n", "application/json", headers)
 
 
 def error_response(
     status: int, error: str, text: str, *headers: tuple[str, str], **more: Any
 ) -> Response:
-    """Return an answer that names the error: a short stable name, and a sentence for a person."""
+    """Build an error response with a stable error name and a human-readable message."""
     return json_response(status, {"error": error, "text": text, **more}, *headers)
 
 
 @attrs.define(eq=False)
 class _Connection:
-    """A client, as the server sees it."""
+    """The state of one client connection."""
 
     stream: trio.SocketStream
     protocol: h11.Connection
@@ -108,7 +102,7 @@ class _Connection:
 
 
 class HttpServer:
-    """Serves one handler. An error of the handler becomes a 500 and never reaches the nursery."""
+    """Serves one handler. An exception in the handler becomes a 500 response."""
 
     def __init__(self, handler: Handler, limits: HttpLimits | None = None) -> None:
         self._handler = handler
@@ -123,9 +117,9 @@ class HttpServer:
         *,
         task_status: trio.TaskStatus[list[trio.SocketListener]] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Accept and answer until `stop`; the listeners are closed at the end.
+        """Serve requests until `stop` is called, then close the listeners.
 
-        Cancellation: requests in flight are dropped; their proposals may still be applied.
+        Cancellation: requests in flight are dropped, but their proposals may still be applied.
         """
         async with trio.open_nursery() as connections:
             with self._accepting:
@@ -138,7 +132,7 @@ class HttpServer:
             connections.cancel_scope.deadline = trio.current_time() + self._limits.grace_seconds
 
     def stop(self) -> None:
-        """Accept no more, close idle connections, answer open requests; `serve` then returns."""
+        """Begin a graceful shutdown. `serve` returns when it is complete."""
         self._stopping = True
         self._accepting.cancel()
         for connection in self._connections:
@@ -155,9 +149,9 @@ class HttpServer:
                 self._connections.add(connection)
                 await self._serve_requests(connection)
         except trio.BrokenResourceError:
-            pass  # The client closed its connection early; that is no error here.
+            pass  # The client disconnected.
         except h11.LocalProtocolError:
-            _log.exception("an answer was no valid HTTP")
+            _log.exception("the handler returned an invalid HTTP response")
         finally:
             self._connections.discard(connection)
             await trio.aclose_forcefully(stream)
@@ -167,11 +161,11 @@ class HttpServer:
             try:
                 request = await self._receive_request(connection)
             except (BadRequestError, h11.RemoteProtocolError) as error:
-                await self._refuse(connection, error)
+                await self._reject(connection, error)
                 return
             if request is None:
                 return
-            connection.scope.deadline = float("inf")  # The handler has a bound of its own.
+            connection.scope.deadline = float("inf")  # The handler has its own timeout.
             response = await self._handle(request)
             await self._send_response(connection, request.method, response)
             if connection.protocol.states != {h11.CLIENT: h11.DONE, h11.SERVER: h11.DONE}:
@@ -181,14 +175,12 @@ class HttpServer:
     async def _handle(self, request: Request) -> Response:
         try:
             return await self._handler(request)
-        except Exception:  # noqa: BLE001 - one request must not end the node; the log has it
+        except Exception:  # noqa: BLE001 - one request must not crash the node
             _log.exception("%s /%s failed", request.method, "/".join(request.path[:3]))
-            return error_response(
-                500, "internal", "the server failed on this request; its log says why"
-            )
+            return error_response(500, "internal", "internal error; see the server's log")
 
     async def _receive_request(self, connection: _Connection) -> Request | None:
-        """Read one request; None when the client sends no more."""
+        """Read one request, or return None if the client has closed the connection."""
         connection.is_idle = True
         connection.scope.deadline = trio.current_time() + self._limits.idle_seconds
         head = await self._next_event(connection)
@@ -206,7 +198,7 @@ class HttpServer:
         return _parse_request(head, bytes(body)) if isinstance(event, h11.EndOfMessage) else None
 
     def _check_length(self, head: h11.Request) -> None:
-        """Refuse a body whose announced size is too large, before any of it is read."""
+        """Reject an oversized Content-Length before reading the body."""
         for name, value in head.headers:
             if name == b"content-length" and int(value) > self._limits.body_bytes_max:
                 raise BadRequestError(
@@ -245,7 +237,7 @@ class HttpServer:
         parts.append(protocol.send(h11.EndOfMessage()))
         await connection.stream.send_all(b"".join(part for part in parts if part))
 
-    async def _refuse(
+    async def _reject(
         self, connection: _Connection, error: BadRequestError | h11.RemoteProtocolError
     ) -> None:
         if connection.protocol.our_state not in (h11.IDLE, h11.SEND_RESPONSE):

@@ -10,7 +10,7 @@ from trioraft import MultiRaftManager, RaftGroup
 
 
 def node_json(node: MultiRaftManager) -> dict[str, Any]:
-    """Describe the node, and all groups that are open there."""
+    """Describe the node and its open groups."""
     status = node.status()
     return {
         "node": {
@@ -27,7 +27,7 @@ def node_json(node: MultiRaftManager) -> dict[str, Any]:
 
 
 def replica_json(group: RaftGroup) -> dict[str, Any]:
-    """Describe one replica: its place in the group, its log, and its machine's state."""
+    """Describe a replica: its role, membership, log and state machine."""
     status, store = group.status(), group.machine.store
     return {
         "incarnation": status.incarnation,

@@ -1,18 +1,16 @@
-"""How much log a node keeps, and how much space its directory may therefore take on the disk.
+"""Log retention settings, and the resulting bound on the size of a data directory.
 
-Two settings decide: the size of a log file, and the number of entries after which a group takes a
-snapshot. All other settings follow from these two here, so that small ones make a small directory.
-The bound has three parts, each checked by itself:
+All settings are derived from two: the size of a log file, and the number of entries between
+snapshots. The bound has three parts, which are checked separately:
 
-- *shared log*: the newest file, the one that is being emptied, and two more that may fill up
-  meanwhile. Each may overshoot by a batch, which is a quarter of its size.
-- *entries at rest*: the entries that each group keeps for followers that are behind, at most half
-  the number after which it takes a snapshot; a full such number until the next snapshot is due; and
-  no more than another such number until that snapshot is there. A file at rest is removed as a
-  whole, when the last of its entries is cut. So there are two log files' worth more, if the load is
-  spread over the groups.
-- *snapshots*: three of each group: the newest, one that a stream still reads, and one that is being
-  written. This part follows the state, and may grow with it.
+- *Shared log*: the newest file, the one being cleaned, and two more that can fill up in the
+  meantime. Each can overshoot by one batch, which is a quarter of its size.
+- *Per-group segment files*: half a snapshot interval of entries for lagging followers, one interval
+  until the next snapshot is due, and at most one more until it is complete. A segment file is
+  deleted only when its last entry is compacted, which adds two log files if load is spread over the
+  groups.
+- *Snapshots*: three per group: the newest, one being streamed, and one being written. This part
+  grows with the state.
 """
 
 from __future__ import annotations
@@ -27,13 +25,13 @@ from trioraft import ConfigError, GroupConfig, StorageConfig
 _LOG_FILES = 4
 _SNAPSHOTS = 3
 _SNAPSHOT_OVERHEAD = 4096
-"""The bytes of each snapshot beside its records: headers, manifest, names of members."""
+"""The size of a snapshot apart from its records: headers, manifest and membership."""
 _KIB, _MIB = 1 << 10, 1 << 20
 
 
 @attrs.frozen
 class DirectorySize:
-    """Sizes in bytes of the three parts of a directory."""
+    """The sizes in bytes of the shared log, segment files (`at_rest`) and snapshots."""
 
     log: int = 0
     at_rest: int = 0
@@ -52,9 +50,9 @@ class DirectorySize:
         )
 
     def beyond(self, bound: DirectorySize) -> list[str]:
-        """Return a sentence for each part that is larger than its bound."""
+        """Return a message for each part that exceeds its bound."""
         parts = zip(
-            ("shared log", "entries at rest", "snapshots"),
+            ("shared log", "segment files", "snapshots"),
             attrs.astuple(self),
             attrs.astuple(bound),
             strict=True,
@@ -68,21 +66,19 @@ class DirectorySize:
 
 @attrs.frozen
 class LogLimits:
-    """The two settings, and the settings that follow from them."""
+    """The two base settings, and those derived from them."""
 
     log_file_size: int = StorageConfig().max_log_file_size
     snapshot_entries: int = GroupConfig().snapshot_entries
 
     @property
     def kept_entries(self) -> int:
-        """How many entries a group keeps for followers at most, while a snapshot is on its way to
-        one.
-        """
+        """The most entries that a group retains for a follower that is receiving a snapshot."""
         return self.snapshot_entries // 2
 
     @property
     def batch_bytes(self) -> int:
-        """The largest batch of the log. With large batches, the files would not stay small."""
+        """The batch size limit. Larger batches would make small log files overshoot too far."""
         return max(4 * _KIB, min(4 * _MIB, self.log_file_size // 4))
 
     def storage_config(self, base_dir: Path) -> StorageConfig:
@@ -100,7 +96,7 @@ class LogLimits:
         )
 
     def arguments(self) -> tuple[str, ...]:
-        """Return the same settings as options for the command line of a node."""
+        """Return these settings as command-line options for a node."""
         return (
             "--log-file-size",
             str(self.log_file_size),
@@ -109,11 +105,11 @@ class LogLimits:
         )
 
     def bound(self, *, groups: int, entry_bytes: int, state_bytes: int) -> DirectorySize:
-        """Return the bound of a node's directory.
+        """Return the size bound of a node's directory.
 
         Args:
-            entry_bytes: the size of the largest entry of the load in the log.
-            state_bytes: the size of the state of all groups together in their snapshots.
+            entry_bytes: the size of the largest log entry.
+            state_bytes: the total size of one snapshot of each group.
         """
         entries = self.kept_entries + 2 * self.snapshot_entries
         return DirectorySize(
@@ -124,28 +120,26 @@ class LogLimits:
 
 
 def add_limits(parser: argparse.ArgumentParser) -> None:
-    """Add the options that say how much log a node keeps."""
+    """Add the log retention options."""
     limits = LogLimits()
     parser.add_argument(
         "--log-file-size",
         type=int,
         metavar="BYTES",
         default=limits.log_file_size,
-        help="when to begin a new log file (default %(default)s)",
+        help="size at which a new log file is started (default %(default)s)",
     )
     parser.add_argument(
         "--snapshot-entries",
         type=int,
         metavar="N",
         default=limits.snapshot_entries,
-        help=(
-            "a group takes a snapshot after so many entries, and cuts its log (default %(default)s)"
-        ),
+        help=("entries between snapshots, which compact the log (default %(default)s)"),
     )
 
 
 def read_limits(parser: argparse.ArgumentParser, given: argparse.Namespace) -> LogLimits:
-    """Read these options; a value out of range ends the program with status 2."""
+    """Validate the log retention options. An invalid value exits with status 2."""
     limits = LogLimits(given.log_file_size, given.snapshot_entries)
     try:
         limits.storage_config(Path("checked"))

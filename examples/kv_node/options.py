@@ -17,7 +17,7 @@ GROUPS_MAX = 10_000
 
 @attrs.frozen(kw_only=True)
 class NodeOptions:
-    """The options of the command line."""
+    """The parsed command line."""
 
     node_id: int
     own: Address
@@ -27,18 +27,16 @@ class NodeOptions:
     cluster_id: str = "demo"
     groups: int = 8
     replicas: int | None = None
-    """The nodes on which each group begins; None: all."""
+    """The number of initial voters per group, or None for all nodes."""
     limits: LogLimits = attrs.Factory(LogLimits)
     http: Address | None = None
     insecure: bool = False
-    """Whether plain TCP may leave this machine."""
+    """Whether to allow plaintext TCP on addresses other than loopback."""
     watch_stdin: bool = False
-    """Whether to end when stdin is closed: the process that started this node has ended then."""
+    """Whether to exit when stdin is closed, which means that the parent process is gone."""
 
     def first_members(self, group_id: int) -> list[int]:
-        """Return the nodes that begin a group: some of the nodes in turn, so that all have about
-        equally many.
-        """
+        """Return the initial voters of a group, rotating so that replicas are spread evenly."""
         nodes = sorted(self.nodes)
         return [
             nodes[(group_id + number) % len(nodes)] for number in range(self.replicas or len(nodes))
@@ -46,16 +44,12 @@ class NodeOptions:
 
 
 def parse_options(arguments: Sequence[str] | None = None) -> NodeOptions:
-    """Read the command line; a contradiction ends the program with status 2
-    and a sentence on stderr.
-    """
+    """Parse the command line. Invalid options exit with status 2 and a message on stderr."""
     parser = argparse.ArgumentParser(
         description="One node of a Multi-Raft cluster with a replicated key-value store."
     )
-    parser.add_argument("--node-id", type=int, required=True, help="this node's number, from 1")
-    parser.add_argument(
-        "--port", type=int, required=True, help="where this node listens for its peers"
-    )
+    parser.add_argument("--node-id", type=int, required=True, help="this node's id, from 1")
+    parser.add_argument("--port", type=int, required=True, help="the port for Raft traffic")
     parser.add_argument(
         "--host",
         default="127.0.0.1",
@@ -66,29 +60,29 @@ def parse_options(arguments: Sequence[str] | None = None) -> NodeOptions:
         action="append",
         default=[],
         metavar="[ID=]HOST:PORT",
-        help="another node, once for each; without ids: in address order",
+        help="another node (repeatable); without ids, nodes are numbered in address order",
     )
     parser.add_argument(
         "--data-dir",
         type=typed_path,
-        help="where the node keeps its log (default raft-data/node-ID)",
+        help="the node's data directory (default raft-data/node-ID)",
     )
     parser.add_argument(
         "--cluster-id",
         default="demo",
-        help="nodes of different clusters refuse each other (default %(default)s)",
+        help="nodes of different clusters reject each other (default %(default)s)",
     )
     parser.add_argument(
         "--groups",
         type=int,
         default=8,
-        help="how many groups, numbered from 1 (default %(default)s)",
+        help="number of groups, with ids from 1 (default %(default)s)",
     )
     parser.add_argument(
         "--replicas",
         type=int,
         metavar="N",
-        help="how many nodes each group begins on (default: all)",
+        help="initial voters per group (default: all nodes)",
     )
     add_limits(parser)
     parser.add_argument(
@@ -97,15 +91,15 @@ def parse_options(arguments: Sequence[str] | None = None) -> NodeOptions:
     parser.add_argument(
         "--http-host",
         default="127.0.0.1",
-        help="where HTTP listens; it knows no passwords (default %(default)s)",
+        help="HTTP listen address; there is no authentication (default %(default)s)",
     )
     parser.add_argument(
         "--insecure",
         action="store_true",
-        help="allow --host to be no loopback address: plain TCP, no passwords",
+        help="allow a --host other than loopback, without encryption or authentication",
     )
     parser.add_argument(
-        "--watch-stdin", action="store_true", help="end when stdin is closed (for launchers)"
+        "--watch-stdin", action="store_true", help="exit when stdin is closed (for launchers)"
     )
     given = parser.parse_args(arguments)
     for name, port in (("--port", given.port), ("--http", given.http)):

@@ -1,9 +1,8 @@
-"""Ending this process when the process that started it has ended, so that a killed launcher leaves
-no orphans.
+"""Makes a process exit with its parent, so that a killed launcher leaves no orphans.
 
-There are two ways, because neither is enough. A pipe as stdin reads as closed once the launcher has
-ended. That works on every system, but only a process that runs can notice it. On Linux the kernel
-can be asked for a signal, which also reaches a process that is stopped.
+Two mechanisms are needed. A pipe on stdin reports EOF when the parent exits; that is portable, but
+only a running process notices it. Linux can also send a signal, which works for a process paused by
+SIGSTOP.
 """
 
 from __future__ import annotations
@@ -20,22 +19,20 @@ _READ_BYTES = 4096
 
 
 def die_with_parent() -> None:
-    """Ask the kernel to kill this process when its parent dies; does nothing where
-    there is no such service.
+    """Ask the kernel to kill this process when its parent dies. Has an effect only on Linux.
 
-    NB: "parent" means the *thread* that made this process. A launcher must start processes from a
-    thread that lives as long as it does.
+    NB: the parent is the *thread* that created this process, so a launcher must start processes
+    from a thread that lives as long as the launcher.
     """
     if sys.platform == "linux":
         ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
 async def wait_stdin_closed() -> None:
-    """Return once the other end of the pipe that is our stdin is closed. What
-    comes through it is ignored.
+    """Wait for EOF on stdin, and discard any input.
 
     Raises:
-        OSError: stdin is nothing that can be waited for, such as a file.
+        OSError: stdin cannot be polled, for example because it is a regular file.
     """
     async with trio.lowlevel.FdStream(os.dup(0)) as stdin:
         while await stdin.receive_some(_READ_BYTES):

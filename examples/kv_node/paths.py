@@ -1,4 +1,4 @@
-"""Paths on the command lines of the example programs."""
+"""Parsing of path arguments."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ def typed_path(text: str) -> Path:
         raise argparse.ArgumentTypeError("the path is empty")
     if not text.startswith("~"):
         path = Path(text)
-        return path.absolute() if str(path).startswith("~") else path  # "./~" is not the home
+        return path.absolute() if str(path).startswith("~") else path  # keep "./~" literal
     try:
         return Path(text).expanduser()
     except RuntimeError:

@@ -1,13 +1,10 @@
-"""A replicated key-value store, which is the object of the examples. Keys are text, values are
-bytes.
+"""A replicated key-value store with string keys and bytes values.
 
-The store also keeps a running digest, a hash chain over everything it applied. Two replicas that
-have applied the same index must have the same digest. So a check compares one number instead of a
-whole store.
+The store keeps a digest, a hash chain over all commands that it has applied. Replicas at the same
+index must have the same digest, so they are cheap to compare.
 
-Versions, positions and digest are part of the state, so they are in its snapshots. A replica that
-was restored from a snapshot goes on with the chain, and a write that is applied a second time after
-that still shows.
+Snapshots include the versions, indexes and digest. A restored replica therefore continues the
+chain, and a write that is applied twice remains detectable.
 """
 
 from __future__ import annotations
@@ -26,16 +23,16 @@ from trioraft.wire import encode_value
 _DIGEST_BYTES = 16
 _POSITION = struct.Struct("<QQ")
 _RECORD_BYTES = 64 * 1024
-"""The approximate size of one record of a snapshot. A larger value goes alone."""
+"""The target size of a snapshot record. A larger value is not split."""
 
 
 class Row(NamedTuple):
-    """The entry of the store under one key."""
+    """The data stored under one key."""
 
     value: bytes
     version: int
-    """How often the key has been put since it was made. A key that is put once and has
-    version 2 was applied twice.
+    """The number of puts since the key was created. Version 2 after a single put means that the put
+    was applied twice.
     """
     log_index: int
     """The index of the last put."""
@@ -47,7 +44,7 @@ class Store:
 
     rows: dict[str, Row] = attrs.Factory(dict)
     index: int = 0
-    """The index of the last command. Entries of Raft itself (a new leader's no-op) do not count."""
+    """The index of the last command. Raft's own entries, such as no-ops, do not count."""
     chain: bytes = bytes(_DIGEST_BYTES)
 
     @property
@@ -56,21 +53,19 @@ class Store:
         return self.chain.hex()
 
     def page(self, offset: int, limit: int) -> Iterator[tuple[str, Row]]:
-        """Some of the keys, in the order in which they were made, which is
-        the same on every replica.
-        """
+        """Return a range of keys in insertion order, which is the same on every replica."""
         return islice(self.rows.items(), offset, offset + limit)
 
 
 class KeyValueStore(Replicated):
-    """One group's keys, in memory; a restart begins with the newest snapshot and
-    replays the log behind it.
+    """The keys of one group, in memory. A restart loads the latest snapshot and replays the log
+    after it.
     """
 
     def __init__(self) -> None:
         self.store = Store()
-        """The state. Commands change it, and `load`, which runs in a thread, replaces it as a
-        whole. Code that reads more than one field takes the state once.
+        """Commands mutate this, and `load` replaces it from a thread. To read several fields
+        consistently, fetch this attribute once.
         """
 
     @command
@@ -84,11 +79,11 @@ class KeyValueStore(Replicated):
 
     @command
     def delete(self, key: str) -> bool:
-        """Remove a key; return whether there was one."""
+        """Remove a key; return whether it existed."""
         return self._log(["delete", key]).rows.pop(key, None) is not None
 
     def _log(self, command: list[Any]) -> Store:
-        """Add a command to the chain; return the store, so that the caller can change it."""
+        """Add a command to the hash chain, and return the store for the caller to update."""
         store, context = self.store, self.context
         link = store.chain + _POSITION.pack(context.index, context.term) + encode_value(command)
         store.chain = hashlib.blake2b(link, digest_size=_DIGEST_BYTES).digest()
@@ -97,17 +92,17 @@ class KeyValueStore(Replicated):
 
     @query
     def get(self, key: str) -> tuple[bytes, int, int] | None:
-        """Return the `Row` under a key, with everything that was acknowledged before."""
+        """Return the `Row` of a key, with a linearizable read."""
         return self._find(key)
 
     @query(level="follower")
     def get_from_follower(self, key: str) -> tuple[bytes, int, int] | None:
-        """Return the same, answered by this node's replica."""
+        """Like `get`, but served by the local replica."""
         return self._find(key)
 
     @query(level="stale")
     def get_stale(self, key: str) -> tuple[bytes, int, int] | None:
-        """Return the present state of this node's replica, however old that is."""
+        """Return the `Row` of a key from the local replica, which may be stale."""
         return self._find(key)
 
     def _find(self, key: str) -> tuple[bytes, int, int] | None:
@@ -115,13 +110,13 @@ class KeyValueStore(Replicated):
         return None if row is None else (row.value, row.version, row.log_index)
 
     def save(self) -> Iterable[Any]:
-        """Return the store as it is now. Rows are values, so a copy of the dict is a frozen view:
-        it takes a millisecond for 100,000 keys.
+        """Return a point-in-time view. Rows are immutable, so a shallow copy is enough; it takes a
+        millisecond for 100,000 keys.
         """
         return _records(Store(self.store.rows.copy(), self.store.index, self.store.chain))
 
     def load(self, records: Iterator[Any]) -> None:
-        """Replace the store in one step, once everything has been read."""
+        """Read all records, then replace the store atomically."""
         index, chain = next(records)
         store = Store({}, index, chain)
         for record in records:
@@ -131,7 +126,7 @@ class KeyValueStore(Replicated):
 
 
 def _records(store: Store) -> Iterator[Any]:
-    """Yield index and chain first, then the rows in their order, some in each record."""
+    """Yield the index and the hash chain, then the rows in batches."""
     yield [store.index, store.chain]
     record: list[list[Any]] = []
     size = 0

@@ -1,17 +1,14 @@
-"""Compares what the clients were told with what the replicas hold.
+"""Compares the responses that clients received with the contents of the replicas.
 
-The verdict rests on every replica's own copy, read when all have applied the same index:
+Each replica is read locally, after all have applied the same index. The audit reports:
 
-- *lost*: a write was acknowledged, and a replica lacks it, or has it with another value or at
-  another place in the log;
-- *duplicated*: one request, and so one `propose` call, was applied more than once: the key was put
-  once and has a version above 1;
-- *phantom*: a write is there, though the client was told that nothing was done, or though no
-  client ever sent it;
-- *differing*: replicas of a group have different digests at the same index, or are not at the same
-  index at all.
+- *lost*: an acknowledged write is missing on a replica, or has another value or index;
+- *duplicated*: a write was applied more than once, so its key has a version above 1;
+- *phantom*: a replica has a write that was rejected, or that no client sent;
+- *diverged*: replicas of a group have different digests at the same index, or different indexes.
 
-A write of unknown outcome may be there or not, but on all replicas alike. The digests tell that.
+A write with an unknown outcome may be present or absent, but the digests check that all replicas
+agree on it.
 """
 
 from __future__ import annotations
@@ -24,7 +21,7 @@ import attrs
 from launcher.ledger import Ledger, Outcome, Write
 
 
-class Held(NamedTuple):
+class StoredRow(NamedTuple):
     """What a replica holds under a key."""
 
     version: int
@@ -34,31 +31,31 @@ class Held(NamedTuple):
 
 @attrs.frozen
 class ReplicaCopy:
-    """Everything that one replica of one group holds, at one moment."""
+    """The contents of one replica at one index."""
 
     node_id: int
     group_id: int
     index: int
-    """The last log index that its machine applied."""
+    """The index of the last command that it applied."""
     digest: str
-    rows: dict[str, Held]
+    rows: dict[str, StoredRow]
 
 
 @attrs.frozen
 class Findings:
-    """What is wrong, by kind: a sentence for each."""
+    """The problems that the audit found, as messages grouped by kind."""
 
     lost: dict[str, str]
     duplicated: dict[str, str]
     phantom: dict[str, str]
-    differing: tuple[str, ...]
+    diverged: tuple[str, ...]
     unknown_applied: int
-    """How many of the writes with unknown outcome are there."""
+    """How many writes with an unknown outcome were applied."""
 
     @property
     def digests_equal(self) -> bool:
         """Whether all replicas of each group are equal."""
-        return not self.differing
+        return not self.diverged
 
     def problems(self) -> list[str]:
         """Return all findings as text."""
@@ -66,7 +63,7 @@ class Findings:
             *self.lost.values(),
             *self.duplicated.values(),
             *self.phantom.values(),
-            *self.differing,
+            *self.diverged,
         ]
 
 
@@ -84,12 +81,12 @@ def audit(ledger: Ledger, copies: Sequence[ReplicaCopy]) -> Findings:
                 f"lost: {write.key} of group {write.group_id} was acknowledged at index"
                 f" {write.index}, but {reason}"
             )
-    duplicated, phantom = _strange_rows(ledger, copies)
+    duplicated, phantom = _unexpected_rows(ledger, copies)
     return Findings(
         lost=lost,
         duplicated=duplicated,
         phantom=phantom,
-        differing=tuple(
+        diverged=tuple(
             text for group_id in sorted(by_group) for text in _differences(by_group[group_id])
         ),
         unknown_applied=sum(
@@ -119,7 +116,7 @@ def _is_held(write: Write, copies: Iterable[ReplicaCopy]) -> bool:
     return any(write.key in copy.rows for copy in copies)
 
 
-def _strange_rows(
+def _unexpected_rows(
     ledger: Ledger, copies: Sequence[ReplicaCopy]
 ) -> tuple[dict[str, str], dict[str, str]]:
     duplicated: dict[str, str] = {}
@@ -133,9 +130,9 @@ def _strange_rows(
                 duplicated[key] = f"duplicated: {where}: sent once, applied {held.version} times"
             write = ledger.get(key)
             if write is None or write.group_id != copy.group_id:
-                phantom[key] = f"phantom: {where}: nobody sent it there"
-            elif write.outcome is Outcome.REFUSED:
-                phantom[key] = f"phantom: {where}: its client was told that nothing was done"
+                phantom[key] = f"phantom: {where}: no client sent it to this group"
+            elif write.outcome is Outcome.REJECTED:
+                phantom[key] = f"phantom: {where}: the write was reported as rejected"
     return duplicated, phantom
 
 
@@ -144,7 +141,7 @@ def _differences(copies: Sequence[ReplicaCopy]) -> list[str]:
     first = copies[0]
     texts = []
     for other in copies[1:]:
-        pair = f"differing: group {first.group_id} on nodes {first.node_id} and {other.node_id}"
+        pair = f"diverged: group {first.group_id} on nodes {first.node_id} and {other.node_id}"
         if other.index != first.index:
             texts.append(f"{pair}: applied up to {first.index} and {other.index}")
         elif other.digest != first.digest:

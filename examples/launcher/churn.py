@@ -1,10 +1,11 @@
-"""The operator of a launched cluster. While clients write and nodes are killed, it adds and removes
-members, changes leaders, forces snapshots, and begins and removes whole groups.
+"""The operator task of ``--churn``.
 
-The operator tries each act once. If an act fails, because its node was killed or its group was
-busy, it is forgotten: the next look at the group shows what there is to do. But a refusal must be
-one that the library documents, no act may take for ever, and each kind of act must succeed at least
-once.
+While clients write and nodes are killed, it changes members and leaders, forces snapshots, and
+creates and removes groups.
+
+A failed action is not retried: the next one is chosen from the group's current state. The run fails
+if an action is rejected for an undocumented reason, if it takes too long, or if some kind of action
+never succeeds.
 """
 
 from __future__ import annotations
@@ -16,16 +17,16 @@ from typing import Any
 
 import trio
 
-from launcher.churn_actions import ChurnActs
+from launcher.churn_actions import ChurnActions
 from launcher.nodes import ClusterNodes
-from launcher.operator_client import GroupLook, NoOutcomeError, OperatorClient, RefusedError
+from launcher.operator_client import GroupView, NoOutcomeError, OperatorClient, RejectedError
 from launcher.scratch_groups import KINDS, SCRATCH_GROUPS, ScratchGroups, StuckError
 
 PACE_SECONDS = 0.4
-"""The pause between two acts on the groups under load."""
-ACT_SECONDS_MAX = 25.0
-"""An act that takes longer than this is stuck. (A change waits ten election timeouts for a silent
-node that shall vote.)
+"""The pause between actions on the groups under load."""
+ACTION_SECONDS_MAX = 25.0
+"""An action that takes longer counts as stuck. A membership change can wait ten election timeouts
+for an unreachable new voter.
 """
 DOCUMENTED_KINDS = frozenset(
     {
@@ -45,25 +46,25 @@ DOCUMENTED_KINDS = frozenset(
             "group-stopped",
             "no-such-group",
             "not-leader",
-        ),  # all requests (`http_answers`)
+        ),  # any request (see `kv_node.http_responses`)
     }
 )
-"""Refusals that an operator meets even if it asks for nothing impossible."""
+"""Reasons for which a valid request can be rejected."""
 
 
 class Churn:
-    """Acts on groups 1 to `groups` (few at a time, one on each) and on some groups of its own."""
+    """Runs actions on groups 1 to `groups`, one at a time per group, and on scratch groups."""
 
     def __init__(
-        self, nodes: ClusterNodes, groups: int, seed: int, tell: Callable[[str], None]
+        self, nodes: ClusterNodes, groups: int, seed: int, log: Callable[[str], None]
     ) -> None:
-        self._tell = tell
+        self._log = log
         self._rng = random.Random(f"{seed}/churn")
         self._client = OperatorClient(nodes)
-        self._acts = ChurnActs(self._client, self._rng)
+        self._actions = ChurnActions(self._client, self._rng)
         self._idle = set(range(1, groups + 1))
-        self.done: Counter[str] = Counter(dict.fromkeys((*self._acts.all, *KINDS), 0))
-        self.refused: Counter[str] = Counter()
+        self.done: Counter[str] = Counter(dict.fromkeys((*self._actions.all, *KINDS), 0))
+        self.rejected: Counter[str] = Counter()
         self.unknown = 0
         self._longest = 0.0
         self._problems: list[str] = []
@@ -76,7 +77,7 @@ class Churn:
         self._over = trio.Event()
 
     async def run(self) -> None:
-        """Act until `stop`; return when all acts that were begun have ended."""
+        """Run until `stop` is called and all actions in flight have finished."""
         async with trio.open_nursery() as nursery:
             for scratch in self._scratch:
                 nursery.start_soon(self._repeat, scratch)
@@ -87,56 +88,56 @@ class Churn:
                     await self._over.wait()
 
     def stop(self) -> None:
-        """Begin nothing more."""
+        """Start no more actions."""
         self._over.set()
 
     async def _repeat(self, scratch: ScratchGroups) -> None:
         try:
             while not self._over.is_set():
-                await scratch.live()
+                await scratch.cycle()
         except StuckError as error:
             self._problems.append(str(error))
 
     async def _act_on(self, group_id: int) -> None:
-        """One act on one group, on which there is no other meanwhile."""
+        """Run one action on a group, excluding other actions on it."""
         self._idle.remove(group_id)
         try:
-            look = await self._client.look(group_id)
-            if look is not None:
-                await self._carry_out(self._choose(group_id, look), group_id, look)
+            view = await self._client.view(group_id)
+            if view is not None:
+                await self._perform(self._choose(group_id, view), group_id, view)
         finally:
             self._idle.add(group_id)
 
-    def _choose(self, group_id: int, look: GroupLook) -> str:
-        """Return the act that has been done least often, so that each kind has its turn."""
+    def _choose(self, group_id: int, view: GroupView) -> str:
+        """Choose the possible action that has succeeded least often, so that all are covered."""
         return min(
-            self._acts.possible(group_id, look),
+            self._actions.possible(group_id, view),
             key=lambda kind: (self.done[kind], self._rng.random()),
         )
 
-    async def _carry_out(self, kind: str, group_id: int, look: GroupLook) -> None:
+    async def _perform(self, kind: str, group_id: int, view: GroupView) -> None:
         start = trio.current_time()
         try:
-            text = await self._acts.all[kind](group_id, look)
-        except RefusedError as error:
-            text = f"{kind} was refused: {error.kind}"
-            self.refused[error.kind] += 1
+            text = await self._actions.all[kind](group_id, view)
+        except RejectedError as error:
+            text = f"{kind} was rejected: {error.kind}"
+            self.rejected[error.kind] += 1
             if error.kind not in DOCUMENTED_KINDS:
-                self._problems.append(f"group {group_id}: {kind} was refused: {error}")
+                self._problems.append(f"group {group_id}: {kind} was rejected: {error}")
         except NoOutcomeError as error:
-            text = f"{kind} has no outcome: {error}"
+            text = f"{kind} has an unknown outcome: {error}"
             self.unknown += 1
         else:
             self.done[kind] += 1
         seconds = trio.current_time() - start
         self._longest = max(self._longest, seconds)
-        if seconds > ACT_SECONDS_MAX:
+        if seconds > ACTION_SECONDS_MAX:
             self._problems.append(f"group {group_id}: {kind} took {seconds:.1f} s: {text}")
-        self._tell(f"group {group_id}: {text} ({seconds:.1f} s)")
+        self._log(f"group {group_id}: {text} ({seconds:.1f} s)")
 
     def problems(self) -> list[str]:
-        """Return what is wrong with the outcomes. A kind of act that never succeeded counts as
-        wrong, so a run must last long enough for all kinds.
+        """Return the problems found. A kind of action that never succeeded is one, so the run must
+        be long enough to cover them all.
         """
         never = [kind for kind, count in self.done.items() if not count]
         problems = [
@@ -144,7 +145,7 @@ class Churn:
             *(text for scratch in self._scratch for text in scratch.problems),
         ]
         return (
-            [*problems, f"these acts of churn never succeeded: {', '.join(never)}"]
+            [*problems, f"these churn actions never succeeded: {', '.join(never)}"]
             if never
             else problems
         )
@@ -153,7 +154,7 @@ class Churn:
         """Return the counts, for the report."""
         return {
             "done": dict(self.done),
-            "refused": dict(sorted(self.refused.items())),
+            "refused": dict(sorted(self.rejected.items())),
             "unknown": self.unknown,
             "longest_act_seconds": round(self._longest, 3),
         }

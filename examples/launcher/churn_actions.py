@@ -1,13 +1,9 @@
-"""The single acts of an operator on one group, each a request or a few, and which of them a group
-allows now.
+"""The operator's actions on one group, and their preconditions.
 
-Rules:
-
-- A group keeps at least `VOTERS_MIN` voters, so that one node may be down at any time.
-- Each change of members names the configuration that it is based on (`expect`). So an earlier
-  request that arrives late cannot undo it.
-- A replica is removed for good only right after the change that took it out of the group was
-  committed, as the node reported.
+- A group keeps at least `VOTERS_MIN` voters, so that one node can be down at any time.
+- Each membership change names the configuration that it is based on (`expect`), so a delayed
+  earlier request cannot undo it.
+- A replica is deleted only right after its removal from the group was reported as committed.
 """
 
 from __future__ import annotations
@@ -18,31 +14,29 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 
 import trio
 
-from launcher.operator_client import GroupLook, OperatorClient, RefusedError
+from launcher.operator_client import GroupView, OperatorClient, RejectedError
 
 VOTERS_MIN = 3
-TOLD_SECONDS = 5.0
-"""How long to wait until a replica has heard that it is removed. After that it is removed for good
-all the same.
-"""
-_LOOK_SECONDS = 0.2
+REMOVAL_SECONDS = 5.0
+"""How long to wait for a replica to learn of its removal, before deleting it by force."""
+_POLL_SECONDS = 0.2
 _NAMED_SHARE = 0.7
 """The share of transfers that name the new leader."""
 
-Act = Callable[[int, GroupLook], Awaitable[str]]
-"""Carries out an act on a group, and returns what was done."""
-Candidates = Callable[[int, GroupLook], frozenset[int]]
-"""The nodes to which an act could apply."""
+Action = Callable[[int, GroupView], Awaitable[str]]
+"""Performs an action on a group, and returns a description of it."""
+Candidates = Callable[[int, GroupView], frozenset[int]]
+"""Returns the nodes that an action can apply to."""
 
 
-class ChurnActs:
-    """All acts on groups under load."""
+class ChurnActions:
+    """The actions on groups under load."""
 
     def __init__(self, client: OperatorClient, rng: random.Random) -> None:
         self._client, self._rng = client, rng
         self._deleted: set[tuple[int, int]] = set()
-        """(group, node) whose replica was removed for good, or may have been."""
-        self.all: dict[str, Act] = {
+        """The (group, node) pairs whose replica was, or may have been, deleted."""
+        self.all: dict[str, Action] = {
             "add": functools.partial(self._add, self._fresh),
             "add_again_over_leftovers": functools.partial(self._add, self._leftover),
             "add_again_after_removal": functools.partial(self._add, self._gone),
@@ -50,154 +44,151 @@ class ChurnActs:
             "demote": self._demote,
             "replace": self._replace,
             "remove_and_leave": self._remove,
-            "remove_for_good": self._remove_for_good,
+            "remove_for_good": self._remove_and_delete,
             "transfer": self._transfer,
             "snapshot": self._snapshot,
         }
 
-    def possible(self, group_id: int, look: GroupLook) -> list[str]:
-        """Return the acts that are possible on a group as it is now."""
+    def possible(self, group_id: int, view: GroupView) -> list[str]:
+        """Return the actions that the group's current state allows."""
         wanted = {
-            "add": self._fresh(group_id, look),
-            "add_again_over_leftovers": self._leftover(group_id, look),
-            "add_again_after_removal": self._gone(group_id, look),
-            "promote": look.learners & look.up,
-            "demote": look.voters if len(look.voters) > VOTERS_MIN else (),
-            "replace": look.outside,
-            "remove_and_leave": _removable(look),
-            "remove_for_good": _removable(look) & look.up,
-            "transfer": look.voters,
-            "snapshot": look.filled,
+            "add": self._fresh(group_id, view),
+            "add_again_over_leftovers": self._leftover(group_id, view),
+            "add_again_after_removal": self._gone(group_id, view),
+            "promote": view.learners & view.up,
+            "demote": view.voters if len(view.voters) > VOTERS_MIN else (),
+            "replace": view.outside,
+            "remove_and_leave": _removable(view),
+            "remove_for_good": _removable(view) & view.up,
+            "transfer": view.voters,
+            "snapshot": view.with_entries,
         }
         return [kind for kind, nodes in wanted.items() if nodes]
 
     # --- adding members ---------------------------------------------------------------------------
 
-    def _fresh(self, group_id: int, look: GroupLook) -> frozenset[int]:
-        """Return the nodes that never had a replica, as far as the nodes report."""
+    def _fresh(self, group_id: int, view: GroupView) -> frozenset[int]:
+        """Return the nodes that never had a replica."""
         return frozenset(
             node_id
-            for node_id in look.outside - look.having
+            for node_id in view.outside - view.with_replica
             if (group_id, node_id) not in self._deleted
         )
 
-    def _leftover(self, _group_id: int, look: GroupLook) -> frozenset[int]:
-        """Return the nodes with a replica that is no member: they were removed, and kept their
-        data.
-        """
-        return look.outside & look.having
+    def _leftover(self, _group_id: int, view: GroupView) -> frozenset[int]:
+        """Return former members that still have their replica."""
+        return view.outside & view.with_replica
 
-    def _gone(self, group_id: int, look: GroupLook) -> frozenset[int]:
-        """Return the nodes whose replica was removed for good."""
+    def _gone(self, group_id: int, view: GroupView) -> frozenset[int]:
+        """Return former members whose replica was deleted."""
         return frozenset(
             node_id
-            for node_id in look.outside - look.having
+            for node_id in view.outside - view.with_replica
             if (group_id, node_id) in self._deleted
         )
 
-    async def _add(self, candidates: Candidates, group_id: int, look: GroupLook) -> str:
-        """Add a member as a learner: so it costs the group nothing while it catches up."""
-        node_id = self._one_of(candidates(group_id, look))
-        await self._join(group_id, look, node_id)
-        await self._change(group_id, look, look.voters, look.learners | {node_id})
-        return f"node {node_id} learns"
+    async def _add(self, candidates: Candidates, group_id: int, view: GroupView) -> str:
+        """Add a node as a learner, so that it does not affect the quorum while it catches up."""
+        node_id = self._one_of(candidates(group_id, view))
+        await self._join(group_id, view, node_id)
+        await self._change(group_id, view, view.voters, view.learners | {node_id})
+        return f"node {node_id} added as a learner"
 
-    async def _join(self, group_id: int, look: GroupLook, node_id: int) -> None:
-        """Make sure that a node has a replica before the group counts on it. A replica that was
-        left there comes back by itself.
+    async def _join(self, group_id: int, view: GroupView, node_id: int) -> None:
+        """Create a replica on a node before adding it to the group. A leftover replica rejoins
+        automatically.
         """
-        if node_id not in look.having:
-            await self._client.ask(
+        if node_id not in view.with_replica:
+            await self._client.request(
                 node_id,
                 "PUT",
                 f"/groups/{group_id}",
-                {"join": True, "incarnation": look.incarnation},
+                {"join": True, "incarnation": view.incarnation},
             )
 
-    async def _promote(self, group_id: int, look: GroupLook) -> str:
-        node_id = self._one_of(look.learners & look.up)
-        await self._change(group_id, look, look.voters | {node_id}, look.learners - {node_id})
-        return f"node {node_id} votes"
+    async def _promote(self, group_id: int, view: GroupView) -> str:
+        node_id = self._one_of(view.learners & view.up)
+        await self._change(group_id, view, view.voters | {node_id}, view.learners - {node_id})
+        return f"node {node_id} promoted to voter"
 
-    async def _replace(self, group_id: int, look: GroupLook) -> str:
-        """Make a node without a replica a voter, in one call: the library takes the steps."""
-        old, new = self._one_of(look.voters), self._one_of(look.outside)
-        await self._join(group_id, look, new)
-        await self._change(group_id, look, look.voters - {old} | {new}, look.learners)
-        return f"node {new} votes in the place of node {old}"
+    async def _replace(self, group_id: int, view: GroupView) -> str:
+        """Replace a voter by a non-member in one call; the library does the intermediate steps."""
+        old, new = self._one_of(view.voters), self._one_of(view.outside)
+        await self._join(group_id, view, new)
+        await self._change(group_id, view, view.voters - {old} | {new}, view.learners)
+        return f"node {new} replaced node {old} as a voter"
 
     # --- removing members -------------------------------------------------------------------------
 
-    async def _demote(self, group_id: int, look: GroupLook) -> str:
-        node_id = self._one_of(look.voters)
-        await self._change(group_id, look, look.voters - {node_id}, look.learners | {node_id})
-        return f"node {node_id} votes no more"
+    async def _demote(self, group_id: int, view: GroupView) -> str:
+        node_id = self._one_of(view.voters)
+        await self._change(group_id, view, view.voters - {node_id}, view.learners | {node_id})
+        return f"node {node_id} demoted to learner"
 
-    async def _remove(self, group_id: int, look: GroupLook) -> str:
-        node_id = self._one_of(_removable(look))
-        await self._take_out(group_id, look, node_id)
-        return f"node {node_id} is out, and keeps what it has"
+    async def _remove(self, group_id: int, view: GroupView) -> str:
+        node_id = self._one_of(_removable(view))
+        await self._remove_member(group_id, view, node_id)
+        return f"node {node_id} removed, replica kept"
 
-    async def _remove_for_good(self, group_id: int, look: GroupLook) -> str:
-        node_id = self._one_of(_removable(look) & look.up)
-        await self._take_out(group_id, look, node_id)
+    async def _remove_and_delete(self, group_id: int, view: GroupView) -> str:
+        node_id = self._one_of(_removable(view) & view.up)
+        await self._remove_member(group_id, view, node_id)
         self._deleted.add((group_id, node_id))
         path = f"/groups/{group_id}"
-        deadline = trio.current_time() + TOLD_SECONDS
-        # NB: no request is cancelled here. A request that is carried out late could hit the next
-        # replica.
-        while not await self._is_let_go(node_id, path):
+        deadline = trio.current_time() + REMOVAL_SECONDS
+        # NB: never cancel these requests. One that ran late could delete a later replica.
+        while not await self._try_delete(node_id, path):
             if trio.current_time() > deadline:
-                await self._client.ask(node_id, "DELETE", f"{path}?force=1")
-                return f"node {node_id} is out, with all that it had, though nobody had told it so"
-            await trio.sleep(_LOOK_SECONDS)
-        return f"node {node_id} is out, with all that it had"
+                await self._client.request(node_id, "DELETE", f"{path}?force=1")
+                return f"node {node_id} removed, replica deleted by force"
+            await trio.sleep(_POLL_SECONDS)
+        return f"node {node_id} removed, replica deleted"
 
-    async def _is_let_go(self, node_id: int, path: str) -> bool:
-        """Have a replica removed, unless it believes that it is a voter: it learns that it is not
-        when it asks for votes.
+    async def _try_delete(self, node_id: int, path: str) -> bool:
+        """Try to delete a replica. This fails while it still believes that it is a voter; it finds
+        out when it next requests votes.
         """
         try:
-            await self._client.ask(node_id, "DELETE", path)
-        except RefusedError as error:
+            await self._client.request(node_id, "DELETE", path)
+        except RejectedError as error:
             if error.kind != "group-exists":
                 raise
             return False
         return True
 
-    async def _take_out(self, group_id: int, look: GroupLook, node_id: int) -> None:
-        await self._change(group_id, look, look.voters - {node_id}, look.learners - {node_id})
+    async def _remove_member(self, group_id: int, view: GroupView, node_id: int) -> None:
+        await self._change(group_id, view, view.voters - {node_id}, view.learners - {node_id})
 
     # --- leaders and snapshots --------------------------------------------------------------------
 
-    async def _transfer(self, group_id: int, look: GroupLook) -> str:
-        others = look.voters & look.up - {look.leader}
+    async def _transfer(self, group_id: int, view: GroupView) -> str:
+        others = view.voters & view.up - {view.leader}
         target = self._one_of(others) if others and self._rng.random() < _NAMED_SHARE else None
-        answer = await self._client.ask(
-            look.leader, "PUT", f"/groups/{group_id}/leader", {"target": target}
+        response = await self._client.request(
+            view.leader, "PUT", f"/groups/{group_id}/leader", {"target": target}
         )
-        return f"node {answer.json()['leader']} leads after node {look.leader}"
+        return f"leadership moved from node {view.leader} to node {response.json()['leader']}"
 
-    async def _snapshot(self, group_id: int, look: GroupLook) -> str:
-        node_id = self._one_of(look.filled)
-        answer = await self._client.ask(node_id, "POST", f"/groups/{group_id}/snapshot")
-        return f"node {node_id} took a snapshot of entry {answer.json()['index']}"
+    async def _snapshot(self, group_id: int, view: GroupView) -> str:
+        node_id = self._one_of(view.with_entries)
+        response = await self._client.request(node_id, "POST", f"/groups/{group_id}/snapshot")
+        return f"node {node_id} took a snapshot at index {response.json()['index']}"
 
     async def _change(
-        self, group_id: int, look: GroupLook, voters: Collection[int], learners: Collection[int]
+        self, group_id: int, view: GroupView, voters: Collection[int], learners: Collection[int]
     ) -> None:
-        """Ask any member: the leader carries out the request."""
-        node_id = self._one_of(look.askable)
+        """Send a membership change to any member, which forwards it to the leader."""
+        node_id = self._one_of(view.reachable_members)
         target = {
             "voters": sorted(voters),
             "learners": sorted(learners),
-            "expect": look.configuration,
+            "expect": view.configuration,
         }
-        await self._client.ask(node_id, "PUT", f"/groups/{group_id}/members", target)
+        await self._client.request(node_id, "PUT", f"/groups/{group_id}/members", target)
 
     def _one_of(self, nodes: Iterable[int]) -> int:
         return self._rng.choice(sorted(nodes))
 
 
-def _removable(look: GroupLook) -> frozenset[int]:
-    return look.learners | (look.voters if len(look.voters) > VOTERS_MIN else frozenset())
+def _removable(view: GroupView) -> frozenset[int]:
+    return view.learners | (view.voters if len(view.voters) > VOTERS_MIN else frozenset())

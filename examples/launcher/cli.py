@@ -29,72 +29,71 @@ CHURN_NODES = 5
 def parse_arguments(
     arguments: Sequence[str] | None = None,
 ) -> tuple[ClusterOptions, Path | None, bool]:
-    """Read the command line: which cluster to run, where, and whether to answer in JSON."""
+    """Return the options of the run, the data directory, and whether to print JSON."""
     defaults = ClusterOptions()
     parser = argparse.ArgumentParser(
         description=(
             "Run a Multi-Raft cluster under load, with faults, and check that nothing is lost."
         ),
         epilog=(
-            "A directory must stay under: 4 log files, each a quarter larger than --log-file-size;"
-            " for each group 2.5 times --snapshot-entries entries, and 2 log files more, for"
-            " entries at rest; and 3 snapshots of each group. The run prints the sum, and fails if"
-            " one of the three parts is larger."
+            "The run fails if a data directory exceeds one of these bounds. Shared log: 4 files of"
+            " 1.25 times --log-file-size. Segment files: 2.5 times --snapshot-entries entries per"
+            " group, plus 2 log files. Snapshots: 3 per group. The result shows their sum."
         ),
     )
     parser.add_argument(
         "--nodes",
         type=int,
-        help=f"processes (default {defaults.nodes}; {CHURN_NODES} with --churn)",
+        help=f"number of nodes (default {defaults.nodes}; {CHURN_NODES} with --churn)",
     )
     parser.add_argument(
         "--groups",
         type=int,
         default=defaults.groups,
-        help="Raft groups in each of them (default %(default)s)",
+        help="number of Raft groups (default %(default)s)",
     )
     parser.add_argument(
         "--seconds",
         type=_seconds,
         default=defaults.seconds,
-        help="length of the load; 0: until Ctrl-C (default %(default)g)",
+        help="duration of the load, or 0 to run until Ctrl-C (default %(default)g)",
     )
     parser.add_argument(
         "--clients",
         type=int,
         default=defaults.clients,
-        help="clients, one write at a time each (default %(default)s)",
+        help="number of clients, each with one write in flight (default %(default)s)",
     )
     parser.add_argument(
         "--kill-every",
         type=_seconds,
         metavar="SECONDS",
-        help="kill -9 a random node so often; it is back 2 s later",
+        help="kill -9 a random node at this interval, and restart it 2 s later",
     )
     parser.add_argument(
         "--stop-every",
         type=_seconds,
         metavar="SECONDS",
-        help="SIGSTOP a random node so often; SIGCONT 3 s later",
+        help="SIGSTOP a random node at this interval, and SIGCONT it 3 s later",
     )
     parser.add_argument(
         "--kill-all-at",
         type=_seconds,
         metavar="SECONDS",
-        help="kill -9 all nodes at once, at this time of the run",
+        help="kill -9 all nodes at once, this long into the run",
     )
     parser.add_argument(
         "--lag",
         type=int,
         metavar="ENTRIES",
-        help="kill -9 a random node; it is back when every group has gone on by so many entries",
+        help="kill -9 a random node, and restart it when every group is this far ahead",
     )
     parser.add_argument(
         "--churn",
         action="store_true",
         help=(
-            "groups begin on 3 of the nodes; then members are added, removed and replaced, leaders"
-            " moved, snapshots forced, groups begun and removed, without end"
+            "start each group on 3 nodes, then continuously change members, transfer leadership,"
+            " force snapshots, and create and remove groups"
         ),
     )
     parser.add_argument(
@@ -102,23 +101,23 @@ def parse_arguments(
         type=typed_path,
         metavar="DIR",
         help=(
-            "a checkout of another version: the nodes begin with it, and are upgraded to this one"
-            " during the load, one after the other"
+            "start the nodes from this checkout of another version, and do a rolling upgrade to"
+            " the current one under load"
         ),
     )
     add_limits(parser)
     parser.add_argument(
         "--seed",
         type=int,
-        help="of the faults and of the clients' choices (default: random, and reported)",
+        help="random seed for faults and clients (default: random, and reported)",
     )
     parser.add_argument(
         "--data-dir",
         type=typed_path,
-        help="kept afterwards, and continued next time (default: temporary)",
+        help="keep the data here, and reuse it in later runs (default: temporary)",
     )
     parser.add_argument(
-        "--json", action="store_true", help="the result as one JSON object, the last line of stdout"
+        "--json", action="store_true", help="print the result as JSON on the last line of stdout"
     )
     given = parser.parse_args(arguments)
     if given.nodes is None:
@@ -132,33 +131,32 @@ def parse_arguments(
             parser.error(f"--{name.replace('_', '-')} must be above 0")
         if interval is not None and given.nodes < 3:
             parser.error(
-                f"--{name.replace('_', '-')} needs at least 3 nodes: a majority has to stay"
+                f"--{name.replace('_', '-')} needs at least 3 nodes: a majority must stay up"
             )
     if given.upgrade_from is not None and (
         not (given.upgrade_from / "examples" / "raft_multi_node.py").is_file()
     ):
-        parser.error(f"--upgrade-from: {given.upgrade_from} is no checkout of this project")
+        parser.error(f"--upgrade-from: {given.upgrade_from} is not a checkout of trioraft")
     if given.upgrade_from is not None and (
         given.kill_every or given.stop_every or given.kill_all_at or given.lag or not given.seconds
     ):
-        parser.error("--upgrade-from takes one node away at a time: use it without other faults")
+        parser.error("--upgrade-from needs --seconds above 0, and excludes other faults")
     limits = read_limits(parser, given)
     if given.lag is not None and given.lag < 2 * limits.snapshot_entries:
         parser.error(
             f"--lag must be at least twice --snapshot-entries ({limits.snapshot_entries}), or the"
-            " log may still have what is missing"
+            " node may catch up without a snapshot"
         )
     if given.lag is not None and given.nodes < 3:
-        parser.error("--lag needs at least 3 nodes: a majority has to stay")
+        parser.error("--lag needs at least 3 nodes: a majority must stay up")
     if given.churn and given.nodes < CHURN_NODES:
         parser.error(
-            f"--churn needs at least {CHURN_NODES} nodes: a group is on 3 of them, and others must"
-            " be there to come in"
+            f"--churn needs at least {CHURN_NODES} nodes: 3 for a group's voters, and spare ones"
+            " to add"
         )
     if given.churn and given.lag is not None:
         parser.error(
-            "--lag and --churn exclude each other: a node that is away for long would hold up all"
-            " changes"
+            "--lag and --churn exclude each other: a long outage would block membership changes"
         )
     options = ClusterOptions(
         nodes=given.nodes,
@@ -180,19 +178,19 @@ def parse_arguments(
 def _seconds(text: str) -> float:
     value = float(text)
     if not math.isfinite(value) or value < 0:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number of seconds")
+        raise argparse.ArgumentTypeError(f"{text!r} is not a valid number of seconds")
     return value
 
 
 @attrs.define
 class Interrupts:
-    """The requests that came as signals."""
+    """Tracks SIGINT and SIGTERM."""
 
     early_end: trio.Event = attrs.Factory(trio.Event)
-    """Set by the first Ctrl-C once the cluster runs: end the load, and read back now."""
+    """Set by the first Ctrl-C after startup: stop the load and go on to the audit."""
     is_running: bool = False
     signal_number: int | None = None
-    """The signal that ended everything."""
+    """The signal that aborted the run."""
 
     async def watch(
         self,
@@ -200,7 +198,7 @@ class Interrupts:
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Listen until cancelled."""
+        """Handle signals until cancelled."""
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
             task_status.started()
             async for number in signals:
@@ -212,7 +210,7 @@ class Interrupts:
 
 
 async def run(options: ClusterOptions, data_dir: Path, reporter: Reporter) -> dict[str, Any] | int:
-    """Run the cluster; return the result, or the number of the signal that ended it."""
+    """Run the cluster; return the result, or the number of the signal that aborted it."""
     interrupts = Interrupts()
     result: dict[str, Any] = {}
     nodes = ClusterNodes(
@@ -233,7 +231,7 @@ async def run(options: ClusterOptions, data_dir: Path, reporter: Reporter) -> di
         finally:
             with trio.CancelScope(
                 shield=True
-            ):  # Bounded: each process gets some seconds, then SIGKILL.
+            ):  # Bounded: each process gets a few seconds, then SIGKILL.
                 await nodes.end()
         nursery.cancel_scope.cancel()
     return result if interrupts.signal_number is None else interrupts.signal_number
@@ -269,7 +267,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 @contextmanager
 def _open_data_dir(kept: Path | None) -> Iterator[Path]:
-    """A directory that is kept if it was named, and removed if not."""
+    """Provide the given directory, or else a temporary one."""
     if kept is not None:
         kept.mkdir(parents=True, exist_ok=True)
         yield kept.resolve()

@@ -1,6 +1,4 @@
-"""Watches the nodes' directories while the cluster runs: their present sizes, their largest sizes,
-and whether they stay under their bound.
-"""
+"""Tracks the current and peak size of each data directory, and checks it against its bound."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ from launcher.ledger import ENTRY_BYTES_MAX, ROW_BYTES_MAX
 from launcher.nodes import ClusterNodes
 from launcher.observer import Observer
 
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 
 
 @attrs.define
@@ -24,17 +22,17 @@ class WatchedDirectory:
 
     now: DirectoryUse = attrs.Factory(DirectoryUse)
     largest: int = 0
-    """The sizes at the look when there were most bytes."""
+    """The peak total size in bytes."""
     log_files_most: int = 0
 
     def take(self, use: DirectoryUse) -> None:
-        """Add the result of one look."""
+        """Record one sample."""
         self.now = use
         self.largest = max(self.largest, use.total)
         self.log_files_most = max(self.log_files_most, use.log_files)
 
 
-class DirectoryWatch:
+class DiskMonitor:
     """All directories of a run."""
 
     def __init__(
@@ -43,18 +41,18 @@ class DirectoryWatch:
         observer: Observer,
         limits: LogLimits,
         groups: int,
-        tell: Callable[[str], None],
+        log: Callable[[str], None],
     ) -> None:
         self._nodes, self._observer, self._limits, self._groups = nodes, observer, limits, groups
-        self._tell = tell
+        self._log = log
         self.directories = {node_id: WatchedDirectory() for node_id in nodes.nodes}
         self.problems: list[str] = []
         self._beyond: set[tuple[int, str]] = set()
 
     @property
     def bound(self) -> DirectorySize:
-        """Return the present bound of each directory. The state, and with it its snapshots, only
-        grows in these runs.
+        """The current size bound of a directory. It never shrinks, because these runs only add
+        keys.
         """
         state_bytes = self._observer.keys * ROW_BYTES_MAX
         return self._limits.bound(
@@ -62,12 +60,12 @@ class DirectoryWatch:
         )
 
     async def run(self) -> None:
-        """Look every second, until cancelled."""
+        """Take a sample every second until cancelled."""
         while True:
-            await self.look()
-            await trio.sleep(LOOK_SECONDS)
+            await self.sample()
+            await trio.sleep(POLL_SECONDS)
 
-    async def look(self) -> None:
+    async def sample(self) -> None:
         """Measure all directories now."""
         for node_id, directory in self.directories.items():
             use = await trio.to_thread.run_sync(
@@ -78,9 +76,9 @@ class DirectoryWatch:
                 self._report(node_id, text)
 
     def _report(self, node_id: int, text: str) -> None:
-        """Report once for each node and part: the size stays beyond the bound for a while."""
+        """Report an exceeded bound once per node and part, since it shows in several samples."""
         part = text.partition(":")[0]
         if (node_id, part) not in self._beyond:
             self._beyond.add((node_id, part))
             self.problems.append(f"the directory of node {node_id} has grown too large: {text}")
-            self._tell(self.problems[-1])
+            self._log(self.problems[-1])

@@ -1,4 +1,4 @@
-"""Measures the directory of a node, from outside and while the node writes to it."""
+"""Measures the data directory of a running node."""
 
 from __future__ import annotations
 
@@ -25,9 +25,7 @@ class DirectoryUse:
 
 
 def measure_directory(path: Path) -> DirectoryUse:
-    """Add up the sizes of the files. Files appear and disappear meanwhile. A file that is gone when
-    it is looked at does not count.
-    """
+    """Add up the file sizes, skipping files that are deleted during the scan."""
     sizes = {"wal": 0, "logs": 0, "snapshots": 0}
     log_files = 0
     for folder, _, names in os.walk(path):

@@ -1,11 +1,8 @@
-"""The faults that the launcher causes: kill -9, a stopped process, a power cut for all nodes, a
-long absence.
+"""Fault injection: SIGKILL, SIGSTOP, a simulated power cut, and a long outage of one node.
 
-Rules:
-
-- A fault never takes the majority away, except the power cut, which takes all nodes.
-- Every node that was taken down comes back.
-- When the faults are over, `heal` leaves every node running.
+- Only the power cut, which kills all nodes, takes away a group's majority.
+- Every node that is killed or paused is brought back.
+- After `heal`, `run` returns with all nodes running.
 """
 
 from __future__ import annotations
@@ -15,31 +12,31 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from launcher.node_process import NodeEndedError, NodeProcess, NodeState
+from launcher.node_process import NodeExitedError, NodeProcess, NodeState
 from launcher.nodes import ClusterNodes
 from launcher.observer import Observer
 
 RESTART_SECONDS = 2.0
 """How long a killed node stays down."""
 STOP_SECONDS = 3.0
-"""How long a stopped node stands still: long enough to lose the groups that it leads."""
+"""How long a node stays paused: long enough to lose leadership of its groups."""
 POWER_CUT_SECONDS = 1.0
-_LOOK_SECONDS = 0.25
+_POLL_SECONDS = 0.25
 
 
 class Faults:
-    """Plans and carries out the faults of one run."""
+    """Schedules and injects the faults of one run."""
 
     def __init__(
-        self, nodes: ClusterNodes, observer: Observer, seed: int, tell: Callable[[str], None]
+        self, nodes: ClusterNodes, observer: Observer, seed: int, log: Callable[[str], None]
     ) -> None:
-        self._nodes, self._observer, self._tell = nodes, observer, tell
+        self._nodes, self._observer, self._log = nodes, observer, log
         self._rng = random.Random(seed)
         self.kills = 0
         self.stops = 0
         self.upgrades = 0
         self.lagged: int | None = None
-        """The node that was away for as long as wanted."""
+        """The node that fell behind by ``--lag`` entries, once it has."""
         self._over = trio.Event()
         self._cutting = False
 
@@ -52,10 +49,10 @@ class Faults:
         lag: int | None,
         upgrade_every: float | None = None,
     ) -> None:
-        """Cause faults until `heal`; return when every fault has been undone.
+        """Inject faults until `heal` is called; return when all nodes are running again.
 
         Raises:
-            StartError: a node did not come back.
+            StartError: a node failed to restart.
         """
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._supervise)
@@ -71,11 +68,11 @@ class Faults:
                 nursery.start_soon(self._cut_power, kill_all_at)
 
     def heal(self) -> None:
-        """End the faults, and start the nodes that are down now."""
+        """Stop injecting faults, and bring back the nodes that are down."""
         self._over.set()
 
     async def _pause(self, seconds: float) -> bool:
-        """Wait for some time, or until the faults are over; return whether they still go on."""
+        """Sleep, but wake up early on `heal`. Return whether faults are still enabled."""
         with trio.move_on_after(max(0.0, seconds)):
             await self._over.wait()
         return not self._over.is_set()
@@ -90,38 +87,38 @@ class Faults:
             due = max(due + interval, trio.current_time())
 
     async def _kill_one(self, node: NodeProcess) -> None:
-        self._tell(f"node {node.node_id} killed (kill -9)")
+        self._log(f"node {node.node_id} killed (kill -9)")
         self.kills += 1
         await node.kill()
         await self._pause(RESTART_SECONDS)
         await self._bring_back(node)
 
     async def _stop_one(self, node: NodeProcess) -> None:
-        self._tell(f"node {node.node_id} stopped (SIGSTOP)")
+        self._log(f"node {node.node_id} stopped (SIGSTOP)")
         self.stops += 1
         node.stop()
         await self._pause(STOP_SECONDS)
-        if node.state is NodeState.STOPPED:  # A power cut may have come in between.
+        if node.state is NodeState.STOPPED:  # A power cut may have killed it.
             node.resume()
-            self._tell(f"node {node.node_id} goes on (SIGCONT)")
+            self._log(f"node {node.node_id} resumed (SIGCONT)")
 
     async def _upgrade_all(self, interval: float) -> None:
-        """Have one node after the other run this version of the project, under load."""
+        """Do a rolling upgrade to this version."""
         for node in self._nodes.nodes.values():
             await self._pause(interval)
-            self._tell(f"node {node.node_id} ends, and is started with this version")
+            self._log(f"node {node.node_id} is restarting with the current version")
             await node.upgrade()
             await self._bring_back(node)
             self.upgrades += 1
 
     async def _lag_one(self, entries: int) -> None:
-        """Keep one node away until every group has appended so many entries."""
+        """Keep one node down until every group has committed `entries` more entries."""
         node = self._rng.choice(self._nodes.up())
-        self._tell(f"node {node.node_id} killed (kill -9), away for {entries} entries")
+        self._log(f"node {node.node_id} killed (kill -9), down for {entries} entries")
         self.kills += 1
         await node.kill()
         before = self._observer.commits()
-        while await self._pause(_LOOK_SECONDS):
+        while await self._pause(_POLL_SECONDS):
             if all(
                 commit - before.get(group_id, 0) >= entries
                 for group_id, commit in self._observer.commits().items()
@@ -133,7 +130,7 @@ class Faults:
     async def _cut_power(self, at: float) -> None:
         if not await self._pause(at):
             return
-        self._tell("power cut: all nodes killed at once (kill -9)")
+        self._log("power cut: all nodes killed at once (kill -9)")
         self._cutting = True
         victims = [node for node in self._nodes.nodes.values() if node.state is not NodeState.DOWN]
         async with trio.open_nursery() as nursery:
@@ -149,17 +146,15 @@ class Faults:
     async def _bring_back(self, node: NodeProcess) -> None:
         if node.state is NodeState.DOWN:
             await self._nodes.restart(node)
-            self._tell(f"node {node.node_id} is back (life {node.lives})")
+            self._log(f"node {node.node_id} is back (start {node.starts})")
 
     async def _supervise(self) -> None:
-        """Notice nodes that end by themselves, and start them again. The run goes on, and counts as
-        a failure.
-        """
-        while await self._pause(_LOOK_SECONDS):
+        """Restart nodes that exit unexpectedly. The run continues, but counts as failed."""
+        while await self._pause(_POLL_SECONDS):
             for node in self._nodes.up():
                 try:
                     node.check_alive()
-                except NodeEndedError as error:
+                except NodeExitedError as error:
                     self._nodes.crashes.append(str(error))
-                    self._tell(str(error))
+                    self._log(str(error))
                     await self._bring_back(node)

@@ -1,9 +1,8 @@
-"""An HTTP client for one server: a keep-alive connection, and errors that say whether a request may
-have been carried out.
+"""A keep-alive HTTP client whose errors tell whether a request may have been executed.
 
-The client understands only the part of HTTP/1.1 that `http_server` uses: a status, headers, and a
-body of stated length. That takes a quarter of the time of a full parser. The time matters, because
-the clients of the launcher share the machine with the nodes that they measure.
+It supports only the subset of HTTP/1.1 that `kv_node.http_server` uses: a status, headers, and a
+body with Content-Length. That takes a quarter of the CPU time of a full parser, which matters
+because the clients share a host with the nodes.
 """
 
 from __future__ import annotations
@@ -21,32 +20,31 @@ _BODY_BYTES_MAX = 64 * 1024 * 1024
 
 
 class NotSentError(Exception):
-    """There was no connection: the server has seen nothing of the request."""
+    """The connection failed, so the server did not receive the request."""
 
 
-class NoAnswerError(Exception):
-    """The request went out and no answer came back: it may have been carried out."""
+class NoResponseError(Exception):
+    """The request was sent but got no response, so it may have been executed."""
 
 
 @attrs.frozen
-class Answer:
-    """The server's answer."""
+class HttpResponse:
+    """An HTTP response."""
 
     status: int
     headers: dict[bytes, bytes]
     body: bytes
 
     def json(self) -> Any:
-        """The body, read as JSON."""
+        """Parse the body as JSON."""
         return json.loads(self.body)
 
 
 class HttpConnection:
-    """One connection, for one request at a time. It dials when needed, and dials anew after any
-    error.
+    """A connection for one request at a time. It connects on demand, and again after an error.
 
-    *Cancellation:* a request that is cancelled may have been carried out. Its connection is closed,
-    because the client could not tell which answer belongs to which request.
+    *Cancellation:* a cancelled request may have been executed. The connection is closed, so that a
+    late response cannot be mistaken for the next one.
     """
 
     def __init__(self, host: str, port: int) -> None:
@@ -70,13 +68,13 @@ class HttpConnection:
             self._stream.socket.close()
             self._stream = None
 
-    async def request(self, method: str, path: str, body: bytes = b"") -> Answer:
-        """Send one request and return the answer.
+    async def request(self, method: str, path: str, body: bytes = b"") -> HttpResponse:
+        """Send one request and return the response.
 
         Raises:
-            NotSentError: there is no server; nothing was sent.
-            NoAnswerError: the connection broke before the answer was complete, or the
-                answer cannot be understood.
+            NotSentError: the connection failed; nothing was sent.
+            NoResponseError: the connection broke before the response was complete, or the response
+                is malformed.
         """
         stream = await self._connect()
         is_reusable = False
@@ -86,11 +84,11 @@ class HttpConnection:
                 f" {len(body)}\r\n\r\n"
             )
             await stream.send_all(head.encode("ascii") + body)
-            answer = await _receive(stream)
-            is_reusable = answer.headers.get(b"connection") != b"close"
-            return answer
+            response = await _receive(stream)
+            is_reusable = response.headers.get(b"connection") != b"close"
+            return response
         except (OSError, trio.BrokenResourceError, ValueError) as error:
-            raise NoAnswerError(f"{method} {path}: {error}") from error
+            raise NoResponseError(f"{method} {path}: {error}") from error
         finally:
             if not is_reusable:
                 self.close()
@@ -104,22 +102,22 @@ class HttpConnection:
         return self._stream
 
 
-async def _receive(stream: trio.SocketStream) -> Answer:
+async def _receive(stream: trio.SocketStream) -> HttpResponse:
     received = bytearray()
     while (end := received.find(b"\r\n\r\n")) < 0:
         if len(received) > _HEAD_BYTES_MAX:
-            raise ValueError("the head of the answer has no end")
+            raise ValueError("the response headers are too long")
         received += await _receive_some(stream)
     status, headers = _parse_head(bytes(received[:end]))
     length = int(headers.get(b"content-length", b"0"))
     if not 0 <= length <= _BODY_BYTES_MAX:
-        raise ValueError(f"the answer announces a body of {length} bytes")
+        raise ValueError(f"the response announces a body of {length} bytes")
     whole = end + 4 + length
     while len(received) < whole:
         received += await _receive_some(stream)
     if len(received) > whole:
         raise ValueError("the server sent more than it announced")
-    return Answer(status, headers, bytes(received[end + 4 :]))
+    return HttpResponse(status, headers, bytes(received[end + 4 :]))
 
 
 async def _receive_some(stream: trio.SocketStream) -> bytes:
@@ -132,7 +130,7 @@ async def _receive_some(stream: trio.SocketStream) -> bytes:
 def _parse_head(head: bytes) -> tuple[int, dict[bytes, bytes]]:
     first, *lines = head.split(b"\r\n")
     if not first.startswith(b"HTTP/1.1 "):
-        raise ValueError(f"not an answer of HTTP/1.1: {first[:40]!r}")
+        raise ValueError(f"not an HTTP/1.1 response: {first[:40]!r}")
     headers = {}
     for line in lines:
         name, _, value = line.partition(b":")

@@ -1,6 +1,4 @@
-"""Latencies in little memory: histograms with buckets of 5 %, over all time or over the last
-seconds.
-"""
+"""Compact latency histograms with 5 % buckets, cumulative or over a sliding window."""
 
 from __future__ import annotations
 
@@ -9,11 +7,11 @@ from collections import Counter, deque
 
 _GROWTH = 1.05
 _SMALLEST = 1e-5
-"""In seconds. A quicker latency counts as this."""
+"""In seconds. Lower latencies are rounded up to this."""
 
 
 class Histogram:
-    """How often each latency was seen, to within 5 %."""
+    """Counts latencies with a resolution of 5 %."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -32,9 +30,7 @@ class Histogram:
         self._buckets.update(other._buckets)
 
     def quantile(self, share: float) -> float | None:
-        """Return the latency, in seconds, within which `share` of all latencies stay; None when
-        nothing was counted.
-        """
+        """Return a quantile (0 to 1) in seconds, or None if the histogram is empty."""
         left = share * self.count
         for bucket in sorted(self._buckets):
             left -= self._buckets[bucket]
@@ -59,7 +55,7 @@ class RollingHistogram:
         self._slices[-1][1].record(seconds)
 
     def merged(self, now: float) -> Histogram:
-        """Return everything that was counted in the last seconds."""
+        """Return a histogram of the current window."""
         self._drop_old(now)
         total = Histogram()
         for _, histogram in self._slices:

@@ -1,7 +1,7 @@
-"""The writes of the clients, and the answers that they got: the other side of the audit.
+"""The record of all writes and their outcomes, which the audit checks the replicas against.
 
-Every write has a key of its own that is never written again, so the audit can compare the contents
-of the replicas write by write. The ledger keeps all writes, about 300 bytes each.
+Every write uses a unique key, so it can be checked individually. The ledger takes about 300 bytes
+per write.
 """
 
 from __future__ import annotations
@@ -13,22 +13,20 @@ import attrs
 
 VALUE_BYTES = 64
 ENTRY_BYTES_MAX = 176
-"""The size of a write in the log: headers of record and session, call, key and value."""
+"""The size of a write in the log: record and session headers, call, key and value."""
 ROW_BYTES_MAX = 128
-"""The size of a write in a snapshot: key, value, version and position."""
+"""The size of a write in a snapshot: key, value, version and index."""
 
 
 class Outcome(enum.Enum):
     """The outcome of a write, as its client knows it."""
 
     UNKNOWN = "unknown"
-    """The write was sent, and there was no answer, or an answer that the outcome is not known. The
-    write may be there or not. Writes that are still under way count here too.
-    """
+    """In flight, or sent without a conclusive response. The write may or may not be applied."""
     ACKNOWLEDGED = "acknowledged"
-    """The write must be there, once, on every replica, for ever."""
-    REFUSED = "refused"
-    """The answer said that nothing was done: the write must not be there."""
+    """The write must be applied exactly once on every replica."""
+    REJECTED = "refused"
+    """The write was rejected or never sent, so it must not be applied."""
 
 
 @attrs.define
@@ -39,11 +37,11 @@ class Write:
     key: str
     outcome: Outcome = Outcome.UNKNOWN
     index: int | None = None
-    """The index of its entry in the log, according to the answer."""
+    """The log index that the response reported."""
 
     @property
     def value(self) -> str:
-        """The value to write. It is a function of the key, so that it needs no memory here."""
+        """The value to write. It is derived from the key to save memory."""
         return f"value of {self.key}".ljust(VALUE_BYTES, ".")
 
 
@@ -54,7 +52,7 @@ class Ledger:
         self.run_id = run_id
         self._writes: dict[str, Write] = {}
         self.acknowledged = 0
-        self.refused = 0
+        self.rejected = 0
 
     def __iter__(self) -> Iterator[Write]:
         return iter(self._writes.values())
@@ -65,25 +63,25 @@ class Ledger:
 
     @property
     def unknown(self) -> int:
-        """Return the writes whose outcome no answer has told."""
-        return len(self._writes) - self.acknowledged - self.refused
+        """The number of writes with an unknown outcome."""
+        return len(self._writes) - self.acknowledged - self.rejected
 
     def is_ours(self, key: str) -> bool:
-        """Return whether a key can only come from this run."""
+        """Return whether a key belongs to this run."""
         return key.startswith(f"{self.run_id}-")
 
     def open(self, group_id: int, client: int) -> Write:
-        """Note a write *before* it is sent, with a key that no other write has or will have."""
+        """Record a write with a new unique key. Call this *before* sending it."""
         write = Write(group_id, f"{self.run_id}-c{client}-{len(self._writes) + 1}")
         self._writes[write.key] = write
         return write
 
     def acknowledge(self, write: Write, index: int) -> None:
-        """Note that the client was told that the write is there."""
+        """Record that the write was acknowledged."""
         write.outcome, write.index = Outcome.ACKNOWLEDGED, index
         self.acknowledged += 1
 
-    def refuse(self, write: Write) -> None:
-        """Note that the client was told that nothing was done, or that no node was there to ask."""
-        write.outcome = Outcome.REFUSED
-        self.refused += 1
+    def reject(self, write: Write) -> None:
+        """Record that the write was rejected, or could not be sent."""
+        write.outcome = Outcome.REJECTED
+        self.rejected += 1

@@ -1,10 +1,9 @@
-"""A steady load: clients that write, one request at a time each, and note the answers.
+"""The load generator: clients that each send one write at a time and record its outcome.
 
-The clients know only what any client can know: the addresses of the nodes, and what the answers say
-(`routes`). No client sends a write twice. A request is one call of a replicated object on the node
-that it is sent to, and that call waits over changes of the leader. So a running member must answer
-each request with 200: any other answer is a failed call. Requests that a killed process had are not
-counted.
+Clients know only the node addresses and what responses tell them (see `routes`). They never retry a
+write. Each request is one call of a replicated object, and such a call survives leader changes. A
+running member must therefore respond with 200, and any other status counts as a failed call.
+Requests in flight on a killed process do not count.
 """
 
 from __future__ import annotations
@@ -15,26 +14,26 @@ from collections.abc import Mapping
 import attrs
 import trio
 
-from launcher.http_client import Answer, HttpConnection, NoAnswerError, NotSentError
+from launcher.http_client import HttpConnection, HttpResponse, NoResponseError, NotSentError
 from launcher.latency import Histogram, RollingHistogram
 from launcher.ledger import Ledger, Write
 from launcher.routes import Route, Routes
 
 REQUEST_SECONDS = 12.0
-"""A request that gets no answer for this time has an unknown outcome. The time is longer than a
-node itself waits (`http_api.CALL_SECONDS`).
+"""The request timeout, after which the outcome is unknown. It is longer than the node's own
+(`http_api.CALL_SECONDS`).
 """
 _NO_MEMBER = (404, 410)
-"""The node has no replica of the group, and nothing was done; or the replica was removed while it
-had the request, whose outcome is then unknown.
+"""404: the node has no replica, and nothing was done. 410: the replica was removed during the
+request, and the outcome is unknown.
 """
 _PAUSE_SECONDS = 0.05
-"""The pause after a refusal, so that a group without a leader does not get too many requests."""
+"""The pause after a failed write, so that a leaderless group is not flooded."""
 
 
 @attrs.frozen(order=True)
 class Request:
-    """A write that was sent: where it was sent, and its result."""
+    """The timing, destination and status of one write."""
 
     seconds: float
     began: float
@@ -42,11 +41,11 @@ class Request:
     group_id: int
     node_id: int
     status: int
-    """0: no answer."""
+    """The HTTP status, or 0 if there was no response."""
 
 
 class Load:
-    """All clients of a run, and what is measured of them."""
+    """The clients of a run, and their statistics."""
 
     def __init__(
         self, ledger: Ledger, addresses: Mapping[int, tuple[str, int]], groups: int, seed: int
@@ -62,18 +61,16 @@ class Load:
         self.longest_gap = 0.0
         """The longest time, in seconds, that any one client went without an acknowledged write."""
         self.slowest = Request(0, 0, 0, 0, 0)
-        """The slowest request, which shows where to look when a gap is long."""
+        """The slowest request, to help explain a long gap."""
         self._began = trio.current_time()
         self.longest_call = 0.0
-        """The longest time, in seconds, that a member took to answer."""
+        """The longest response time of a member, in seconds."""
         self.failed_calls = 0
         self.unexpected: list[str] = []
-        """Answers that no request here should get. Those of failed calls are among them."""
+        """A message for each unexpected response."""
 
     async def run(self, clients: int) -> None:
-        """Run the clients until `stop`, and then until each has finished the request that it has
-        under way.
-        """
+        """Run the clients until `stop` is called and their requests in flight have finished."""
         async with trio.open_nursery() as watcher:
             watcher.start_soon(self._routes.watch)
             async with trio.open_nursery() as nursery:
@@ -111,58 +108,58 @@ class Load:
     async def _write(
         self, client: int, group_id: int, route: Route, connection: HttpConnection
     ) -> bool:
-        """Send one write and note its outcome; return whether it was acknowledged."""
+        """Send one write and record its outcome; return whether it was acknowledged."""
         write = self._ledger.open(group_id, client)
         started = trio.current_time()
-        answer: Answer | None = None
+        response: HttpResponse | None = None
         with trio.move_on_after(REQUEST_SECONDS) as scope:
             route.waiting[scope] = started
             try:
-                answer = await connection.request(
+                response = await connection.request(
                     "PUT", f"/groups/{group_id}/keys/{write.key}", write.value.encode()
                 )
             except NotSentError:
-                self._ledger.refuse(write)
-            except NoAnswerError:
-                pass  # The outcome is unknown, as the write already says.
+                self._ledger.reject(write)
+            except NoResponseError:
+                pass  # The write is already recorded as unknown.
             finally:
                 del route.waiting[scope]
-        took, status = trio.current_time() - started, 0 if answer is None else answer.status
+        took, status = trio.current_time() - started, 0 if response is None else response.status
         self.slowest = max(
             self.slowest,
             Request(
                 round(took, 3), round(started - self._began, 3), group_id, route.node_id, status
             ),
         )
-        if answer is None:
+        if response is None:
             self._routes.failed(route)
             return False
-        if answer.status in _NO_MEMBER:
+        if response.status in _NO_MEMBER:
             self._routes.absent(route, group_id)
         else:
             self.longest_call = max(self.longest_call, took)
-            self._routes.answered(route, group_id, answer.headers.get(b"raft-leader", b""))
-        if answer.status == 200:
-            self._acknowledged(write, answer, route, started)
+            self._routes.responded(route, group_id, response.headers.get(b"raft-leader", b""))
+        if response.status == 200:
+            self._acknowledged(write, response, route, started)
             return True
-        self._not_done(write, answer, route)
+        self._not_done(write, response, route)
         return False
 
-    def _acknowledged(self, write: Write, answer: Answer, route: Route, started: float) -> None:
+    def _acknowledged(
+        self, write: Write, response: HttpResponse, route: Route, started: float
+    ) -> None:
         now = trio.current_time()
-        self._ledger.acknowledge(write, answer.json()["index"])
+        self._ledger.acknowledge(write, response.json()["index"])
         self.latencies.record(now - started)
         self.recent[route.node_id].record(now, now - started)
 
-    def _not_done(self, write: Write, answer: Answer, route: Route) -> None:
-        """If the node has no replica of the group, do not ask it again. Any other answer means that
-        a call has failed.
-        """
-        if answer.status in (404, 503):
-            self._ledger.refuse(write)
-        if answer.status not in _NO_MEMBER:
+    def _not_done(self, write: Write, response: HttpResponse, route: Route) -> None:
+        """Record an unsuccessful response. It is a failed call unless the node is not a member."""
+        if response.status in (404, 503):
+            self._ledger.reject(write)
+        if response.status not in _NO_MEMBER:
             self.failed_calls += 1
             self.unexpected.append(
-                f"node {route.node_id} answered {answer.status} to {write.key}:"
-                f" {answer.body[:200]!r}"
+                f"node {route.node_id} returned {response.status} for {write.key}:"
+                f" {response.body[:200]!r}"
             )

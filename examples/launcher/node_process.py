@@ -1,8 +1,7 @@
-"""One node as an operating-system process, over all its lives.
+"""The operating-system process of one node, across restarts.
 
-Every process is ended by the id under which it was started, never by name. It gets a process group
-of its own, so that Ctrl-C in the terminal reaches the launcher alone. Its stdin is a pipe, so that
-it notices when the launcher has ended.
+The process has its own process group, so that Ctrl-C in the terminal reaches only the launcher. Its
+stdin is a pipe, so that it notices when the launcher exits.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from pathlib import Path
 import attrs
 import trio
 
-from launcher.http_client import HttpConnection, NoAnswerError, NotSentError
+from launcher.http_client import HttpConnection, NoResponseError, NotSentError
 
 HOST = "127.0.0.1"
 _PROJECT = Path(__file__).resolve().parents[2]
@@ -32,61 +31,58 @@ class NodeState(enum.Enum):
     STARTING = "starting"
     UP = "up"
     STOPPED = "stopped"
-    """The process was stopped (SIGSTOP)."""
+    """Paused by SIGSTOP."""
     DOWN = "down"
 
 
-class NodeEndedError(Exception):
-    """A node ended by itself. The text has the end of its log."""
+class NodeExitedError(Exception):
+    """A node exited unexpectedly. The message includes the end of its log."""
 
     def __init__(self, node_id: int, status: int, tail: str) -> None:
         self.status = status
         super().__init__(
-            f"node {node_id} ended by itself with status {status}; the end of its log:\n{tail}"
+            f"node {node_id} exited unexpectedly with status {status}; the end of its log:\n{tail}"
         )
 
 
 @attrs.define
 class NodeProcess:
-    """A node that can be started, killed, stopped and started again, always on the
-    same ports and directory.
-    """
+    """A node that can be killed, paused and restarted, with fixed ports and directory."""
 
     node_id: int
     raft_port: int
     http_port: int
     data_dir: Path
-    """Holds the node's own directory and its log file."""
+    """Contains the node's data directory and its output file."""
     arguments: tuple[str, ...]
-    """Further options for the node's command line."""
+    """Extra command-line options for the node."""
     project: Path = _PROJECT
-    """The checkout of the project whose version the node runs."""
+    """The checkout that the node runs from."""
     state: NodeState = NodeState.DOWN
-    lives: int = 0
+    starts: int = 0
     _process: subprocess.Popen[bytes] | None = None
 
     @property
     def directory(self) -> Path:
-        """The directory of the node's data."""
+        """The node's data directory."""
         return self.data_dir / f"node-{self.node_id}"
 
     @property
     def log_path(self) -> Path:
-        """The file with the output of the process, over all its lives."""
+        """The file that collects the node's output, across restarts."""
         return self.data_dir / f"node-{self.node_id}.log"
 
     def start(self) -> None:
-        """Start a new life.
+        """Start the process.
+
+        NB: this must not run in a worker thread. Linux treats the creating thread as the parent,
+        and would kill the node when that thread exits.
 
         Raises:
-            RuntimeError: the last life is not over. There must never be two processes on one
-            directory.
-
-        NB: this does not use a worker thread: Linux takes the thread that makes a process for its
-        parent, and worker threads end.
+            RuntimeError: the previous process is still running on this directory.
         """
         if self._process is not None:
-            raise RuntimeError(f"node {self.node_id} runs already")
+            raise RuntimeError(f"node {self.node_id} is already running")
         command = [
             sys.executable,
             str(self.project / "examples" / "raft_multi_node.py"),
@@ -115,67 +111,67 @@ class NodeProcess:
                 env={**os.environ, "PYTHONPATH": str(self.project)},
             )
         self.state = NodeState.STARTING
-        self.lives += 1
+        self.starts += 1
 
     async def wait_ready(self) -> None:
-        """Wait until the node answers.
+        """Wait until the node responds over HTTP.
 
         Raises:
-            NodeEndedError: the node ended instead.
+            NodeExitedError: the process exited instead.
         """
         async with HttpConnection(HOST, self.http_port) as connection:
             while True:
                 self.check_alive()
                 try:
-                    answer = await connection.request("GET", "/status")
-                except (NotSentError, NoAnswerError):
+                    response = await connection.request("GET", "/status")
+                except (NotSentError, NoResponseError):
                     await trio.sleep(_POLL_SECONDS)
                     continue
                 if (
-                    answer.status == 200 and self.state is not NodeState.DOWN
-                ):  # It may have been killed again since it answered.
+                    response.status == 200 and self.state is not NodeState.DOWN
+                ):  # It may have been killed since it responded.
                     self.state = NodeState.UP
                     return
 
     def check_alive(self) -> None:
-        """Check whether the process still exists.
+        """Check that the process is still running.
 
         Raises:
-            NodeEndedError: the process has ended, and the launcher did not end it.
+            NodeExitedError: the process exited unexpectedly.
         """
         if self._process is not None and (status := self._process.poll()) is not None:
             self._forget()
-            raise NodeEndedError(self.node_id, status, self._log_tail())
+            raise NodeExitedError(self.node_id, status, self._log_tail())
 
     async def kill(self) -> None:
-        """End the process with kill -9."""
-        self.state = NodeState.DOWN  # First, so that its end does not count as a crash.
+        """Kill the process with SIGKILL."""
+        self.state = NodeState.DOWN  # First, so that the exit does not count as a crash.
         self._signal(signal.SIGKILL)
         await self._wait_ended()
 
     def stop(self) -> None:
-        """Stop the process with SIGSTOP, at any point of its work."""
+        """Pause the process with SIGSTOP."""
         self._signal(signal.SIGSTOP)
         self.state = NodeState.STOPPED
 
     def resume(self) -> None:
-        """Let a stopped process go on."""
+        """Resume a paused process."""
         self._signal(signal.SIGCONT)
         self.state = NodeState.UP
 
     def end_nowait(self) -> None:
-        """Ask the process to end in order."""
+        """Ask the process to shut down gracefully."""
         self._signal(signal.SIGCONT)
         self._signal(signal.SIGTERM)
 
     async def upgrade(self) -> None:
-        """End the process in order. Its next life runs this version of the project."""
-        self.state = NodeState.DOWN  # First, so that its end does not count as a crash.
+        """Shut the process down, and use the current checkout for the next start."""
+        self.state = NodeState.DOWN  # First, so that the exit does not count as a crash.
         await self.end()
         self.project = _PROJECT
 
     async def end(self) -> None:
-        """End the process: in order if it manages to in some seconds, otherwise by a kill.
+        """Shut the process down gracefully, and kill it if that takes too long.
 
         Cancellation: the process is killed.
         """

@@ -1,4 +1,4 @@
-"""All nodes of the launched cluster: started together, faulted one at a time, ended together."""
+"""Starts, restarts and shuts down the node processes of the cluster."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from pathlib import Path
 import trio
 from kv_node.log_limits import LogLimits
 
-from launcher.node_process import HOST, NodeEndedError, NodeProcess, NodeState
+from launcher.node_process import HOST, NodeExitedError, NodeProcess, NodeState
 from launcher.ports import free_ports, is_free
 
 EXIT_ADDRESS_IN_USE = 3
-"""The exit status of raft_multi_node.py when another program listens on its port."""
+"""The exit status of raft_multi_node.py when its port is in use."""
 START_SECONDS = 60.0
-"""How long a node may take until it answers; it replays its log first."""
+"""The time limit for a node to replay its log and respond."""
 _START_TRIES = 5
 _PORT_PAUSE_SECONDS = 0.5
 
 
 class StartError(Exception):
-    """The cluster could not be started. The text says why."""
+    """The cluster or one of its nodes could not be started."""
 
 
 class ClusterNodes:
-    """The processes, by node id. The task that opens them must `end` them."""
+    """The node processes, by node id. The owner must call `end`."""
 
     def __init__(
         self,
@@ -33,23 +33,22 @@ class ClusterNodes:
         groups: int,
         data_dir: Path,
         limits: LogLimits,
-        tell: Callable[[str], None],
+        log: Callable[[str], None],
         *,
         replicas: int | None = None,
         project: Path | None = None,
     ) -> None:
-        """
-        Args:
-            project: a checkout of the version that the nodes begin with. None: this one.
+        """Args:
+        project: the checkout that the nodes start from, or None for this one.
         """
         self._project = project
         self._count, self._groups, self._data_dir, self._limits = count, groups, data_dir, limits
-        self._tell = tell
+        self._log = log
         self._replicas = count if replicas is None else replicas
-        """The nodes on which each group begins."""
+        """The number of initial voters per group."""
         self.nodes: dict[int, NodeProcess] = {}
         self.crashes: list[str] = []
-        """Nodes that ended although they were not told to."""
+        """A message for each unexpected exit of a node."""
 
     @property
     def addresses(self) -> dict[int, tuple[str, int]]:
@@ -57,40 +56,39 @@ class ClusterNodes:
         return {node_id: (HOST, node.http_port) for node_id, node in self.nodes.items()}
 
     def up(self) -> list[NodeProcess]:
-        """The nodes that run, as far as the launcher knows."""
+        """Return the nodes that are believed to be running."""
         return [node for node in self.nodes.values() if node.state is NodeState.UP]
 
     def may_lose_one(self) -> bool:
-        """Whether each group has a majority left if one more node goes down,
-        wherever its replicas are.
+        """Return whether every group keeps a majority if one more node goes down, regardless of
+        where its replicas are.
         """
         return self._count - len(self.up()) < (self._replicas - 1) // 2
 
     async def start(self) -> None:
-        """Start all nodes and wait until they answer.
+        """Start all nodes and wait until they respond.
 
-        Free ports are found by trying. If another program takes one of them first, the start is
-        repeated with other ports.
+        If another program takes one of the chosen ports first, retry with other ports.
 
         Raises:
-            StartError: a node ended, or did not answer in time.
+            StartError: a node exited, or did not respond in time.
         """
         for attempt in range(1, _START_TRIES + 1):
             self._make_nodes(fresh=attempt > 1)
             try:
                 await self._start_all()
                 return
-            except NodeEndedError as error:
+            except NodeExitedError as error:
                 await self.end()
                 if error.status != EXIT_ADDRESS_IN_USE or attempt == _START_TRIES:
                     raise StartError(str(error)) from error
-                self._tell("a port was taken by somebody else: trying others")
+                self._log("a port is already in use; retrying with other ports")
 
     async def restart(self, node: NodeProcess) -> None:
-        """Start a node again on its own ports, and wait until it answers.
+        """Restart a node on its ports, and wait until it responds.
 
         Raises:
-            StartError: it ended, or did not answer in time.
+            StartError: the node exited, or did not respond in time.
         """
         for attempt in range(1, _START_TRIES + 1):
             node.start()
@@ -98,18 +96,18 @@ class ClusterNodes:
                 with trio.fail_after(START_SECONDS):
                     await node.wait_ready()
                 return
-            except NodeEndedError as error:
+            except NodeExitedError as error:
                 if error.status != EXIT_ADDRESS_IN_USE or attempt == _START_TRIES:
                     raise StartError(str(error)) from error
                 await trio.sleep(_PORT_PAUSE_SECONDS)
             except trio.TooSlowError:
                 raise StartError(
-                    f"node {node.node_id} did not answer within {START_SECONDS:g} s; see"
+                    f"node {node.node_id} did not respond within {START_SECONDS:g} s; see"
                     f" {node.log_path}"
                 ) from None
 
     async def end(self) -> None:
-        """End all processes, in order if they can, all at the same time."""
+        """Shut down all nodes concurrently, gracefully if possible."""
         async with trio.open_nursery() as nursery:
             for node in self.nodes.values():
                 nursery.start_soon(node.end)
@@ -123,7 +121,7 @@ class ClusterNodes:
                     await node.wait_ready()
         except trio.TooSlowError:
             raise StartError(
-                f"the nodes did not answer within {START_SECONDS:g} s; see the logs in"
+                f"the nodes did not respond within {START_SECONDS:g} s; see the logs in"
                 f" {self._data_dir}"
             ) from None
 
@@ -161,8 +159,8 @@ class ClusterNodes:
         self.nodes = nodes
 
     def _choose_ports(self, *, fresh: bool) -> list[int]:
-        """Return the ports of the last run on this directory if they are free, because the nodes
-        remember each other's addresses.
+        """Choose ports. Prefer those of the previous run on this directory, because nodes remember
+        each other's addresses.
         """
         path = self._data_dir / "ports.json"
         if path.exists():
@@ -174,9 +172,9 @@ class ClusterNodes:
                 )
             if replicas != self._replicas:
                 raise StartError(
-                    f"{self._data_dir} holds groups that began on {replicas} nodes each, not on"
-                    f" {self._replicas}: it was made with{'' if replicas < self._count else 'out'}"
-                    " --churn"
+                    f"{self._data_dir} holds groups with {replicas} initial voters, not"
+                    f" {self._replicas}: it was created"
+                    f" {'with' if replicas < self._count else 'without'} --churn"
                 )
             if not fresh and all(is_free(port, HOST) for port in ports):
                 return ports
@@ -194,6 +192,6 @@ def _read_ports(path: Path) -> tuple[int, list[int]]:
                 return replicas, ports
     except ValueError as error:
         raise StartError(
-            f"{path} is damaged ({error}): remove the directory, or use another --data-dir"
+            f"{path} is corrupt ({error}): remove the directory, or use another --data-dir"
         ) from error
     raise StartError(f"{path} has no ports: remove the directory, or use another --data-dir")

@@ -1,9 +1,8 @@
-"""The requests that the launcher's operator sends to the nodes over HTTP, and the meaning of the
-answers.
+"""The HTTP client of the ``--churn`` operator.
 
-The state of a group is what its leader says. The operator asks for it anew before each act, and
-remembers nothing. An answer is one of three: done, refused (`RefusedError`: nothing has happened,
-and the library says why), or unknown (`NoOutcomeError`).
+The operator keeps no state: it fetches a group's state from the leader before each action. A
+request either succeeds, is rejected without effect (`RejectedError`), or has an unknown outcome
+(`NoOutcomeError`).
 """
 
 from __future__ import annotations
@@ -14,19 +13,19 @@ from typing import Any
 import attrs
 import trio
 
-from launcher.http_client import Answer, HttpConnection, NoAnswerError, NotSentError
+from launcher.http_client import HttpConnection, HttpResponse, NoResponseError, NotSentError
 from launcher.node_process import HOST
 from launcher.nodes import ClusterNodes
 
-LOOK_SECONDS = 1.0
-ANSWER_SECONDS = 35.0
-"""NB: longer than a node itself waits (`http_admin.ADMIN_SECONDS`). So the node does not carry out
-a request after the operator has given it up.
+POLL_SECONDS = 1.0
+RESPONSE_SECONDS = 35.0
+"""Longer than the node's own timeout (`http_admin.ADMIN_SECONDS`), so that a node never executes a
+request after the operator has given up on it.
 """
 
 
-class RefusedError(Exception):
-    """Nothing has happened. `kind` is the short name of the reason."""
+class RejectedError(Exception):
+    """The request was rejected and had no effect. `kind` is the reason code."""
 
     def __init__(self, kind: str, text: str) -> None:
         self.kind = kind
@@ -34,12 +33,12 @@ class RefusedError(Exception):
 
 
 class NoOutcomeError(Exception):
-    """The outcome is unknown: the node did not answer, or does not know."""
+    """The outcome is unknown: the node did not respond, or could not determine it."""
 
 
 @attrs.frozen(kw_only=True)
-class GroupLook:
-    """A group at one moment, as its leader describes it, and the replicas that exist of it."""
+class GroupView:
+    """A group's membership according to its leader, and the nodes that have replicas."""
 
     leader: int
     voters: frozenset[int]
@@ -47,48 +46,46 @@ class GroupLook:
     configuration: int
     incarnation: int
     up: frozenset[int]
-    """The nodes that answered, with a replica or without."""
-    having: frozenset[int]
-    """Nodes that answered and have a replica, of a member or of a former member."""
-    filled: frozenset[int]
-    """Those of them that have applied an entry. A replica that has just joined, or started, has
-    not.
-    """
+    """The nodes that responded."""
+    with_replica: frozenset[int]
+    """The nodes that responded and have a replica, including former members."""
+    with_entries: frozenset[int]
+    """The nodes in `with_replica` whose replica has applied at least one entry."""
 
     @property
     def members(self) -> frozenset[int]:
         return self.voters | self.learners
 
     @property
-    def askable(self) -> frozenset[int]:
-        """Return the members that answered: any of them takes a request for the leader."""
-        return self.members & self.having
+    def reachable_members(self) -> frozenset[int]:
+        """The members that responded. Any of them can forward a request to the leader."""
+        return self.members & self.with_replica
 
     @property
     def outside(self) -> frozenset[int]:
-        """Return the nodes that could become members."""
+        """The nodes that could be added."""
         return self.up - self.members
 
 
 class OperatorClient:
-    """One request at a time to one node, on a connection of its own: there are few."""
+    """Sends admin requests. They are rare, so each uses a new connection."""
 
     def __init__(self, nodes: ClusterNodes) -> None:
         self._nodes = nodes
 
-    async def ask(
+    async def request(
         self,
         node_id: int,
         method: str,
         path: str,
         value: Any = None,
         *,
-        seconds: float = ANSWER_SECONDS,
-    ) -> Answer:
-        """Have a node do something; return its answer, which says that it is done.
+        seconds: float = RESPONSE_SECONDS,
+    ) -> HttpResponse:
+        """Send a request to a node, and return its successful response.
 
         Raises:
-            RefusedError: the node refused.
+            RejectedError: the node rejected the request.
             NoOutcomeError: the outcome is unknown.
         """
         body = (
@@ -101,35 +98,35 @@ class OperatorClient:
         try:
             with trio.fail_after(seconds):
                 async with HttpConnection(HOST, self._nodes.nodes[node_id].http_port) as connection:
-                    answer = await connection.request(method, path, body)
-        except (NotSentError, NoAnswerError, trio.TooSlowError) as error:
+                    response = await connection.request(method, path, body)
+        except (NotSentError, NoResponseError, trio.TooSlowError) as error:
             raise NoOutcomeError(str(error)) from error
-        if answer.status < 300:
-            return answer
-        said = answer.json()
-        if answer.status == 504:
-            raise NoOutcomeError(said["text"])
-        raise RefusedError(said.get("kind", said["error"]), said["text"])
+        if response.status < 300:
+            return response
+        details = response.json()
+        if response.status == 504:
+            raise NoOutcomeError(details["text"])
+        raise RejectedError(details.get("kind", details["error"]), details["text"])
 
-    async def look(self, group_id: int) -> GroupLook | None:
-        """Ask all nodes for the group; None: none of them leads it now, or
-        its members are changing.
+    async def view(self, group_id: int) -> GroupView | None:
+        """Query all nodes about a group. Return None if it has no leader, or is in a joint
+        configuration.
         """
         rows: dict[int, dict[str, Any] | None] = {}
 
-        async def look_at(node_id: int) -> None:
+        async def query(node_id: int) -> None:
             try:
                 rows[node_id] = (
-                    await self.ask(node_id, "GET", f"/groups/{group_id}", seconds=LOOK_SECONDS)
+                    await self.request(node_id, "GET", f"/groups/{group_id}", seconds=POLL_SECONDS)
                 ).json()
-            except RefusedError:
+            except RejectedError:
                 rows[node_id] = None
             except NoOutcomeError:
                 pass
 
         async with trio.open_nursery() as nursery:
             for node in self._nodes.up():
-                nursery.start_soon(look_at, node.node_id)
+                nursery.start_soon(query, node.node_id)
         leading = [
             (row["term"], node_id)
             for node_id, row in rows.items()
@@ -141,16 +138,16 @@ class OperatorClient:
         row = rows[leader]
         if row is None or row["outgoing"]:
             return None
-        look = GroupLook(
+        view = GroupView(
             leader=leader,
             voters=frozenset(row["voters"]),
             learners=frozenset(row["learners"]),
             configuration=row["configuration"],
             incarnation=row["incarnation"],
             up=frozenset(rows),
-            having=frozenset(node_id for node_id, row in rows.items() if row is not None),
-            filled=frozenset(
+            with_replica=frozenset(node_id for node_id, row in rows.items() if row is not None),
+            with_entries=frozenset(
                 node_id for node_id, row in rows.items() if row is not None and row["applied"]
             ),
         )
-        return look if look.askable else None
+        return view if view.reachable_members else None

@@ -1,4 +1,4 @@
-"""Free TCP ports for processes that are going to be killed and restarted on them."""
+"""Finds free TCP ports for processes that will be killed and restarted."""
 
 from __future__ import annotations
 
@@ -14,17 +14,15 @@ _TRIES_PER_PORT = 100
 
 
 def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
-    """Find ports on which a server can listen now, and again after it was killed.
+    """Find ports on which a server can listen now, and again after a restart.
 
-    The ports lie below the range from which the system takes the ports of outgoing connections.
-    Suppose that a port were inside that range. While its node is down, another node's outgoing
-    connection could get that port as its own, and then even connect to itself.
+    The ports are below the ephemeral range. Otherwise, while a node is down, another node's
+    outgoing connection could be assigned its port, and even connect to itself.
 
-    NB: another program may take such a port before it is used. The caller that starts a server on
-    it must be ready for that.
+    NB: another program can take a port before it is used, and the caller must handle that.
 
     Raises:
-        OSError: there are none.
+        OSError: there are not enough free ports.
     """
     candidates = range(_LOWEST, max(_lowest_ephemeral(), _LOWEST + 1000))
     tries = min(count * _TRIES_PER_PORT, len(candidates))
@@ -46,7 +44,7 @@ def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
 
 
 def is_free(port: int, host: str = "127.0.0.1") -> bool:
-    """Whether a server could listen there now."""
+    """Return whether a server could listen on the port now."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -1,4 +1,4 @@
-"""Reads everything back from every replica, page by page, each replica from its own copy."""
+"""Reads the local contents of every replica for the audit."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import Any
 
 import trio
 
-from launcher.audit import Held, ReplicaCopy
-from launcher.http_client import Answer, HttpConnection, NoAnswerError, NotSentError
+from launcher.audit import ReplicaCopy, StoredRow
+from launcher.http_client import HttpConnection, HttpResponse, NoResponseError, NotSentError
 
 _PAGE_SECONDS = 10.0
 _TRIES = 5
@@ -25,7 +25,7 @@ async def read_all(
     """Read the replicas of all members of every group.
 
     Returns:
-        The copies, and a sentence for each replica that could not be read.
+        The copies, and a message for each replica that could not be read.
     """
     copies: list[ReplicaCopy] = []
     problems: list[str] = []
@@ -45,17 +45,17 @@ async def read_all(
 
 
 async def read_replica(connection: HttpConnection, node_id: int, group_id: int) -> ReplicaCopy:
-    """Read one replica as it is at one index. Start again if it applies something in the meantime.
+    """Read one replica at a single index, starting over if it applies a command in between.
 
     Raises:
-        ReadBackError: the replica does not answer, or does not come to rest.
+        ReadBackError: the replica does not respond, or keeps changing.
     """
     reason = "it keeps changing"
     for _ in range(_TRIES):
         try:
             copy = await _read_pages(connection, node_id, group_id)
-        except (NotSentError, NoAnswerError, trio.TooSlowError) as error:
-            reason = str(error) or "no answer"
+        except (NotSentError, NoResponseError, trio.TooSlowError) as error:
+            reason = str(error) or "no response"
             copy = None
         if copy is not None:
             return copy
@@ -67,29 +67,29 @@ async def _read_pages(
     connection: HttpConnection, node_id: int, group_id: int
 ) -> ReplicaCopy | None:
     """Return all pages; None if the replica applied something between two of them."""
-    rows: dict[str, Held] = {}
+    rows: dict[str, StoredRow] = {}
     first: dict[str, Any] | None = None
     offset = 0
     while first is None or offset < first["total"]:
         with trio.fail_after(_PAGE_SECONDS):
-            answer = await connection.request("GET", f"/groups/{group_id}/keys?offset={offset}")
-        page = _read_page(answer, node_id, group_id)
+            response = await connection.request("GET", f"/groups/{group_id}/keys?offset={offset}")
+        page = _read_page(response, node_id, group_id)
         first = page if first is None else first
         if page["index"] != first["index"]:
             return None
         for row in page["keys"]:
-            rows[row["key"]] = Held(row["version"], row["index"], row.get("value"))
+            rows[row["key"]] = StoredRow(row["version"], row["index"], row.get("value"))
         if not page["keys"] and offset < first["total"]:
             return None
         offset += len(page["keys"])
     return ReplicaCopy(node_id, group_id, first["index"], first["digest"], rows)
 
 
-def _read_page(answer: Answer, node_id: int, group_id: int) -> dict[str, Any]:
-    if answer.status != 200:
+def _read_page(response: HttpResponse, node_id: int, group_id: int) -> dict[str, Any]:
+    if response.status != 200:
         raise ReadBackError(
-            f"group {group_id} on node {node_id} could not be read back: status {answer.status},"
-            f" {answer.body[:200]!r}"
+            f"group {group_id} on node {node_id} could not be read back: status {response.status},"
+            f" {response.body[:200]!r}"
         )
-    page: dict[str, Any] = answer.json()
+    page: dict[str, Any] = response.json()
     return page

@@ -1,6 +1,4 @@
-"""The output of the launcher: a live table for people, plain lines otherwise, and one JSON object
-at the end.
-"""
+"""The launcher's output: a live table on a terminal, or plain lines, and the final result."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
-from launcher.disk_monitor import DirectoryWatch
+from launcher.disk_monitor import DiskMonitor
 from launcher.latency import Histogram
 from launcher.load import Load
 from launcher.nodes import ClusterNodes
@@ -31,11 +29,11 @@ class Snapshot:
     elapsed: float
     acknowledged: int
     rate: float
-    """The acknowledged writes per second, lately."""
+    """The recent rate of acknowledged writes per second."""
     nodes: ClusterNodes
     observer: Observer
     load: Load
-    watch: DirectoryWatch
+    watch: DiskMonitor
 
 
 class Reporter(Protocol):
@@ -54,7 +52,7 @@ def open_reporter(*, plain: bool) -> Reporter:
 
 
 class PlainReporter:
-    """Writes a line per event and one every few seconds, on stderr."""
+    """Writes a line per event and a periodic summary to stderr."""
 
     def __init__(self) -> None:
         self._start = time.monotonic()
@@ -65,7 +63,7 @@ class PlainReporter:
         print(f"{time.monotonic() - self._start:7.2f}s  {text}", file=sys.stderr, flush=True)
 
     def show(self, snapshot: Snapshot) -> None:
-        """Write a line, now and then."""
+        """Write a summary line if one is due."""
         if snapshot.elapsed < self._next_summary:
             return
         self._next_summary = snapshot.elapsed + _PLAIN_SUMMARY_SECONDS
@@ -85,7 +83,7 @@ class LiveReporter:
     def __init__(self) -> None:
         self._start = time.monotonic()
         self._console = Console(highlight=False)
-        # NB: each call of `show` draws the table. Live would otherwise start a thread of its own.
+        # Without auto_refresh=False, Live would start a thread. `show` redraws instead.
         self._live = Live(console=self._console, auto_refresh=False)
         self._live.start()
 
@@ -103,14 +101,14 @@ class LiveReporter:
 
 
 def draw(snapshot: Snapshot) -> Table:
-    """Return the table: a row per node, and one for all."""
+    """Build the live table, with a row per node and a total."""
     table = Table(
         title=(
             f"{snapshot.elapsed:.0f} s, {snapshot.acknowledged} writes acknowledged,"
             f" {snapshot.observer.elections} elections"
         )
     )
-    for name in ("node", "state", "life"):
+    for name in ("node", "state", "starts"):
         table.add_column(name)
     for name in (
         "groups led",
@@ -129,14 +127,14 @@ def draw(snapshot: Snapshot) -> Table:
         total.merge(recent)
         state = _state(snapshot, node_id)
         colour = {"up": "green", "stopped": "yellow"}.get(state, "red")
-        life = str(snapshot.nodes.nodes[node_id].lives)
+        starts = str(snapshot.nodes.nodes[node_id].starts)
         rate = f"{view.commit_rate:.0f}"
         directory = snapshot.watch.directories[node_id].now
         table.add_row(
             *(
                 str(node_id),
                 f"[{colour}]{state}[/{colour}]",
-                life,
+                starts,
                 str(view.led),
                 rate,
                 *_latency(recent),
@@ -201,9 +199,9 @@ def print_result(result: dict[str, Any], *, as_json: bool) -> None:
 
 
 def draw_directories(directories: dict[str, dict[str, int]], bound: int) -> Table:
-    """Return a row per node, and the bound under which all must stay."""
+    """Build the table of directory sizes, with a row per node."""
     table = Table(title=f"directories, MB; bound {megabytes(bound)}")
-    for name in ("node", "now", "most", "log", "rest", "snaps", "files", "taken", "got", "used"):
+    for name in ("node", "now", "peak", "log", "segs", "snaps", "files", "taken", "got", "used"):
         table.add_column(name, justify="right")
     for node_id, found in directories.items():
         sizes = (found[name] for name in ("bytes", "largest_bytes", "log", "at_rest", "snapshots"))

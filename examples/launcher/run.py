@@ -1,4 +1,4 @@
-"""One run of the launched cluster, from the first election to the verdict."""
+"""One run of the cluster, from the first elections to the audit."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kv_node.log_limits import LogLimits
 from launcher.audit import Findings, audit
 from launcher.churn import Churn
 from launcher.churn_actions import VOTERS_MIN
-from launcher.disk_monitor import DirectoryWatch
+from launcher.disk_monitor import DiskMonitor
 from launcher.faults import Faults
 from launcher.ledger import Ledger
 from launcher.load import Load
@@ -25,14 +25,12 @@ from launcher.report import Reporter, Snapshot
 from launcher.scratch_groups import SCRATCH_GROUPS
 
 LEADER_SECONDS = 20.0
-"""How long the first elections may take: the longest time that ten election timeouts can take."""
+"""The time limit for the first elections: ten election timeouts of maximum length."""
 SETTLE_SECONDS = 45.0
-"""How long it may take, once all nodes run again, until every group has a leader and all replicas
-have applied the same.
-"""
+"""The time limit, after the faults, for all groups to have leaders and all replicas to converge."""
 _SHOW_SECONDS = 0.4
-_RATE_LOOKS = 6
-_LOOK_SECONDS = 0.05
+_RATE_SAMPLES = 6
+_POLL_SECONDS = 0.05
 _PROBLEMS_SHOWN = 50
 
 
@@ -43,7 +41,7 @@ class ClusterOptions:
     nodes: int = 3
     groups: int = 8
     seconds: float = 30.0
-    """How long the load lasts; 0: until the user ends it."""
+    """The duration of the load, or 0 to run until interrupted."""
     clients: int = 32
     kill_every: float | None = None
     stop_every: float | None = None
@@ -51,24 +49,20 @@ class ClusterOptions:
     lag: int | None = None
     """How many entries every group appends while one node is down."""
     churn: bool = False
-    """Whether to change members and leaders, force snapshots, begin and remove groups during the
-    run.
-    """
+    """Whether to change members and leaders, force snapshots, and create and remove groups."""
     upgrade_from: Path | None = None
-    """A checkout of another version of the project. The nodes begin with it, and are upgraded to
-    this one during the run, one after the other.
-    """
+    """A checkout of another version. Nodes start with it and get a rolling upgrade to this one."""
     limits: LogLimits = attrs.Factory(LogLimits)
     seed: int = 0
 
     @property
     def replicas(self) -> int:
-        """The nodes on which each group begins."""
+        """The number of initial voters per group."""
         return VOTERS_MIN if self.churn else self.nodes
 
 
 class ClusterRun:
-    """The parts of a run and what connects them."""
+    """Coordinates the load, faults, monitors and audit of a run."""
 
     def __init__(
         self,
@@ -86,17 +80,16 @@ class ClusterRun:
             Churn(nodes, options.groups, options.seed, reporter.event) if options.churn else None
         )
         groups = options.groups + (SCRATCH_GROUPS if options.churn else 0)
-        self._watch = DirectoryWatch(nodes, self._observer, options.limits, groups, reporter.event)
+        self._watch = DiskMonitor(nodes, self._observer, options.limits, groups, reporter.event)
         self._faults = Faults(nodes, self._observer, options.seed, reporter.event)
         self._problems: list[str] = []
         self._start = trio.current_time()
 
     async def run(self) -> dict[str, Any]:
-        """Elect leaders, run the load and the faults, end the faults, wait for rest, read
-        everything back.
+        """Wait for leaders, run the load and faults, wait for convergence, and audit the replicas.
 
         Raises:
-            StartError: a node that was killed did not come back.
+            StartError: a killed node failed to restart.
         """
         async with trio.open_nursery() as watchers:
             watchers.start_soon(self._observer.run)
@@ -104,12 +97,10 @@ class ClusterRun:
             watchers.start_soon(self._show)
             await self._wait_leaders()
             seconds = await self._run_load()
-            self._reporter.event(
-                "the load has ended; waiting until all replicas have applied the same"
-            )
+            self._reporter.event("load finished; waiting for the replicas to converge")
             leaderless = await self._settle()
-            self._reporter.event("reading everything back from every replica")
-            await self._watch.look()
+            self._reporter.event("reading all replicas for the audit")
+            await self._watch.sample()
             members = {
                 group_id: self._observer.members(group_id)
                 for group_id in range(1, self._options.groups + 1)
@@ -122,7 +113,7 @@ class ClusterRun:
     async def _wait_leaders(self) -> None:
         with trio.move_on_after(LEADER_SECONDS) as waiting:
             while self._observer.leaderless(self._options.groups):
-                await trio.sleep(_LOOK_SECONDS)
+                await trio.sleep(_POLL_SECONDS)
         if waiting.cancelled_caught:
             self._reporter.event(
                 f"groups without a leader after {LEADER_SECONDS:g} s:"
@@ -130,7 +121,7 @@ class ClusterRun:
             )
 
     async def _run_load(self) -> float:
-        """Run load and faults for as long as wanted; return the length of the load in seconds."""
+        """Run the load and the faults; return the duration of the load in seconds."""
         options, start = self._options, trio.current_time()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run_faults)
@@ -153,38 +144,38 @@ class ClusterRun:
             stop_every=options.stop_every,
             kill_all_at=options.kill_all_at,
             lag=options.lag,
-            # The last quarter of the load goes to nodes that are all of this version.
+            # Finish the upgrade early, so that the last quarter of the load runs on this version.
             upgrade_every=options.seconds * 0.75 / options.nodes
             if options.upgrade_from is not None
             else None,
         )
 
     async def _settle(self) -> list[int]:
-        """Wait until all replicas are at rest; return the groups that have no leader then."""
+        """Wait until the replicas converge; return the groups without a leader."""
         groups = self._options.groups
         with trio.move_on_after(SETTLE_SECONDS) as waiting:
             while not self._observer.is_settled(groups):
-                await trio.sleep(_LOOK_SECONDS)
+                await trio.sleep(_POLL_SECONDS)
         if waiting.cancelled_caught:
             self._problems.append(
-                f"the replicas had not applied the same after {SETTLE_SECONDS:g} s:"
+                f"the replicas had not converged after {SETTLE_SECONDS:g} s:"
                 f" {self._observer.unsettled(groups)}"
             )
         return self._observer.leaderless(groups)
 
     async def _show(self) -> None:
-        """Redraw the table, some times a second."""
-        looks: deque[tuple[float, int]] = deque(maxlen=_RATE_LOOKS)
+        """Update the report a few times per second."""
+        samples: deque[tuple[float, int]] = deque(maxlen=_RATE_SAMPLES)
         while True:
             now = trio.current_time()
-            looks.append((now, self._ledger.acknowledged))
-            span = now - looks[0][0]
+            samples.append((now, self._ledger.acknowledged))
+            span = now - samples[0][0]
             self._reporter.show(
                 Snapshot(
                     now=now,
                     elapsed=now - self._start,
                     acknowledged=self._ledger.acknowledged,
-                    rate=(looks[-1][1] - looks[0][1]) / span if span else 0.0,
+                    rate=(samples[-1][1] - samples[0][1]) / span if span else 0.0,
                     nodes=self._nodes,
                     observer=self._observer,
                     load=self._load,
@@ -194,7 +185,7 @@ class ClusterRun:
             await trio.sleep(_SHOW_SECONDS)
 
     def _result(self, findings: Findings, seconds: float, leaderless: list[int]) -> dict[str, Any]:
-        """Return the verdict, and the figures that it rests on."""
+        """Build the result of the run."""
         observer, ledger, load = self._observer, self._ledger, self._load
         problems = [
             *findings.problems(),
@@ -209,7 +200,7 @@ class ClusterRun:
         if leaderless:
             problems.append(f"groups without a leader at the end: {leaderless}")
         if not ledger.acknowledged:
-            problems.append("not one write was acknowledged")
+            problems.append("no write was acknowledged")
         return {
             "ok": not problems,
             "acknowledged": ledger.acknowledged,
@@ -219,14 +210,14 @@ class ClusterRun:
             "phantom": len(findings.phantom),
             "unknown": ledger.unknown,
             "unknown_applied": findings.unknown_applied,
-            "refused": ledger.refused,
+            "refused": ledger.rejected,
             "elections": observer.elections,
             "leaderless_groups": len(leaderless),
             "failed_calls": load.failed_calls,
             "longest_call_seconds": round(load.longest_call, 3),
             "longest_gap_seconds": round(load.longest_gap, 3),
             "slowest_request": attrs.asdict(load.slowest),
-            "digests_equal": findings.digests_equal and not observer.differing,
+            "digests_equal": findings.digests_equal and not observer.diverged,
             "directories": {str(node_id): self._directory(node_id) for node_id in observer.views},
             "directory_bound": {
                 **attrs.asdict(self._watch.bound),
@@ -248,7 +239,7 @@ class ClusterRun:
         }
 
     def _directory(self, node_id: int) -> dict[str, int]:
-        """Return the size of a node's directory, and the snapshots over all its lives."""
+        """Return a node's directory size and snapshot counts."""
         directory, view = self._watch.directories[node_id], self._observer.views[node_id]
         return {
             "bytes": directory.now.total,
@@ -261,19 +252,19 @@ class ClusterRun:
         }
 
     def _member_problems(self) -> list[str]:
-        """Return whether every group has as many voters as it must, and no change under way."""
+        """Report groups that ended with too few voters, or in a joint configuration."""
         problems = []
         for group_id in range(1, self._options.groups + 1):
             row = self._observer.leader_row(group_id)
             if row is not None and (row["outgoing"] or len(row["voters"]) < self._options.replicas):
                 problems.append(
-                    f"group {group_id} ended with voters {row['voters']}, and {row['outgoing']} of"
-                    " a change half-way"
+                    f"group {group_id} ended with voters {row['voters']} and outgoing voters"
+                    f" {row['outgoing']}"
                 )
         return problems
 
     def _lag_problems(self) -> list[str]:
-        """Say whether the node that was to miss so many entries did so, and got a snapshot."""
+        """With ``--lag``, report if no node fell far enough behind, or if it got no snapshot."""
         options, node_id = self._options, self._faults.lagged
         if options.lag is None:
             return []

@@ -1,9 +1,7 @@
-"""Groups with short lives: begun on three nodes, written to, read at other nodes, removed
-everywhere, and begun anew.
+"""Short-lived groups that are repeatedly bootstrapped, written to, read and removed.
 
-Each life of such a group is an incarnation of its own, so nothing of an earlier life may show.
-Incarnations are taken from the clock, so a run that continues in a kept directory begins with one
-that no earlier run has used.
+Each cycle uses a new incarnation, so no data from an earlier one may be visible. Incarnation
+numbers come from the clock, so they are also unique across runs on the same directory.
 """
 
 from __future__ import annotations
@@ -15,20 +13,20 @@ from collections import Counter
 import trio
 
 from launcher.nodes import ClusterNodes
-from launcher.operator_client import NoOutcomeError, OperatorClient, RefusedError
+from launcher.operator_client import NoOutcomeError, OperatorClient, RejectedError
 
 SCRATCH_GROUPS = 2
 REPLICAS = 3
 KINDS = ("begin_group", "write_and_read", "remove_group")
 STUCK_SECONDS = 60.0
-"""No step of a life may take so long, even while nodes are killed."""
+"""The time limit for one step, even while nodes are being killed."""
 _RETRY_SECONDS = 0.25
 _PAUSE_SECONDS = 1.0
-"""The pause between two lives. Two lives in one second would have the same incarnation."""
+"""The pause between cycles. Two cycles within one second would get the same incarnation."""
 
 
 class ScratchGroups:
-    """The lives of one group after the other."""
+    """Cycles one group id through successive incarnations."""
 
     def __init__(
         self,
@@ -43,13 +41,13 @@ class ScratchGroups:
         self._path = f"/groups/{group_id}"
         self.problems: list[str] = []
 
-    async def live(self) -> None:
-        """Run one life, from the first replica to the last."""
-        await self._remove(sorted(self._nodes.nodes))  # an earlier run may have ended in the middle
+    async def cycle(self) -> None:
+        """Bootstrap, check and remove one incarnation."""
+        await self._remove(sorted(self._nodes.nodes))  # clean up after an interrupted run
         incarnation = int(time.time())
         members = self._rng.sample(sorted(self._nodes.nodes), REPLICAS)
         for node_id in members:
-            await self._insist(
+            await self._retry(
                 node_id, "PUT", self._path, {"members": sorted(members), "incarnation": incarnation}
             )
         self._done["begin_group"] += 1
@@ -60,9 +58,9 @@ class ScratchGroups:
 
     async def _check(self, members: list[int], value: str) -> None:
         writer, reader, follower = self._rng.sample(members, len(members))
-        await self._insist(writer, "PUT", f"{self._path}/keys/k", value.encode())
+        await self._retry(writer, "PUT", f"{self._path}/keys/k", value.encode())
         for node_id, level in ((reader, "linearizable"), (follower, "follower")):
-            found = await self._insist(node_id, "GET", f"{self._path}/keys/k?level={level}")
+            found = await self._retry(node_id, "GET", f"{self._path}/keys/k?level={level}")
             if found != value.encode():
                 self.problems.append(
                     f"group {self._group_id}: node {node_id} read {found!r} ({level}), not"
@@ -72,18 +70,18 @@ class ScratchGroups:
 
     async def _remove(self, nodes: list[int]) -> None:
         for node_id in nodes:
-            await self._insist(node_id, "DELETE", f"{self._path}?force=1")
+            await self._retry(node_id, "DELETE", f"{self._path}?force=1")
 
-    async def _insist(self, node_id: int, method: str, path: str, value: object = None) -> bytes:
-        """Repeat a request until it is done, because a node that was killed comes back. A replica
-        that no longer exists counts as removed.
+    async def _retry(self, node_id: int, method: str, path: str, value: object = None) -> bytes:
+        """Retry a request until it succeeds, since killed nodes are restarted. Deleting a missing
+        replica counts as success.
         """
         reason: Exception | None = None
         with trio.move_on_after(STUCK_SECONDS):
             while True:
                 try:
-                    return (await self._client.ask(node_id, method, path, value)).body
-                except RefusedError as error:
+                    return (await self._client.request(node_id, method, path, value)).body
+                except RejectedError as error:
                     if method == "DELETE" and error.kind == "no-such-group":
                         return b""
                     reason = error
@@ -91,10 +89,10 @@ class ScratchGroups:
                     reason = error
                 await trio.sleep(_RETRY_SECONDS)
         raise StuckError(
-            f"group {self._group_id}: node {node_id} did not do {method} {path} in"
+            f"group {self._group_id}: node {node_id} did not complete {method} {path} in"
             f" {STUCK_SECONDS:g} s: {reason}"
         )
 
 
 class StuckError(Exception):
-    """A step of a life took too long."""
+    """A step exceeded `STUCK_SECONDS`."""

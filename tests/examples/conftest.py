@@ -1,6 +1,4 @@
-"""The examples are programs that stand beside each other: their modules are found as a
-program would find them.
-"""
+"""Puts the examples on `sys.path`, as running one of them would."""
 
 from __future__ import annotations
 

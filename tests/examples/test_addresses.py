@@ -76,14 +76,14 @@ def test_one_node_alone() -> None:
         (1, A, [f"x={B}"], "node id in --peer"),
         (1, A, [f"={B}"], "node id in --peer"),
         (1, A, [f"²={B}"], "node id in --peer"),
-        (1, A, ["127.0.0.1"], "no address"),
-        (1, A, [":5002"], "no address"),
-        (1, A, ["5002"], "no address"),
+        (1, A, ["127.0.0.1"], "not an address"),
+        (1, A, [":5002"], "not an address"),
+        (1, A, ["5002"], "not an address"),
         (1, A, ["127.0.0.1:0"], "port of"),
         (1, A, ["127.0.0.1:65536"], "port of"),
         (1, A, ["127.0.0.1:http"], "port of"),
         (1, A, ["::1:5002"], "brackets"),
-        (1, A, ["0.0.0.0:5002"], "no address of a node"),
+        (1, A, ["0.0.0.0:5002"], "is a wildcard address"),
     ],
 )
 def test_contradictions_are_named(own_id: int, own_text: str, peers: list[str], match: str) -> None:
@@ -92,5 +92,5 @@ def test_contradictions_are_named(own_id: int, own_text: str, peers: list[str], 
 
 
 def test_listening_on_every_interface_names_no_node() -> None:
-    with pytest.raises(AddressError, match="no address of a node"):
+    with pytest.raises(AddressError, match="is a wildcard address"):
         make_address("::", 5001)

@@ -1,4 +1,4 @@
-"""The audit must see each kind of damage, planted one at a time into a healthy cluster."""
+"""The audit detects each kind of fault when it is injected into a healthy cluster."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 import attrs
 import pytest
-from launcher.audit import Findings, Held, ReplicaCopy, audit
+from launcher.audit import Findings, ReplicaCopy, StoredRow, audit
 from launcher.ledger import Ledger, Write
 
 
@@ -29,7 +29,7 @@ class Cluster:
     def hold_everywhere(self, write: Write, index: int, version: int = 1) -> None:
         for copy in self.copies:
             if copy.group_id == write.group_id:
-                copy.rows[write.key] = Held(version, index, write.value)
+                copy.rows[write.key] = StoredRow(version, index, write.value)
 
     def audit(self) -> Findings:
         return audit(self.ledger, self.copies)
@@ -77,7 +77,7 @@ def test_a_write_lost_on_one_replica_is_found_and_the_replica_named(cluster: Clu
 
 def test_a_write_with_another_value_is_lost(cluster: Cluster) -> None:
     write = some_write(cluster)
-    cluster.replica(3, 1).rows[write.key] = Held(1, 2, "something else")
+    cluster.replica(3, 1).rows[write.key] = StoredRow(1, 2, "something else")
     assert "another value" in cluster.audit().lost[write.key]
 
 
@@ -113,25 +113,25 @@ def test_an_unknown_write_may_be_there_or_not_but_once(cluster: Cluster) -> None
 
 def test_a_refused_write_that_is_there_is_found(cluster: Cluster) -> None:
     write = cluster.ledger.open(1, client=1)
-    cluster.ledger.refuse(write)
+    cluster.ledger.reject(write)
     assert cluster.audit().problems() == []
     cluster.hold_everywhere(write, index=7)
     assert list(cluster.audit().phantom) == [write.key]
 
 
 def test_a_key_that_nobody_sent_is_found(cluster: Cluster) -> None:
-    cluster.replica(1, 1).rows["run-c9-999"] = Held(1, 7, "?")
+    cluster.replica(1, 1).rows["run-c9-999"] = StoredRow(1, 7, "?")
     assert list(cluster.audit().phantom) == ["run-c9-999"]
 
 
 def test_a_key_in_the_wrong_group_is_found(cluster: Cluster) -> None:
     write = some_write(cluster, group_id=1)
-    cluster.replica(1, 2).rows[write.key] = Held(1, 7, write.value)
+    cluster.replica(1, 2).rows[write.key] = StoredRow(1, 7, write.value)
     assert list(cluster.audit().phantom) == [write.key]
 
 
 def test_keys_of_other_runs_are_nobody_s_business(cluster: Cluster) -> None:
-    cluster.replica(1, 1).rows["earlier-c0-1"] = Held(3, 7, None)
+    cluster.replica(1, 1).rows["earlier-c0-1"] = StoredRow(3, 7, None)
     assert cluster.audit().problems() == []
 
 
@@ -139,9 +139,9 @@ def test_another_digest_at_the_same_index_is_found(cluster: Cluster) -> None:
     cluster.replace(3, 2, digest="other")
     findings = cluster.audit()
     assert not findings.digests_equal
-    assert "group 2 on nodes 1 and 3" in findings.differing[0]
+    assert "group 2 on nodes 1 and 3" in findings.diverged[0]
 
 
 def test_another_index_is_found(cluster: Cluster) -> None:
     cluster.replace(2, 1, index=9, digest="of course another")
-    assert "applied up to 10 and 9" in cluster.audit().differing[0]
+    assert "applied up to 10 and 9" in cluster.audit().diverged[0]

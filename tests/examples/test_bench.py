@@ -1,4 +1,4 @@
-"""The benchmarks: their machines, their arithmetic, and a tiny run of each scenario."""
+"""The benchmarks: state machines, arithmetic, and a tiny run of each scenario."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_a_generated_state_is_as_large_as_it_says_and_checked_when_it_comes_back
     assert (restored.records, restored.applied) == (40, 1)
     swapped = [records[0], records[2], records[1], *records[3:]]
     for damaged in (swapped, records[:-1], [*records[:-1], bytes(RECORD_BYTES)]):
-        with pytest.raises(ValueError, match="came back"):
+        with pytest.raises(ValueError, match="is corrupt|expected .* records, got"):
             GeneratedMachine(0).restore(iter(damaged))
 
 
@@ -105,9 +105,9 @@ def test_a_proposal_of_the_years_takes_no_more_than_the_bound_says() -> None:
 
 
 def test_what_happens_near_a_roll_over_is_told_apart() -> None:
-    noticed = [(9.0, 0.1), (9.9, 0.2), (10.5, 0.3), (11.4, 0.5), (11.6, 0.4), (20.0, 12.0)]
-    assert groups._split(noticed, [10.0]) == ([0.2, 0.3, 0.5, 12.0], [0.1, 0.4])
-    assert groups._split(noticed, []) == ([], [0.1, 0.2, 0.3, 0.5, 0.4, 12.0])
+    samples = [(9.0, 0.1), (9.9, 0.2), (10.5, 0.3), (11.4, 0.5), (11.6, 0.4), (20.0, 12.0)]
+    assert groups._split(samples, [10.0]) == ([0.2, 0.3, 0.5, 12.0], [0.1, 0.4])
+    assert groups._split(samples, []) == ([], [0.1, 0.2, 0.3, 0.5, 0.4, 12.0])
 
 
 def test_a_gap_is_the_longest_time_without_a_count_also_while_it_lasts() -> None:
@@ -116,7 +116,7 @@ def test_a_gap_is_the_longest_time_without_a_count_also_while_it_lasts() -> None
     start = gap._since
     for moment, count in ((1.0, 1), (1.5, 2), (4.0, 2), (4.5, 3)):
         counts.append(count)
-        gap.look(start + moment)
+        gap.sample(start + moment)
     assert gap.take() == pytest.approx(3.0)
     assert gap.take() == 0.0
 
@@ -185,8 +185,8 @@ def run(*arguments: str) -> dict[str, Any]:
 @pytest.mark.processes
 def test_a_process_tells_what_it_has_in_memory() -> None:
     with Child("benchmarks.baseline", "--file", "/dev/null") as child:
-        child.answer()
-        child.forget_peak()
+        child.receive()
+        child.reset_peak()
         memory = child.memory()
         assert 1_000_000 < memory.now <= memory.peak
         child.process.kill()
@@ -209,10 +209,10 @@ def test_a_node_goes_on_while_its_answer_is_not_read(tmp_path: Path) -> None:
         # NB: the answer to these reads is larger than a pipe.
         reads = {"groups": [1], "clients": 64, "level": "stale", "seconds": 0.3, "warm_up": 0}
         fcntl.fcntl(follower.process.stdout, fcntl.F_SETPIPE_SZ, 4096)
-        follower.ask({"do": "measure", **reads})
+        follower.send({"do": "measure", **reads})
         assert select.select([follower.process.stdout], [], [], 30)[0]
         leader.call("propose", group=1)
-        assert len(json.dumps(follower.answer())) > 4096
+        assert len(json.dumps(follower.receive())) > 4096
 
 
 @pytest.mark.processes

@@ -1,4 +1,4 @@
-"""The measurement of databases runs, and each object answers."""
+"""The database benchmark runs and measures each object."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables of what event loops cost."""
+"""The event loop benchmark prints its tables."""
 
 from __future__ import annotations
 

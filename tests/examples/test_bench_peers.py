@@ -89,9 +89,9 @@ def test_an_etcd_write_is_acknowledged_by_its_stream(etcd: Server) -> None:
 
 def test_a_write_that_etcd_refuses_is_an_error(etcd: Server) -> None:
     etcd.client.write(7, 1, b"command")
-    with pytest.raises(SystemExit, match="refuses"):
+    with pytest.raises(SystemExit, match="rejected"):
         etcd.answer(frame(HEADERS, 4 | END, 1, b"grpc-status"))
-    with pytest.raises(SystemExit, match="refuses"):
+    with pytest.raises(SystemExit, match="rejected"):
         etcd.answer(frame(RESET, 0, 1, bytes(4)))
 
 
@@ -104,7 +104,7 @@ def test_a_nats_write_is_acknowledged_by_its_number(nats: Server) -> None:
     message = b"MSG %s 1 %d\r\n%s\r\n"
     assert nats.answer(b"INFO {}\r\nPING\r\n" + message % (second, len(answer), answer)) == [8]
     assert nats.read() == b"PONG\r\n"
-    with pytest.raises(SystemExit, match="refuses a write"):
+    with pytest.raises(SystemExit, match="rejected a write"):
         nats.answer(message % (first, 10, b'{"error":1'))
 
 
@@ -158,7 +158,7 @@ def test_a_page_gets_its_parts_and_plots_and_keeps_the_rest(tmp_path: Path) -> N
 def test_a_page_without_a_place_is_refused_before_anything_is_measured(tmp_path: Path) -> None:
     path = tmp_path / "page.md"
     path.write_text("<!-- systems -->")
-    with pytest.raises(SystemExit, match="has no place for"):
+    with pytest.raises(SystemExit, match="lacks the markers"):
         peers.run_peers(1, 10, tmp_path, path)
 
 
@@ -171,8 +171,8 @@ def test_the_table_says_what_must_be_known() -> None:
     assert len(head) == len(own)
     assert own[:3] == ["trioraft\n1.2", "yes\ndefault", "1,234 *\n1.23, 123"]
     notes = "\n".join(peers.notes(RESULT))
-    assert "clients were the limit" in notes
-    assert "Left out: third: there is no third" in notes
+    assert "clients were the bottleneck" in notes
+    assert "Skipped: third: there is no third" in notes
 
 
 # --- short runs -----------------------------------------------------------------------------------
@@ -223,7 +223,7 @@ def test_a_short_round(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFi
     output = capsys.readouterr()
     assert re.search(r"trioraft .* yes ", output.out)
     assert "PySyncObj" in output.out  # left out with a word if its leader falls on a busy machine
-    assert "broken is left out" in output.err
+    assert "broken is skipped" in output.err
     [seconds] = re.findall(r"one node is killed: \D*([\d.]+)", output.out)
     assert float(seconds) > 0.5, "no group has a new leader before the old one counts as dead"
-    assert "a node alone has 100 open groups" in output.out
+    assert "single node with 100 open groups" in output.out

@@ -1,4 +1,4 @@
-"""The launcher's operator: what it may do to a group, and what it makes of the answers."""
+"""The launcher's operator: which actions it chooses, and how it handles the responses."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ import trio
 from kv_node.log_limits import LogLimits
 from launcher import churn, churn_actions, scratch_groups
 from launcher.churn import DOCUMENTED_KINDS, Churn
-from launcher.churn_actions import VOTERS_MIN, ChurnActs
-from launcher.http_client import Answer
+from launcher.churn_actions import VOTERS_MIN, ChurnActions
+from launcher.http_client import HttpResponse
 from launcher.node_process import NodeProcess, NodeState
 from launcher.nodes import ClusterNodes
-from launcher.operator_client import GroupLook, NoOutcomeError, OperatorClient, RefusedError
+from launcher.operator_client import GroupView, NoOutcomeError, OperatorClient, RejectedError
 from launcher.scratch_groups import ScratchGroups, StuckError
 from trio.testing import MockClock
 
@@ -33,22 +33,22 @@ def autojump_clock() -> MockClock:
     return MockClock(autojump_threshold=0)
 
 
-def look(
+def view(
     *,
     voters: set[int],
     learners: set[int] = frozenset(),
-    having: set[int] | None = None,
+    with_replica: set[int] | None = None,
     up: set[int] | None = None,
-) -> GroupLook:  # type: ignore[assignment]  # an empty set
-    return GroupLook(
+) -> GroupView:  # type: ignore[assignment]  # an empty set
+    return GroupView(
         leader=min(voters),
         voters=frozenset(voters),
         learners=frozenset(learners),
         configuration=7,
         incarnation=1,
         up=frozenset(up or {1, 2, 3, 4, 5}),
-        having=frozenset(voters | learners if having is None else having),
-        filled=frozenset({min(voters)}),
+        with_replica=frozenset(voters | learners if with_replica is None else with_replica),
+        with_entries=frozenset({min(voters)}),
     )
 
 
@@ -57,20 +57,20 @@ class FakeClient:
     """Notes what it is asked, and answers everything with yes, or as it is told."""
 
     asked: list[tuple[int, str, str, Any]] = attrs.Factory(list)
-    answers: Callable[[int, str, str], Answer | Exception] = lambda _node_id, _method, _path: yes()
-    seen: GroupLook | None = None
+    answers: Callable[[int, str, str], HttpResponse | Exception] = lambda *_request: yes()
+    seen: GroupView | None = None
 
-    async def ask(
+    async def request(
         self, node_id: int, method: str, path: str, value: Any = None, *, seconds: float = 1.0
-    ) -> Answer:
+    ) -> HttpResponse:
         await trio.lowlevel.checkpoint()
         self.asked.append((node_id, method, path, value))
-        answer = self.answers(node_id, method, path)
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        response = self.answers(node_id, method, path)
+        if isinstance(response, Exception):
+            raise response
+        return response
 
-    async def look(self, group_id: int) -> GroupLook | None:
+    async def view(self, group_id: int) -> GroupView | None:
         await trio.lowlevel.checkpoint()
         return self.seen
 
@@ -79,29 +79,29 @@ class FakeClient:
         return [value for _, _, path, value in self.asked if path.endswith("/members")]
 
 
-def yes(body: bytes = b'{"leader": 2, "index": 5}') -> Answer:
-    return Answer(200, {}, body)
+def yes(body: bytes = b'{"leader": 2, "index": 5}') -> HttpResponse:
+    return HttpResponse(200, {}, body)
 
 
 # --- what is possible -----------------------------------------------------------------------------
 
 
 def test_a_group_of_three_voters_loses_none() -> None:
-    acts = ChurnActs(FakeClient(), random.Random(1))
-    assert acts.possible(1, look(voters={1, 2, 3})) == ["add", "replace", "transfer", "snapshot"]
-    assert acts.possible(1, look(voters={1, 2, 3}, having={1, 2, 3, 4, 5})) == [
+    acts = ChurnActions(FakeClient(), random.Random(1))
+    assert acts.possible(1, view(voters={1, 2, 3})) == ["add", "replace", "transfer", "snapshot"]
+    assert acts.possible(1, view(voters={1, 2, 3}, with_replica={1, 2, 3, 4, 5})) == [
         "add_again_over_leftovers",
         "replace",
         "transfer",
         "snapshot",
     ]
-    more = acts.possible(1, look(voters={1, 2, 3, 4, 5}))
+    more = acts.possible(1, view(voters={1, 2, 3, 4, 5}))
     assert more == ["demote", "remove_and_leave", "remove_for_good", "transfer", "snapshot"]
 
 
 def test_nobody_who_is_down_is_brought_in() -> None:
-    acts = ChurnActs(FakeClient(), random.Random(1))
-    assert acts.possible(1, look(voters={1, 2, 3}, learners={4}, up={1, 2, 3})) == [
+    acts = ChurnActions(FakeClient(), random.Random(1))
+    assert acts.possible(1, view(voters={1, 2, 3}, learners={4}, up={1, 2, 3})) == [
         "remove_and_leave",
         "transfer",
         "snapshot",
@@ -113,13 +113,13 @@ async def test_no_act_leaves_fewer_voters_than_needed_and_each_says_what_it_goes
         rng = random.Random(seed)
         nodes = rng.sample(range(1, 6), 5)
         voters, learners = set(nodes[: rng.randint(3, 5)]), set(nodes[5 - rng.randint(0, 2) :])
-        seen = look(
+        seen = view(
             voters=voters,
             learners=learners - voters,
-            having=voters | learners | set(nodes[: rng.randint(0, 5)]),
+            with_replica=voters | learners | set(nodes[: rng.randint(0, 5)]),
         )
         client = FakeClient()
-        acts = ChurnActs(client, rng)
+        acts = ChurnActions(client, rng)
         for kind in acts.possible(1, seen):
             await acts.all[kind](1, seen)
         for change in client.changes:
@@ -128,7 +128,7 @@ async def test_no_act_leaves_fewer_voters_than_needed_and_each_says_what_it_goes
             assert len({*seen.voters} - {*change["voters"]}) <= 1
             assert change["expect"] == 7
         assert all(
-            node_id in seen.members & seen.having
+            node_id in seen.members & seen.with_replica
             for node_id, _, path, _ in client.asked
             if path.endswith("/members")
         )
@@ -136,8 +136,8 @@ async def test_no_act_leaves_fewer_voters_than_needed_and_each_says_what_it_goes
 
 async def test_a_new_member_has_a_replica_before_anybody_counts_on_it() -> None:
     client = FakeClient()
-    await ChurnActs(client, random.Random(1)).all["replace"](
-        1, look(voters={1, 2, 3}, up={1, 2, 3, 4})
+    await ChurnActions(client, random.Random(1)).all["replace"](
+        1, view(voters={1, 2, 3}, up={1, 2, 3, 4})
     )
     assert next((node_id, path, value) for node_id, _, path, value in client.asked) == (
         4,
@@ -151,42 +151,42 @@ async def test_a_new_member_has_a_replica_before_anybody_counts_on_it() -> None:
 async def test_only_who_has_applied_something_takes_a_snapshot() -> None:
     client = FakeClient()
     for seed in range(20):
-        await ChurnActs(client, random.Random(seed)).all["snapshot"](1, look(voters={1, 2, 3}))
+        await ChurnActions(client, random.Random(seed)).all["snapshot"](1, view(voters={1, 2, 3}))
     assert {node_id for node_id, *_ in client.asked} == {1}
 
 
 async def test_a_replica_goes_for_good_once_its_removal_is_committed_and_may_come_again() -> None:
     client = FakeClient()
-    acts = ChurnActs(client, random.Random(1))
-    await acts.all["remove_for_good"](1, look(voters={1, 2, 3}, learners={4}))
+    acts = ChurnActions(client, random.Random(1))
+    await acts.all["remove_for_good"](1, view(voters={1, 2, 3}, learners={4}))
     assert [(method, path) for _, method, path, _ in client.asked] == [
         ("PUT", "/groups/1/members"),
         ("DELETE", "/groups/1"),
     ]
-    assert acts.possible(1, look(voters={1, 2, 3}, up={1, 2, 3, 4}))[0] == "add_again_after_removal"
-    client.answers = lambda _node_id, _method, _path: RefusedError("change_pending", "no")
+    assert acts.possible(1, view(voters={1, 2, 3}, up={1, 2, 3, 4}))[0] == "add_again_after_removal"
+    client.answers = lambda *_request: RejectedError("change_pending", "no")
     client.asked.clear()
-    with pytest.raises(RefusedError):
-        await acts.all["remove_for_good"](1, look(voters={1, 2, 3, 5}))
+    with pytest.raises(RejectedError):
+        await acts.all["remove_for_good"](1, view(voters={1, 2, 3, 5}))
     assert {method for _, method, _, _ in client.asked} == {"PUT"}
 
 
 async def test_who_is_never_told_is_removed_all_the_same(autojump_clock: MockClock) -> None:
     client = FakeClient()
     client.answers = lambda _node_id, method, path: (
-        RefusedError("group-exists", "it votes")
+        RejectedError("group-exists", "it votes")
         if method == "DELETE" and "force" not in path
         else yes()
     )
-    text = await ChurnActs(client, random.Random(1)).all["remove_for_good"](
-        1, look(voters={1, 2, 3, 4})
+    text = await ChurnActions(client, random.Random(1)).all["remove_for_good"](
+        1, view(voters={1, 2, 3, 4})
     )
     assert client.asked[-1][2] == "/groups/1?force=1"
-    assert "nobody had told" in text
+    assert "deleted by force" in text
     assert (
-        churn_actions.TOLD_SECONDS
+        churn_actions.REMOVAL_SECONDS
         < trio.current_time()
-        < churn_actions.TOLD_SECONDS + 1 + autojump_clock.current_time()
+        < churn_actions.REMOVAL_SECONDS + 1 + autojump_clock.current_time()
     )
 
 
@@ -197,24 +197,24 @@ def make_churn(tmp_path: Path, client: FakeClient) -> Churn:
     nodes = ClusterNodes(5, 1, tmp_path, LogLimits(), lambda _: None, replicas=3)
     made = Churn(nodes, 1, 1, lambda _: None)
     made._client = client
-    made._acts = ChurnActs(client, random.Random(1))
+    made._actions = ChurnActions(client, random.Random(1))
     return made
 
 
-def act(kind: str, seen: GroupLook, tmp_path: Path, answer: Exception | None) -> Churn:
+def act(kind: str, seen: GroupView, tmp_path: Path, response: Exception | None) -> Churn:
     client = FakeClient(seen=seen)
-    if answer is not None:
-        client.answers = lambda _node_id, _method, _path: answer
+    if response is not None:
+        client.answers = lambda *_request: response
     made = make_churn(tmp_path, client)
-    trio.run(made._carry_out, kind, 1, seen)
+    trio.run(made._perform, kind, 1, seen)
     return made
 
 
 def test_what_succeeds_and_what_does_not_is_counted(tmp_path: Path) -> None:
-    seen = look(voters={1, 2, 3})
+    seen = view(voters={1, 2, 3})
     assert act("snapshot", seen, tmp_path, None).done["snapshot"] == 1
-    refused = act("snapshot", seen, tmp_path, RefusedError("not-leader", "no"))
-    assert (refused.done["snapshot"], refused.refused, refused._problems) == (
+    rejected = act("snapshot", seen, tmp_path, RejectedError("not-leader", "no"))
+    assert (rejected.done["snapshot"], rejected.rejected, rejected._problems) == (
         0,
         Counter({"not-leader": 1}),
         [],
@@ -224,14 +224,14 @@ def test_what_succeeds_and_what_does_not_is_counted(tmp_path: Path) -> None:
 
 
 def test_a_refusal_that_nobody_documented_fails_the_run(tmp_path: Path) -> None:
-    made = act("transfer", look(voters={1, 2, 3}), tmp_path, RefusedError("needs_joint", "no"))
+    made = act("transfer", view(voters={1, 2, 3}), tmp_path, RejectedError("needs_joint", "no"))
     assert "needs_joint" in made.problems()[0]
 
 
 def test_an_act_that_never_succeeded_fails_the_run(tmp_path: Path) -> None:
     made = make_churn(tmp_path, FakeClient())
     made.done.update({kind: 1 for kind in made.done if kind != "demote"})
-    assert made.problems() == ["these acts of churn never succeeded: demote"]
+    assert made.problems() == ["these churn actions never succeeded: demote"]
     made.done["demote"] = 1
     assert made.problems() == []
 
@@ -241,19 +241,19 @@ async def test_an_act_that_takes_for_ever_fails_the_run(
 ) -> None:
     made = make_churn(tmp_path, FakeClient())
 
-    async def slow(_group_id: int, _look: GroupLook) -> str:
-        await trio.sleep(churn.ACT_SECONDS_MAX + 1)
+    async def slow(_group_id: int, _look: GroupView) -> str:
+        await trio.sleep(churn.ACTION_SECONDS_MAX + 1)
         return "done"
 
-    made._acts.all["snapshot"] = slow
-    await made._carry_out("snapshot", 1, look(voters={1, 2, 3}))
+    made._actions.all["snapshot"] = slow
+    await made._perform("snapshot", 1, view(voters={1, 2, 3}))
     assert "took 26.0 s" in made.problems()[0]
 
 
 def test_what_was_done_least_often_is_next(tmp_path: Path) -> None:
     made = make_churn(tmp_path, FakeClient())
     made.done.update(add=2, replace=2, transfer=1, snapshot=2)
-    assert made._choose(1, look(voters={1, 2, 3})) == "transfer"
+    assert made._choose(1, view(voters={1, 2, 3})) == "transfer"
 
 
 def test_the_kinds_are_those_of_the_documentation() -> None:
@@ -285,10 +285,10 @@ async def test_a_life_is_begun_on_three_nodes_checked_and_ended_there(
 ) -> None:
     client = FakeClient()
     client.answers = lambda _node_id, method, _path: (
-        RefusedError("no-such-group", "") if method == "DELETE" else yes(b"old")
+        RejectedError("no-such-group", "") if method == "DELETE" else yes(b"old")
     )
     scratch = make_scratch(tmp_path, client)
-    await scratch.live()
+    await scratch.cycle()
     begun = [
         (node_id, value)
         for node_id, method, path, value in client.asked
@@ -309,14 +309,14 @@ async def test_a_node_that_never_does_it_ends_the_lives(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
     client = FakeClient()
-    client.answers = lambda _node_id, _method, _path: NoOutcomeError("gone")
+    client.answers = lambda *_request: NoOutcomeError("gone")
     with pytest.raises(StuckError, match="gone"):
-        await make_scratch(tmp_path, client).live()
+        await make_scratch(tmp_path, client).cycle()
     assert len(client.asked) > scratch_groups.STUCK_SECONDS
 
 
 async def test_the_operator_stops_when_told(tmp_path: Path, autojump_clock: MockClock) -> None:
-    client = FakeClient(seen=look(voters={1, 2, 3}))
+    client = FakeClient(seen=view(voters={1, 2, 3}))
     made = make_churn(tmp_path, client)
     made._scratch.clear()
     async with trio.open_nursery() as nursery:
@@ -330,24 +330,26 @@ async def test_the_operator_stops_when_told(tmp_path: Path, autojump_clock: Mock
 async def test_answers_are_told_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = ClusterNodes(1, 1, tmp_path, LogLimits(), lambda _: None)
     nodes.nodes[1] = NodeProcess(1, 1, 1, tmp_path, (), state=NodeState.UP)
-    answers: list[Answer] = []
+    answers: list[HttpResponse] = []
 
-    async def request(*_: Any) -> Answer:
+    async def request(*_: Any) -> HttpResponse:
         await trio.lowlevel.checkpoint()
         return answers.pop()
 
     monkeypatch.setattr("launcher.http_client.HttpConnection.request", request)
     client = OperatorClient(nodes)
     answers.append(
-        Answer(409, {}, b'{"error": "change-refused", "kind": "learner_behind", "text": "wait"}')
+        HttpResponse(
+            409, {}, b'{"error": "change-refused", "kind": "learner_behind", "text": "wait"}'
+        )
     )
-    with pytest.raises(RefusedError) as refused:
-        await client.ask(1, "PUT", "/groups/1/members", {})
-    assert refused.value.kind == "learner_behind"
-    answers.append(Answer(503, {}, b'{"error": "not-leader", "text": "ask again"}'))
-    with pytest.raises(RefusedError) as refused:
-        await client.ask(1, "PUT", "/groups/1/members", {})
-    assert refused.value.kind == "not-leader"
-    answers.append(Answer(504, {}, b'{"error": "outcome-unknown", "text": "who knows"}'))
+    with pytest.raises(RejectedError) as rejected:
+        await client.request(1, "PUT", "/groups/1/members", {})
+    assert rejected.value.kind == "learner_behind"
+    answers.append(HttpResponse(503, {}, b'{"error": "not-leader", "text": "ask again"}'))
+    with pytest.raises(RejectedError) as rejected:
+        await client.request(1, "PUT", "/groups/1/members", {})
+    assert rejected.value.kind == "not-leader"
+    answers.append(HttpResponse(504, {}, b'{"error": "outcome-unknown", "text": "who knows"}'))
     with pytest.raises(NoOutcomeError, match="who knows"):
-        await client.ask(1, "PUT", "/groups/1/members", {})
+        await client.request(1, "PUT", "/groups/1/members", {})

@@ -1,6 +1,4 @@
-"""A directory is measured while files come and go, and one that grows beyond
-its bound fails the run.
-"""
+"""Measuring a directory while files change, and failing a run that exceeds the size bound."""
 
 from __future__ import annotations
 
@@ -9,7 +7,7 @@ from pathlib import Path
 import pytest
 from kv_node.log_limits import DirectorySize, LogLimits
 from kv_node.store import KeyValueStore
-from launcher.disk_monitor import DirectoryWatch
+from launcher.disk_monitor import DiskMonitor
 from launcher.disk_usage import measure_directory
 from launcher.ledger import ENTRY_BYTES_MAX, ROW_BYTES_MAX, Ledger
 from launcher.node_process import NodeProcess
@@ -91,27 +89,27 @@ def nodes(tmp_path: Path) -> ClusterNodes:
 
 async def test_a_directory_beyond_its_bound_is_a_problem_told_once(nodes: ClusterNodes) -> None:
     told: list[str] = []
-    watch = DirectoryWatch(nodes, Observer(nodes, told.append), LIMITS, 1, told.append)
+    watch = DiskMonitor(nodes, Observer(nodes, told.append), LIMITS, 1, told.append)
     wal = nodes.nodes[1].directory / "wal"
     for number in range(5):
         write(wal / f"{number}.wal", 1 << 20)
-    await watch.look()
+    await watch.sample()
     assert (watch.problems, watch.directories[1].log_files_most) == ([], 5)
     write(wal / "5.wal", 1)
     for _ in range(2):
-        await watch.look()
+        await watch.sample()
     assert len(watch.problems) == 1
     assert "node 1" in watch.problems[0]
     assert "shared log: 5242881 bytes" in watch.problems[0]
     (wal / "4.wal").unlink()
-    await watch.look()
+    await watch.sample()
     assert (watch.directories[1].largest, watch.directories[1].now.total) == (5242881, 4194305)
     assert watch.problems == told
 
 
 async def test_the_bound_of_the_snapshots_follows_the_state(nodes: ClusterNodes) -> None:
     observer = Observer(nodes, lambda _: None)
-    watch = DirectoryWatch(nodes, observer, LIMITS, 1, lambda _: None)
+    watch = DiskMonitor(nodes, observer, LIMITS, 1, lambda _: None)
     before = watch.bound
     observer.views[1].groups = {1: {"keys": 1000}}
     assert watch.bound.snapshots - before.snapshots == 3 * 1000 * ROW_BYTES_MAX

@@ -1,6 +1,4 @@
-"""The key-value API: against a node of its own, and against one that
-fails in every way there is.
-"""
+"""The key-value API, against a real node and against one that raises every kind of error."""
 
 from __future__ import annotations
 
@@ -17,7 +15,7 @@ from kv_node import http_api
 from kv_node.http_api import KEY_BYTES_MAX, KeyValueApi
 from kv_node.http_server import HttpServer, Request, Response
 from kv_node.store import KeyValueStore
-from launcher.http_client import Answer, HttpConnection
+from launcher.http_client import HttpConnection, HttpResponse
 
 import trioraft
 from trioraft import (
@@ -268,7 +266,7 @@ async def ask(
     response = await KeyValueApi(node).handle(
         Request(method, ("groups", "7", "keys", "k"), {}, b"v")
     )
-    return response, Answer(response.status, {}, response.body).json(), dict(response.headers)
+    return response, HttpResponse(response.status, {}, response.body).json(), dict(response.headers)
 
 
 @pytest.mark.parametrize("method", ["PUT", "GET", "DELETE"])

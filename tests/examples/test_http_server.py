@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 from kv_node.http_server import HttpLimits, HttpServer, Request, Response, json_response
-from launcher.http_client import HttpConnection, NoAnswerError, NotSentError
+from launcher.http_client import HttpConnection, NoResponseError, NotSentError
 
 LIMITS = HttpLimits(
     head_bytes_max=2048,
@@ -194,7 +194,7 @@ async def test_stop_does_not_wait_for_ever(served: Served) -> None:
     async with served.connection() as connection, trio.open_nursery() as nursery:
 
         async def ask() -> None:
-            with pytest.raises(NoAnswerError):
+            with pytest.raises(NoResponseError):
                 await connection.request("GET", "/hold")
 
         nursery.start_soon(ask)

@@ -1,4 +1,4 @@
-"""What the launcher must notice from outside, and which faults it may cause."""
+"""What the launcher's observer must detect, and which faults the launcher may inject."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_other_digests_at_the_same_index_are_a_violation_whenever_they_are_seen(
     watched.see(2, index=4, digest="c")
     assert watched.observer.violations == []
     watched.see(2, index=5, digest="x")
-    assert watched.observer.differing
+    assert watched.observer.diverged
     assert "at index 5" in watched.observer.violations[0]
 
 

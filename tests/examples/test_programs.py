@@ -1,4 +1,4 @@
-"""The programs as a stranger runs them: their command lines, and real processes that are killed."""
+"""The node and the launcher as users run them: command lines, signals and real faults."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_the_command_of_the_documentation() -> None:
         (["--node-id", "1", "--port", "5001", "--http", "70000"], "--http must be from 1"),
         (["--node-id", "1", "--port", "5001", "--groups", "0"], "--groups must be from 1"),
         (["--node-id", "1", "--port", "5001", "--replicas", "2"], "--replicas must be from 1 to 1"),
-        (["--node-id", "1", "--port", "5001", "--host", "0.0.0.0"], "no address of a node"),
+        (["--node-id", "1", "--port", "5001", "--host", "0.0.0.0"], "is a wildcard address"),
         (["--port", "5001"], "--node-id"),
     ],
 )
@@ -94,8 +94,8 @@ def test_a_contradiction_is_an_error_on_stderr_with_status_2(
         (["--nodes", "0"], "--nodes must be from 1"),
         (["--clients", "0"], "--clients must be from 1"),
         (["--groups", "-1"], "--groups must be from 1"),
-        (["--seconds", "nan"], "no number of seconds"),
-        (["--seconds", "-1"], "no number of seconds"),
+        (["--seconds", "nan"], "not a valid number of seconds"),
+        (["--seconds", "-1"], "not a valid number of seconds"),
         (["--kill-every", "0"], "above 0"),
         (["--nodes", "2", "--kill-every", "5"], "at least 3 nodes"),
         (["--nodes", "1", "--stop-every", "5"], "at least 3 nodes"),
@@ -323,6 +323,7 @@ def test_a_cluster_survives_kill_9_and_a_stopped_node(tmp_path: Path) -> None:
 
 
 @processes
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
 def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
     """The nodes begin with the oldest version whose formats count."""
@@ -340,6 +341,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
 
 
 @processes
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
 def test_a_cluster_survives_members_and_leaders_and_groups_that_come_and_go(tmp_path: Path) -> None:
     ended = run(
@@ -362,7 +364,7 @@ def test_a_cluster_survives_members_and_leaders_and_groups_that_come_and_go(tmp_
     problems = [
         problem
         for problem in result["problems"]
-        if not problem.startswith("these acts of churn never succeeded")
+        if not problem.startswith("these churn actions never succeeded")
     ]
     assert problems == [], ended.stderr
     assert result["digests_equal"]
@@ -378,6 +380,7 @@ def test_a_cluster_survives_members_and_leaders_and_groups_that_come_and_go(tmp_
 
 
 @processes
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
 def test_a_cluster_survives_a_power_cut_of_all_nodes_and_continues_on_its_directory(
     tmp_path: Path,
@@ -392,6 +395,7 @@ def test_a_cluster_survives_a_power_cut_of_all_nodes_and_continues_on_its_direct
 
 
 @processes
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
 def test_SN_15_a_node_that_was_away_for_long_comes_back_by_snapshot_and_is_equal(
     tmp_path: Path,
@@ -418,10 +422,11 @@ def test_SN_15_a_node_that_was_away_for_long_comes_back_by_snapshot_and_is_equal
     for directory in directories.values():
         assert directory["snapshots_taken"] > 3
         assert directory["largest_bytes"] < result["directory_bound"]["total"]
-    assert "away for 80 entries" in ended.stderr
+    assert "down for 80 entries" in ended.stderr
 
 
 @processes
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
 def test_ctrl_c_ends_the_load_early_and_still_reads_back(tmp_path: Path) -> None:
     with Running(

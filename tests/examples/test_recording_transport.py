@@ -1,4 +1,4 @@
-"""The example of the guide about transports passes the suite that the guide is about."""
+"""The custom transport example passes the transport contract suite."""
 
 from __future__ import annotations
 

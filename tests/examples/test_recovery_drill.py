@@ -1,4 +1,4 @@
-"""The drill of the page on recovery: each command runs as it is printed there."""
+"""Each command of the recovery drill in docs/backup.md runs as printed."""
 
 from __future__ import annotations
 

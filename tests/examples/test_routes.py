@@ -1,4 +1,4 @@
-"""Clients learn where leaders are, and that a node stands still."""
+"""Clients learn where the leaders are, and detect a hung node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def test_requests_go_to_the_leader_mostly() -> None:
     assert set(chosen(routes)) == {1, 2, 3}
     route = routes.choose(1, RNG)
     assert route is not None
-    routes.answered(route, 1, b"2")
+    routes.responded(route, 1, b"2")
     to = chosen(routes)
     assert to.count(2) > 900
     assert set(to) == {1, 2, 3}
@@ -39,15 +39,15 @@ async def test_a_leader_that_is_none_is_forgotten(leader: bytes) -> None:
     routes = Routes([1, 2])
     route = routes.choose(1, RNG)
     assert route is not None
-    routes.answered(route, 1, b"2")
-    routes.answered(routes._routes[2], 1, leader)
+    routes.responded(route, 1, b"2")
+    routes.responded(routes._routes[2], 1, leader)
     assert chosen(routes).count(2) < 700
 
 
 async def test_who_knows_no_leader_says_nothing_about_the_one_that_is_known() -> None:
     routes = Routes([1, 2])
-    routes.answered(routes._routes[1], 1, b"2")
-    routes.answered(routes._routes[1], 1, b"")
+    routes.responded(routes._routes[1], 1, b"2")
+    routes.responded(routes._routes[1], 1, b"")
     assert chosen(routes).count(2) > 900
 
 
@@ -55,7 +55,7 @@ async def test_a_node_without_the_group_is_not_asked_for_it_for_a_while(
     autojump_clock: MockClock,
 ) -> None:
     routes = Routes([1, 2])
-    routes.answered(routes._routes[1], 1, b"1")
+    routes.responded(routes._routes[1], 1, b"1")
     routes.absent(routes._routes[1], 1)
     assert set(chosen(routes)) == {2}
     assert set(chosen(routes, group_id=2)) == {1, 2}
@@ -75,7 +75,7 @@ async def test_a_node_that_failed_gets_one_request_at_a_time_until_it_answers(
     assert routes.choose(1, RNG) is route
     route.waiting[trio.CancelScope()] = trio.current_time()
     assert routes.choose(1, RNG) is None
-    routes.answered(route, 1, b"1")
+    routes.responded(route, 1, b"1")
     assert routes.choose(1, RNG) is route
 
 
@@ -90,7 +90,7 @@ async def test_whoever_waits_for_a_silent_node_is_freed(autojump_clock: MockCloc
                 silent.waiting[freed] = trio.current_time()
                 for _ in range(100):
                     await trio.sleep(0.1)
-                    routes.answered(busy, 1, b"")
+                    routes.responded(busy, 1, b"")
         nursery.cancel_scope.cancel()
     assert freed.cancelled_caught
     assert 4.0 <= trio.current_time() - silent.waiting[freed] < 4.5

@@ -1,6 +1,4 @@
-"""The service and the files with which systemd and Kubernetes start it: their own commands, with
-other addresses.
-"""
+"""The service starts with the commands from its systemd and Kubernetes files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The example of a storage of one's own passes the suite that everybody can run."""
+"""The custom storage example passes the storage contract suite."""
 
 from __future__ import annotations
 

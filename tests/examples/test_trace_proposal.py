@@ -1,4 +1,4 @@
-"""The way of a proposal, as `trace_proposal.py` shows it."""
+"""The path of a proposal, as `trace_proposal.py` shows it."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ def test_steps_are_summed_for_each_task() -> None:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_the_way_of_a_proposal_is_shown_as_a_table(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -1,6 +1,4 @@
-"""The web service of the examples, as its users meet it: no request fails while nodes
-are restarted and killed.
-"""
+"""No request to the example web service fails while nodes are restarted and killed."""
 
 from __future__ import annotations
 
@@ -14,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 import web_service
-from launcher.http_client import Answer, HttpConnection, NoAnswerError, NotSentError
+from launcher.http_client import HttpConnection, HttpResponse, NoResponseError, NotSentError
 from launcher.ports import free_ports
 
 HOST = "127.0.0.1"
@@ -51,7 +49,7 @@ class Service:
 
     async def ask(
         self, connections: list[HttpConnection], first: int, method: str, path: str
-    ) -> Answer:
+    ) -> HttpResponse:
         """What a load balancer does: go to another node if one does not answer."""
         while True:
             for node in (first, (first + 1) % 3, (first + 2) % 3):
@@ -82,10 +80,10 @@ def _begin(command: list[str], directory: Path) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, cwd=directory, stderr=subprocess.DEVNULL)
 
 
-async def _ask(connection: HttpConnection, method: str, path: str) -> Answer | None:
+async def _ask(connection: HttpConnection, method: str, path: str) -> HttpResponse | None:
     try:
         return await connection.request(method, path)
-    except (NotSentError, NoAnswerError):
+    except (NotSentError, NoResponseError):
         return None
 
 
@@ -101,8 +99,20 @@ async def service(tmp_path: Path) -> AsyncIterator[Service]:
 
 
 @pytest.mark.processes
+@pytest.mark.parametrize(
+    "signals",
+    [
+        pytest.param({signal.SIGTERM: [0], signal.SIGKILL: [1]}, id="one node each"),
+        # Each node in turn, so that the leader is among them.
+        pytest.param(
+            {signal.SIGTERM: [0, 1, 2], signal.SIGKILL: [0, 1, 2]},
+            id="all nodes",
+            marks=pytest.mark.slow,
+        ),
+    ],
+)
 async def test_no_request_fails_through_a_rolling_restart_and_killed_leaders(
-    service: Service,
+    service: Service, signals: dict[signal.Signals, list[int]]
 ) -> None:
     with trio.fail_after(90):
         async with trio.open_nursery() as starting:
@@ -111,8 +121,8 @@ async def test_no_request_fails_through_a_rolling_restart_and_killed_leaders(
         async with trio.open_nursery() as clients:
             for client in range(4):
                 clients.start_soon(service.load, client)
-            for number in (signal.SIGTERM, signal.SIGKILL):
-                for node in range(3):  # each in turn, so the leader is among them
+            for number, nodes in signals.items():
+                for node in nodes:
                     answered = service.statuses.total()
                     status = await service.end(node, number)
                     assert status == (0 if number == signal.SIGTERM else -number)

@@ -1,4 +1,4 @@
-"""Three nodes in one process, for examples that are a class: memory network, memory storage."""
+"""Three in-memory nodes in one process, for testing the classes of the examples."""
 
 from __future__ import annotations
 
