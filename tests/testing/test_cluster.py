@@ -94,7 +94,7 @@ class Hidden(Jobs):
 @pytest.mark.parametrize(
     "program, text",
     [
-        (Dice, "the body of add.. depends on something else"),
+        (Dice, "the body of add.. depends on more than"),
         (Hidden, "'jobs' of the object on"),
     ],
 )
@@ -107,7 +107,7 @@ async def test_a_program_whose_replicas_differ_is_found(program: type[Jobs], tex
 async def test_lost_writes_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     crash = SimulatedDisk.crash
     monkeypatch.setattr(SimulatedDisk, "crash", lambda disk: crash(disk, "none"))
-    with pytest.raises(PropertyViolation, match="this call was answered|But node . has"):
+    with pytest.raises(PropertyViolation, match="this call was acknowledged|But node . has"):
         async with raft_cluster(Jobs, seed=1) as cluster:
             await trio.sleep(5)  # by then the nodes have written down who they are
             for node in cluster._nodes.values():
@@ -133,7 +133,7 @@ async def test_commands_that_are_applied_twice_are_found(monkeypatch: pytest.Mon
         return apply(self, *arguments)
 
     monkeypatch.setattr(SessionTable, "apply", forget)
-    with pytest.raises(PropertyViolation, match="applied more often than asked for"):
+    with pytest.raises(PropertyViolation, match="applied more often than it was called"):
         async with raft_cluster(Jobs, seed=2) as cluster:
             for _ in range(8):
                 cluster.network.set_delay(1.5, target=0)

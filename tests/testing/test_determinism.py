@@ -262,14 +262,14 @@ def test_a_good_class_passes(capsys: pytest.CaptureFixture[str], examples: int) 
     check(Good, examples=examples)
     assert not capsys.readouterr().err
     check(Good, [("drop", {"key": "x", "also": (1, True), "notes": {}})])
-    assert "no command has changed 'newest', 'rows': pass `commands`" in capsys.readouterr().err
+    assert "no command changed 'newest', 'rows': pass `commands`" in capsys.readouterr().err
     check(Holds, examples=examples)
     with warnings.catch_warnings(action="error"):
         check(Door, examples=examples)
 
 
 def test_a_change_that_an_error_leaves_is_told() -> None:
-    with pytest.warns(UserWarning, match=r"pay\(.*raises KeyError after it has changed 'accounts'"):
+    with pytest.warns(UserWarning, match=r"pay\(.*raises KeyError after changing 'accounts'"):
         check(Accounts)
 
 
@@ -277,18 +277,18 @@ def test_a_change_that_an_error_leaves_is_told() -> None:
     "kind, text",
     [
         (Timed, r"Timed.note\(text=.*attribute 'seen'.*on the clock.*calls time.time\(\)"),
-        (Drawn, "its answer would differ.*clock, randomness"),
+        (Drawn, "its result would differ.*clock, randomness"),
         (Shuffled, "attribute 'order' would differ.*on the order of a set"),
         (Addressed, "attribute 'text' would differ.*addresses in memory"),
         (Forgetful, "attribute 'calls' would differ.*not in the snapshot"),
-        (Mailer, "changes the global SENT, which.* Each replica does so, and again when it starts"),
-        (Writer, "writes to the file '/dev/null'.*have the caller do the rest"),
+        (Mailer, "changes the global SENT, which.* Every replica would do this, and again on log"),
+        (Writer, "writes to the file '/dev/null'.*side effects in the caller"),
         (Shared, r"Shared.add.* changes Shared.ITEMS, which all.* attributes that __init__ sets"),
         (Numbered, "changes the global NUMBERS"),
         (Remembering, r"changes the default of 'known' in Remembering._number\(\)"),
         (Local, "attribute 'places' would differ.*context.node_id"),
         (Tickets, r"delay\(ticket='ticket-\d+'\).*the order of a set.*`hash`"),
-        (Asked, r"asks read\(\), and that query changes attribute 'reads'.*make it a command"),
+        (Asked, r"calls the query read\(\), which changes attribute 'reads'.*make it a command"),
     ],
 )
 def test_what_makes_replicas_differ_is_named(kind: type[Replicated], text: str) -> None:
@@ -316,7 +316,7 @@ def test_what_cannot_be_checked_is_refused() -> None:
 
     for bad, text in (
         (Inner, "inside a function"),
-        (Script, "in the program that runs.* from another file"),
+        (Script, "in __main__.* from another file"),
         (Odd, "argument 'thing' of Odd.take"),
         (int, "a Replicated class"),
     ):

@@ -34,4 +34,4 @@ def test_the_tests_of_the_guide_pass(tmp_path: Path) -> None:
     )
     assert run.returncode == 0, run.stdout + run.stderr
     assert "5 passed" in run.stdout
-    assert "aria-label='time line'" in (tmp_path / "run.html").read_text()
+    assert "aria-label='timeline'" in (tmp_path / "run.html").read_text()

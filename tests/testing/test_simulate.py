@@ -65,7 +65,7 @@ def test_a_good_program_passes_and_the_report_says_what_was_reached(
     assert report.runs == 3
     assert report.reached["elections"] >= 3
     assert "times as fast as real time" in capsys.readouterr().err
-    assert "All answers were right." in page.read_text()
+    assert "All results were correct." in page.read_text()
 
 
 def test_a_failure_is_made_smaller_and_can_be_repeated(
@@ -111,7 +111,7 @@ def test_a_task_that_never_waits_is_named(monkeypatch: pytest.MonkeyPatch) -> No
 
     monkeypatch.setattr(_world, "STEPS_MAX", 5000)
     monkeypatch.setattr(_simulate, "_SHRINK_SECONDS", 0)
-    with pytest.raises(PropertyViolation, match="time stands still: .*hurry runs again and again"):
+    with pytest.raises(PropertyViolation, match="cannot advance: .*hurry loops without waiting"):
         simulate(Stock, hurry, seeds=1, clients=1)
 
 

@@ -24,7 +24,7 @@ def test_the_page_shows_the_first_wrong_answer_and_what_came_before_it() -> None
     page = render([record], "Test")
     assert "15.0000 to 15.5000: client 3 at node 1 read None (lease)" in page
     assert "killed &lt;at once&gt;" in page
-    assert page.count("aria-label='time line'") == 2
+    assert page.count("aria-label='timeline'") == 2
     assert not any(word in page for word in ("http", "src=", "<script", "@import"))
     record.complaint = ""
-    assert "All answers were right." in render([record], "Test")
+    assert "All results were correct." in render([record], "Test")

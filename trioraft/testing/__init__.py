@@ -1,22 +1,19 @@
-"""Tools that test trioraft, and programs and parts that are built on it.
+"""Tools for testing applications, custom storages and transports, and trioraft itself.
 
-For programs (``docs/testing.md``):
+For applications (see ``docs/testing.md``):
 
-- `raft_cluster` runs a whole cluster under faults in virtual time, and checks all answers.
-  `simulate` does so from many seeds. pytest finds both by `plugin`.
-- `check` looks for what makes replicas differ, and `LocalObject` calls the bodies of an object.
-- `find_violation` checks the answers that clients of any program got.
+- `raft_cluster` runs an in-process cluster in virtual time, injects faults, and checks the results
+  of all calls. It is also a pytest fixture. `simulate` repeats such a run for many seeds.
+- `check` finds nondeterminism in a `Replicated` class, without a cluster.
+- `LocalObject` calls the method bodies of an object directly, for unit tests.
+- `find_violation` checks any history of calls for linearizability.
 
-For the library, and for parts of your own:
+For extensions and for the library:
 
-- `Simulator` runs whole clusters of cores in virtual time, under faults, with one checker per
-  property. A program that embeds trioraft can run its own schedules with it. The command line runs
-  thousands of seeds::
+- `StorageSuite` and `TransportSuite` test an implementation against its contract.
+- `Simulator` runs the Raft core under seeded faults, with one checker per safety property::
 
       python -m trioraft.testing.sim --seeds 2000
-
-- `StorageSuite` and `TransportSuite` are the conformance suites of two contracts. Run them if you
-  write a storage or a transport of your own.
 """
 
 from importlib import import_module

@@ -1,15 +1,15 @@
-"""`check`: finds what makes the replicas of a class differ, without a cluster.
+"""`check`: finds nondeterminism in a `Replicated` class, without a cluster.
 
-The same commands run on several replicas in two processes. The replicas differ in what replicas
-differ in: the order of sets (`PYTHONHASHSEED`), the clock, the addresses in memory, and whether the
-state came from the log or from a snapshot. After each command the answers and all attributes are
-compared. Which replicas disagree tells the cause.
+The same commands run on several replicas in two child processes. Like real replicas, they differ in
+set order (`PYTHONHASHSEED`), clock readings, memory addresses, and whether their state came from
+the log or from a snapshot. Results and attributes are compared after each command. Which replica
+diverges indicates the cause.
 
-The commands run a second time with answers of the first time as arguments: so names and tokens that
-commands make are used, too.
+A second pass uses results of the first as arguments, to cover ids and tokens that commands
+generate.
 
-Besides, each process notes what a body does outside of its object. Each replica does that, and
-again when it starts, so it does not belong in a body.
+Each process also detects side effects outside the object. A method body must have none, because
+every replica runs it, and runs it again when it replays its log.
 """
 
 from __future__ import annotations
@@ -37,19 +37,19 @@ from ._tracebacks import show_own_frames
 from ._violation import PropertyViolation
 
 _TIMEOUT: Final = 120.0
-"""Seconds for the commands of one process."""
+"""Timeout for each child process, in seconds."""
 
 _TEXTS: Final = ("", "a", "b", "c", "ä", "key-1", "key-2", "key-10")
 _NUMBERS: Final = (0, 1, 2, 3, 5, -1, 10, 1000)
 
-_REMEMBERED: Final = 5
-"""So many of the newest answers of a type are used as arguments."""
+_RECENT_RESULTS: Final = 5
+"""How many recent results of each type are candidates for arguments."""
 
 _SNAPSHOT_EVERY: Final = 3
-"""After so many commands, one replica goes on from a snapshot."""
+"""One replica is restored from a snapshot at this interval, in commands."""
 
 _HASH_SEEDS: Final = ("1", "2")
-"""Of `PYTHONHASHSEED`, one for each process."""
+"""The `PYTHONHASHSEED` of each child process."""
 
 _LAYOUT: Final = (
     "__init__ must set the state of version 1, and a command or query that uses a migrated"
@@ -59,14 +59,14 @@ _LAYOUT: Final = (
 _CAUSES: Final = {
     1: "the clock, randomness, `context.node_id`, or addresses in memory (`id`, a default `repr`):"
     " pass such values as arguments",
-    3: "the order of a set, of rows without ORDER BY, or `hash`: sort first, or keep a dict",
-    2: "something that is not in the snapshot, or comes back in another form: have `save` and"
-    " `load` keep all attributes as they are",
+    3: "the order of a set, of rows without ORDER BY, or `hash`: sort first, or use a dict",
+    2: "state that is not in the snapshot, or is restored differently: make `save` and `load`"
+    " preserve all attributes",
 }
-"""Why a replica differs from the first one, by its number: 1 and 2 are in the same process.
+"""The likely cause if a replica diverges from replica 0. Replicas 0 to 2 share a process.
 
-NB: in this order. What differs by chance may differ from each replica, and first from any. The
-order of a set may change in a snapshot, too.
+NB: the order matters. Randomness makes every replica diverge, so it is ruled out first. Set order
+comes next, because restoring a snapshot can change it too.
 """
 
 
@@ -77,28 +77,28 @@ def check(
     examples: int = 200,
     seed: int = 0,
 ) -> None:
-    """Look for what would make the replicas of a class differ.
+    """Check a `Replicated` class for nondeterminism that would make its replicas diverge.
 
     Args:
-        kind: at the top level of a module, so that other processes can import it. It is made
-            without arguments.
-        commands: name and arguments of each command, such as ``("add", {"job": "a"})``. None:
-            `examples` commands, whose arguments are drawn by the annotations of their parameters.
-            Commands with older versions run in all of them, the oldest first, and migrations run in
-            between. In `commands`, ``("upgrade", {})`` marks where the group leaves version 1 for
-            the newest one; without it, that happens first.
+        kind: the class. It must be defined at the top level of an importable module, and take no
+            constructor arguments.
+        commands: the commands to run, as pairs like ``("add", {"job": "a"})``. The pair
+            ``("upgrade", {})`` upgrades from version 1 to the newest version; without it, the
+            upgrade happens first. By default, commands are generated from parameter annotations.
+            They cover every version, oldest first, with migrations in between.
+        examples: how many commands to generate if `commands` is None.
+        seed: the seed for generated commands and queries.
 
     Raises:
-        PropertyViolation: replicas would differ, a body does something outside of its object, or a
-            query changes the state; a migration fails, or a body uses an attribute that the state
-            does not have in that version. The text names the command, its arguments, the attribute,
-            and what to do.
-        ConfigError: the class cannot be imported, or a value for an argument cannot be thought of.
+        PropertyViolation: replicas would diverge, a method body has a side effect, a query changes
+            the state, a migration fails, or a body uses an attribute that does not exist in its
+            version. The message names the command, its arguments, the attribute and a remedy.
+        ConfigError: the class cannot be imported, or an argument cannot be generated.
 
-    A command that changes the state and then raises is told by a `UserWarning`: the change stays,
-    and you may want it or not.
+    A command that changes the state and then raises only causes a `UserWarning`. Such a change is
+    not rolled back, which may be intended.
     """
-    __tracebackhide__ = True  # pytest shows the test instead
+    __tracebackhide__ = True  # makes pytest hide this frame
     given: Any = kind
     if not (inspect.isclass(given) and issubclass(given, Replicated)):
         raise ConfigError(f"check() takes a Replicated class, not {repr_of(kind)}")
@@ -109,53 +109,53 @@ def check(
         )
     if kind.__module__ == "__main__":
         raise ConfigError(
-            f"{kind.__name__} is defined in the program that runs, and other processes cannot"
-            " import it: call check() from another file, such as a test"
+            f"{kind.__name__} is defined in __main__, and other processes cannot import it:"
+            " call check() from another file, such as a test"
         )
     rng = random.Random(seed)
     steps = _draw(kind, examples, rng) if commands is None else _given(kind, commands)
-    questions = _draw_questions(kind, rng)
+    queries = _draw_queries(kind, rng)
     try:
-        rows = _judge(kind, steps, questions)
-        if commands is None and (again := _with_answers(kind, steps, rows, rng)) != steps:
+        rows = _run_and_compare(kind, steps, queries)
+        if commands is None and (again := _with_results(kind, steps, rows, rng)) != steps:
             steps += again
-            rows += _judge(kind, again, questions)
+            rows += _run_and_compare(kind, again, queries)
     except PropertyViolation as violation:
         raise show_own_frames(violation) from None
-    _tell_untouched(kind, [row[1] for row in rows])
-    half_changes = {
+    _report_unchanged(kind, [row[1] for row in rows])
+    partial_changes = {
         step[0]: (step[2], row[4]) for step, row in zip(steps, rows, strict=True) if row[4]
     }
-    for name, (arguments, text) in half_changes.items():
+    for name, (arguments, text) in partial_changes.items():
         warnings.warn(
-            f"{_show(kind, name, arguments)} {text}. That change stays: check everything before you"
-            " change anything",
+            f"{_show(kind, name, arguments)} {text}. The change is not rolled back: validate"
+            " before changing state",
             stacklevel=2,
         )
 
 
-def _judge(kind: type[Replicated], steps: list[Any], questions: list[Any]) -> list[Any]:
-    """Run commands on all replicas, and return what they did on the first one.
+def _run_and_compare(kind: type[Replicated], steps: list[Any], queries: list[Any]) -> list[Any]:
+    """Run the commands on all replicas, and return the first replica's `_replica.Row` for each.
 
     Raises:
-        PropertyViolation: something is wrong.
+        PropertyViolation: a check failed.
     """
-    replicas = _run_all(kind, steps, questions)
+    replicas = _run_all(kind, steps, queries)
     first: list[Any] = replicas[0]
     for step, row in zip(steps, first, strict=True):
         if kind._trioraft_migrations.steps:
-            _judge_layout(kind, step, row[0])
-        _judge_acts(kind, step, row[3])
+            _check_layout(kind, step, row[0])
+        _check_side_effects(kind, step, row[3])
     for number, cause in _CAUSES.items():
         for step, row, theirs in zip(steps, first, replicas[number], strict=True):
             _compare(kind, step, row, theirs, cause)
     return first
 
 
-def _with_answers(
+def _with_results(
     kind: type[Replicated], steps: list[Any], rows: list[Any], rng: random.Random
 ) -> list[Any]:
-    """Return the same commands, some of them with earlier answers as arguments."""
+    """Return the same commands, with some arguments replaced by earlier results."""
     known: dict[type, list[Any]] = defaultdict(list)
     again = []
     for (name, version, arguments, time), row in zip(steps, rows, strict=True):
@@ -164,7 +164,7 @@ def _with_answers(
             continue
         hints = typing.get_type_hints(commands_of(kind)[name].bodies[version].function)
         newest = {
-            key: known[type(value)][-_REMEMBERED:]
+            key: known[type(value)][-_RECENT_RESULTS:]
             for key, value in arguments.items()
             if not _has_literal(hints.get(key))
         }
@@ -174,7 +174,7 @@ def _with_answers(
             if values and rng.random() < 0.5
         }
         again.append([name, version, arguments | changed, time])
-        with contextlib.suppress(Exception):  # an error tells no name or token
+        with contextlib.suppress(Exception):  # a failed command has no result to reuse
             answer = open_answer(row[0], kind.declared_errors, name, 0)
             for value in answer if isinstance(answer, tuple | list) else (answer,):
                 if isinstance(value, str | bytes | int):
@@ -183,21 +183,21 @@ def _with_answers(
 
 
 def _has_literal(hint: Any) -> bool:
-    """Whether an annotation names the values that are allowed."""
+    """Whether an annotation contains a `Literal`, which restricts the allowed values."""
     return typing.get_origin(hint) is Literal or any(map(_has_literal, typing.get_args(hint)))
 
 
-def _tell_untouched(kind: type[Replicated], states: list[dict[str, bytes]]) -> None:
-    """Say which attributes no command has changed: nothing can be found in them."""
+def _report_unchanged(kind: type[Replicated], states: list[dict[str, bytes]]) -> None:
+    """Report attributes that no command changed, because the check did not cover them."""
     same = [name for name in states[0] if len({state.get(name) for state in states}) == 1]
     if same:
         names = ", ".join(map(repr, sorted(same)))
-        text = f"check({kind.__name__}): no command has changed {names}: pass `commands` that do"
+        text = f"check({kind.__name__}): no command changed {names}: pass `commands` that do"
         print(text, file=sys.stderr)
 
 
-def _judge_layout(kind: type[Replicated], step: list[Any], answer: bytes) -> None:
-    """Raise if a migration has failed, or a command does not fit the attributes of its version."""
+def _check_layout(kind: type[Replicated], step: list[Any], answer: bytes) -> None:
+    """Raise if a migration failed, or a command used an attribute that its version lacks."""
     name, version, arguments, _ = step
     try:
         open_answer(answer, kind.declared_errors, name, 0)
@@ -205,8 +205,8 @@ def _judge_layout(kind: type[Replicated], step: list[Any], answer: bytes) -> Non
         if name == UPGRADE:
             raise PropertyViolation(
                 "migrations succeed",
-                f"{error.text}. Each log is replayed from what __init__ sets, so that must be the"
-                " state of version 1",
+                f"{error.text}. The log is replayed on top of what __init__ sets, so that must be"
+                " the state of version 1",
             ) from None
         if error.class_name == "AttributeError" and f"'{kind.__name__}' object" in error.text:
             raise PropertyViolation(
@@ -217,27 +217,27 @@ def _judge_layout(kind: type[Replicated], step: list[Any], answer: bytes) -> Non
         return
 
 
-def _judge_acts(kind: type[Replicated], step: list[Any], acts: list[str]) -> None:
-    """Raise if a body has done something outside of its object, or a query changed the state."""
-    if not acts:
+def _check_side_effects(kind: type[Replicated], step: list[Any], effects: list[str]) -> None:
+    """Raise if a method body had a side effect, or a query changed the state."""
+    if not effects:
         return
     name, version, arguments, _ = step
     text = f"{_show(kind, name, arguments)} in version {version}"
-    if acts[0].startswith("queries"):
+    if effects[0].startswith("queries"):
         raise PropertyViolation(
-            "bodies fit the state", f"after {text}, a client {acts[0]}. {_LAYOUT}"
+            "bodies fit the state", f"after {text}, a client {effects[0]}. {_LAYOUT}"
         )
-    if acts[0].startswith("asks"):
+    if effects[0].startswith("calls"):
         raise PropertyViolation(
             "queries change nothing",
-            f"after {text}, a client {acts[0]}. Only the replica that is asked has that change:"
+            f"after {text}, a client {effects[0]}. Only the queried replica would change:"
             " make it a command",
         )
     raise PropertyViolation(
         "no effects outside",
-        f"{text} {acts[0]}. Each replica does so, and again when it starts. Keep state in"
-        " attributes that __init__ sets, and have the caller do the rest when the command has"
-        " returned",
+        f"{text} {effects[0]}. Every replica would do this, and again on log replay. Keep state in"
+        " attributes that __init__ sets, and perform side effects in the caller after the command"
+        " returns",
     )
 
 
@@ -249,12 +249,12 @@ def _show(kind: type[Replicated], name: str, arguments: dict[str, Any]) -> str:
 def _compare(
     kind: type[Replicated], step: list[Any], one: list[Any], other: list[Any], cause: str
 ) -> None:
-    """Raise if two replicas differ after the same command."""
+    """Raise if two replicas diverged after the same command."""
     names = sorted(name for name in {*one[1], *other[1]} if one[1].get(name) != other[1].get(name))
     if one[0] == other[0] and not names:
         return
     name, version, arguments, _ = step
-    what = [f"attribute {each!r}" for each in names] or ["its answer"]
+    what = [f"attribute {each!r}" for each in names] or ["its result"]
     called = [f"{each}()" for each in {**dict.fromkeys(one[2]), **dict.fromkeys(other[2])}]
     text = (
         f"after {_show(kind, name, arguments)} in version {version}, {' and '.join(what)} would"
@@ -265,14 +265,14 @@ def _compare(
     raise PropertyViolation("replicas equal", text)
 
 
-def _run_all(kind: type[Replicated], steps: list[Any], questions: list[Any]) -> list[Any]:
-    """Run the commands on all replicas, and return the rows of each."""
+def _run_all(kind: type[Replicated], steps: list[Any], queries: list[Any]) -> list[Any]:
+    """Run the commands on all replicas, and return each replica's rows."""
     with tempfile.TemporaryDirectory() as directory:
-        return _run_in(directory, kind, steps, questions)
+        return _run_in(directory, kind, steps, queries)
 
 
 def _run_in(
-    directory: str, kind: type[Replicated], steps: list[Any], questions: list[Any]
+    directory: str, kind: type[Replicated], steps: list[Any], queries: list[Any]
 ) -> list[Any]:
     file = getattr(sys.modules[kind.__module__], "__file__", None) or ""
     path = os.pathsep.join([str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")])
@@ -284,13 +284,13 @@ def _run_in(
                 "path": [each or str(Path.cwd()) for each in sys.path],
                 "class": [kind.__module__, file, kind.__qualname__],
                 "commands": steps,
-                "questions": questions,
+                "queries": queries,
                 "restore_every": [0, 0, _SNAPSHOT_EVERY] if hash_seed == _HASH_SEEDS[0] else [0],
                 "reverse": hash_seed != _HASH_SEEDS[0],
                 "directory": directory,
             }
             variables = {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": path.rstrip(os.pathsep)}
-            with tempfile.TemporaryFile() as request:  # no pipe, so that they run side by side
+            with tempfile.TemporaryFile() as request:  # unlike a pipe, never blocks
                 request.write(encode_value(given))
                 request.seek(0)
                 child = subprocess.Popen(
@@ -305,7 +305,7 @@ def _run_in(
             output, errors = child.communicate(timeout=_TIMEOUT)
             if child.returncode:
                 last = errors.decode(errors="replace").strip().rpartition("\n")[2]
-                raise ConfigError(f"{kind.__name__} cannot run in a process of its own: {last}")
+                raise ConfigError(f"{kind.__name__} failed in a child process: {last}")
             rows += decode_value(output)
     finally:
         for child in children:
@@ -314,7 +314,7 @@ def _run_in(
     return rows
 
 
-# --- which commands -------------------------------------------------------------------------------
+# --- generating commands --------------------------------------------------------------------------
 
 
 def _given(
@@ -331,7 +331,7 @@ def _given(
                 pass
             case _:
                 raise ConfigError(
-                    f'a command is a name and its arguments, as ("add", {{"job": "a"}}), and not'
+                    f'a command is a name and its arguments, such as ("add", {{"job": "a"}}), not'
                     f" {repr_of(command)}"
                 )
         if name == "upgrade":
@@ -349,7 +349,7 @@ def _given(
 
 
 def _draw(kind: type[Replicated], examples: int, rng: random.Random) -> list[list[Any]]:
-    """Draw commands. The version in use rises on the way, as in the life of a group."""
+    """Generate commands. The active version rises along the way, as it does in a real group."""
     methods = [*commands_of(kind).values()]
     if not methods:
         raise ConfigError(f"{kind.__name__} has no commands")
@@ -379,16 +379,14 @@ def _draw(kind: type[Replicated], examples: int, rng: random.Random) -> list[lis
     return steps
 
 
-def _draw_questions(kind: type[Replicated], rng: random.Random) -> list[Any]:
-    """Draw some calls of each query. A query for whose arguments no values come to mind is left
-    out.
-    """
-    questions = []
+def _draw_queries(kind: type[Replicated], rng: random.Random) -> list[Any]:
+    """Generate three calls of each query, except those whose arguments cannot be generated."""
+    queries = []
     for method in kind._trioraft_methods.values():
         if isinstance(method, Query):
             with contextlib.suppress(ConfigError):
-                questions += [[method.name, _draw_arguments(method.body, rng)] for _ in range(3)]
-    return questions
+                queries += [[method.name, _draw_arguments(method.body, rng)] for _ in range(3)]
+    return queries
 
 
 def _draw_arguments(body: Body, rng: random.Random) -> dict[str, Any]:
@@ -402,7 +400,7 @@ def _draw_arguments(body: Body, rng: random.Random) -> dict[str, Any]:
 
 
 def _draw_value(hint: Any, rng: random.Random, where: str) -> Any:
-    """Draw a plain value for an annotation, from few ones: commands should meet each other's."""
+    """Generate a serializable value for an annotation. The pool is small, so that keys collide."""
     origin, parts = typing.get_origin(hint), typing.get_args(hint)
     draws: dict[Any, Any] = {
         int: lambda: rng.choice(_NUMBERS),
@@ -434,5 +432,5 @@ def _draw_value(hint: Any, rng: random.Random, where: str) -> Any:
         key, value = parts or (str, Any)
         return {_draw_value(key, rng, where): _draw_value(value, rng, where) for _ in range(size)}
     if hint not in draws:
-        raise ConfigError(f"no value for {where} comes to mind: pass `commands` to check()")
+        raise ConfigError(f"cannot generate a value for {where}: pass `commands` to check()")
     return draws[hint]()

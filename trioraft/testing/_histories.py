@@ -1,17 +1,14 @@
-"""Whether one object, which carries out one call after the other, could have given the answers that
-clients got.
+"""A linearizability checker for histories of calls.
 
-A history is *linearizable* if each call can be given one moment between its begin and its end, so
-that a single object would have given the same answers in that order (Herlihy and Wing 1990). The
-search is that of Wing and Gong, with a memory of the states that were tried (Lowe 2017), as in
-porcupine.
+A history is linearizable if each call can be assigned an instant between its start and its end,
+such that a single object executing the calls in that order returns the same results (Herlihy and
+Wing 1990). The search is that of Wing and Gong, with memoization of visited states (Lowe 2017), as
+in Porcupine.
 
-What the object would do is told by a *model*, a function of a state and a call. Histories of
-objects that do not influence each other, such as the keys of a map, are checked one by one: that is
-much quicker.
+A *model*, a function of a state and a call, specifies the object. Check independent objects, such
+as the keys of a map, separately: that is much faster.
 
-Where a log tells in which order the changes took effect, nothing has to be searched for
-(`find_misplaced`).
+If a log already gives the order of the writes, `find_misplaced` checks it without a search.
 """
 
 from __future__ import annotations
@@ -24,41 +21,41 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import attrs
 
-UNKNOWN: Any = type("Unknown", (), {"__repr__": lambda _: "no answer"})()
-"""The result of a call that was not answered: it may have been carried out, or may still be."""
+UNKNOWN: Any = type("Unknown", (), {"__repr__": lambda _: "unknown"})()
+"""The result of a call that never returned. The call may have taken effect, or may do so later."""
 
 
 class Timed(Protocol):
-    """A call, as far as the search looks at it. Times are in seconds."""
+    """The part of a call that the search needs. Times are in seconds."""
 
     @property
     def began(self) -> float: ...
 
     @property
     def ended(self) -> float:
-        """Infinite: no answer came. The call may have been carried out, or may still be."""
+        """Infinite if the call never returned, so that its outcome is unknown."""
 
 
 @attrs.frozen
 class TimedCall:
-    """One call of a client to an object. Times are in seconds."""
+    """One call by a client. Times are in seconds."""
 
     client: int
     name: str
-    """What was called."""
+    """The name of the operation."""
     args: tuple[Any, ...]
     began: float
     ended: float = math.inf
-    """Infinite: no answer came. The call may have been carried out, or may still be."""
+    """Infinite if the call never returned, so that its outcome is unknown."""
     result: Any = UNKNOWN
-    """What was returned, or the class of the error that was raised."""
+    """The return value, or the class of the raised exception."""
     is_query: bool = False
-    """Whether the call changes nothing."""
+    """Whether the call is read-only."""
     node: int | None = None
-    """Where it was made, if that is of interest."""
+    """The node that received the call, for display only."""
 
     def fits(self, result: Any) -> bool:
-        """Whether the client may have got this result."""
+        """Whether `result` is consistent with what the client observed."""
         return self.result is UNKNOWN or bool(self.result == result)
 
     def __str__(self) -> str:
@@ -70,18 +67,18 @@ class TimedCall:
 
 C = TypeVar("C", bound=Timed)
 Place: TypeAlias = tuple[int, Any]
-"""The calls that have their place, as bits, and the state of the object behind them."""
+"""A search state: a bit mask of the calls linearized so far, and the object's state after them."""
 
 
 class Search(Generic[C]):
-    """Looks for an order of calls. What may come next is up to `following`."""
+    """A depth-first search for a linearization. Subclasses implement `following`."""
 
     def __init__(self, calls: Iterable[C]) -> None:
         self.calls = sorted(calls, key=lambda call: call.began)
 
     def finds_order(self, initial: Hashable) -> bool:
-        """Whether there is an order in which all answers are right. A call that has not ended may
-        have happened at any time since it began, or never.
+        """Whether some order explains all results. A call that never returned may take effect at
+        any time after its start, or not at all.
         """
         places: list[Place] = [(0, initial)]
         tried = set(places)
@@ -96,8 +93,8 @@ class Search(Generic[C]):
         return False
 
     def possible(self, placed: int) -> list[tuple[int, C]] | None:
-        """Return the calls that may be next by their times, each with its bit. None: all calls that
-        have ended have their place.
+        """Return the calls whose timing allows them to come next, each with its bit. Return None if
+        all completed calls are linearized.
         """
         found: list[tuple[int, C]] = []
         first_end = math.inf
@@ -106,19 +103,19 @@ class Search(Generic[C]):
                 continue
             call = self.calls[number]
             if call.began > first_end:
-                break  # a call that has no place yet had ended before this one began
+                break  # a pending call ended before this one began
             first_end = min(first_end, call.ended)
             found.append((1 << number, call))
         return None if first_end == math.inf else found
 
     def following(self, placed: int, state: Any, possible: list[tuple[int, C]]) -> list[Place]:
-        """Return the places that the next call may lead to, the most promising one last."""
+        """Return the successor states, the most promising one last."""
         raise NotImplementedError
 
 
 Model: TypeAlias = Callable[[Any, TimedCall], Iterable[Hashable]]
-"""Takes the state of an object, and a call. Returns the states that the object may be in after it;
-none: an object in this state could not have given the answer.
+"""A function that takes the object's state and a call, and returns the possible states after the
+call. It returns no states if the call's result is impossible in the given state.
 """
 
 
@@ -131,7 +128,7 @@ class _ModelSearch(Search[TimedCall]):
         self, placed: int, state: Any, possible: list[tuple[int, TimedCall]]
     ) -> list[Place]:
         steps = [(bit, call, list(self._model(state, call))) for bit, call in possible]
-        # A query that fits and tells nothing new is in the way of no other call.
+        # A matching query that leaves the state unchanged can be linearized immediately.
         idle = sum(bit for bit, call, after in steps if call.is_query and after == [state])
         if idle:
             return [(placed | idle, state)]
@@ -142,14 +139,15 @@ class _ModelSearch(Search[TimedCall]):
 def find_violation(
     calls: Iterable[TimedCall], model: Model, initial: Hashable
 ) -> list[TimedCall] | None:
-    """Look for answers that a single object could not have given, carrying out one call after the
-    other in an order that fits the times of the calls. Return the shortest beginning of the history
-    that shows it, the false answer at its end. None: the history is *linearizable*.
+    """Check a history for linearizability.
+
+    Return None if it is linearizable. Otherwise return its shortest prefix that is not, with the
+    offending call last.
 
     Args:
-        calls: in any order. Calls without an answer belong to them.
-        model: what the object would do: see `Model`.
-        initial: the state of the object before the first call. States are hashable.
+        calls: the calls in any order, including those that never returned.
+        model: the specification of the object; see `Model`.
+        initial: the object's state before the first call. States must be hashable.
     """
     return shortest_violation(
         calls,
@@ -161,17 +159,17 @@ def find_violation(
 def shortest_violation(
     calls: Iterable[C], is_possible: Callable[[list[C]], bool], reopen: Callable[[C], C | None]
 ) -> list[C] | None:
-    """Return the shortest beginning of a history that is not possible, its last answer at the end;
-    None: all of it is possible.
+    """Return the shortest impossible prefix of a history, with the last call to complete at its
+    end, or None if the whole history is possible.
 
     Args:
-        reopen: makes the call that this one was before its answer came; None: a query, which tells
-            nothing without its answer.
+        reopen: returns a call as it was while still in flight, or None for a query, which carries
+            no information without its result.
     """
     history = sorted(calls, key=lambda call: call.ended)
     if is_possible(history):
         return None
-    low, high = 0, len(history)  # how many calls are still good, and how many are not
+    low, high = 0, len(history)  # lengths of a valid and an invalid prefix
     while high - low > 1:
         middle = (low + high) // 2
         if is_possible(_until(history, middle, reopen)):
@@ -183,7 +181,7 @@ def shortest_violation(
 
 
 def _until(history: Sequence[C], count: int, reopen: Callable[[C], C | None]) -> list[C]:
-    """Return the first `count` calls to end, and those that were under way then."""
+    """Return the first `count` calls to complete, and the calls in flight at that time."""
     ended = list(history[:count])
     moment = ended[-1].ended if ended else -math.inf
     under_way = (reopen(call) for call in history[count:] if call.began < moment)
@@ -191,22 +189,24 @@ def _until(history: Sequence[C], count: int, reopen: Callable[[C], C | None]) ->
 
 
 class Placeable(NamedTuple):
-    """A call, and its possible places in an order of calls."""
+    """A call and its possible positions in the linearization."""
 
     call: Any
     began: Any
     ended: Any
-    """Moments of any kind that can be compared."""
+    """`began` and `ended` can be of any ordered type."""
     places: Sequence[int]
-    """In their order. A change has one place; a query may have several."""
+    """In ascending order. A write has one position; a query may have several."""
 
 
 def find_misplaced(calls: Iterable[Placeable]) -> tuple[Any, int] | None:
-    """Look for an answer that does not fit a known order of changes. Return the first such call,
-    and the place behind which it should be. None: the history is linearizable in this order.
+    """Check results against a known order of writes, in O(n log n).
 
-    No call may be before one that had ended when it began. Each gets the first place that is left
-    to it, so it is in the way of no later one. This takes n log n steps.
+    Return None if the history is linearizable in that order. Otherwise return the first offending
+    call and the lowest position that it would be allowed to have.
+
+    A call must not precede one that ended before it began. Each call greedily takes its earliest
+    allowed position, which leaves the most freedom to later calls.
     """
     ended: list[tuple[Any, int]] = []
     least = 0

@@ -1,4 +1,4 @@
-"""The bodies of a replicated object, called directly: for unit tests without a group."""
+"""`LocalObject`: calls the method bodies of a replicated object directly, for unit tests."""
 
 from __future__ import annotations
 
@@ -19,39 +19,39 @@ T = TypeVar("T", bound=Replicated)
 
 
 class LocalObject(Generic[T]):
-    """A replicated object that is in no group::
+    """Runs a replicated object without a group::
 
         local = LocalObject(Jobs())
         assert local.call(local.object.add, "a job") == 1
 
-    Arguments and results are copied as on their way to other nodes, so a value that could not
-    travel raises here, too. What a body raises comes out as it is, with its traceback.
+    Arguments and results are serialized as they would be for replication, so a value that is not
+    serializable fails here too. Exceptions from a method body propagate unchanged, with their
+    traceback.
     """
 
     def __init__(self, machine: T, *, time: float = 0.0, version: int | None = None) -> None:
-        """
-        Args:
-            time: what `context.time` says, in seconds. Set the attribute `time` to let it pass.
-            version: the version in use until `upgrade` is called. None: all migrations run now, and
-                calls run the newest bodies.
+        """Args:
+            time: the value of `context.time`, in seconds. Set the `time` attribute to advance it.
+            version: the active version until `upgrade` is called. By default, all migrations run
+                now and calls use the newest method bodies.
 
         Raises:
-            ConfigError, Exception: as `upgrade`.
+            ConfigError, Exception: see `upgrade`.
         """
         self.object: Final = machine
         self.time = time
         self.index = 0
-        """Where the newest command stands in the log."""
+        """The log index of the last command."""
         self._version: int | None = None
         if version is not None or machine._trioraft_migrations.steps:
             self.upgrade(version)
 
     def upgrade(self, version: int | None = None) -> int:
-        """Run the migrations up to `version`, and return the version in use. None: the newest one.
+        """Run the migrations up to `version`, by default the newest, and return the active version.
 
         Raises:
             ConfigError: the class has no such version, or is a database.
-            Exception: what a migration raises. State and version stay as they were.
+            Exception: whatever a migration raises. State and version are then unchanged.
         """
         machine = self.object
         if isinstance(machine, ReplicatedDatabase):
@@ -73,22 +73,22 @@ class LocalObject(Generic[T]):
     def call(
         self, method: Callable[P, Coroutine[Any, Any, R]], *args: P.args, **kwargs: P.kwargs
     ) -> R:
-        """Run the body of a command or query, and return what it returns.
+        """Run the body of a command or query, and return its result.
 
         Args:
-            method: of `object`, such as ``local.object.add``.
+            method: a bound method of `object`, such as ``local.object.add``.
 
         Raises:
-            ConfigError: `method` is no command or query of this object.
-            TypeError: the arguments do not fit.
-            VersionError: the method has no body for the version in use.
-            WireError: an argument or the result is no plain value.
-            Exception: what the body raises.
+            ConfigError: `method` is not a command or query of this object.
+            TypeError: the arguments do not match the signature.
+            VersionError: the method has no body for the active version.
+            WireError: an argument or the result is not serializable.
+            Exception: whatever the body raises.
         """
         bound = method.func if isinstance(method, functools.partial) else None
         found = getattr(bound, "__self__", None)
         if not isinstance(found, Method) or method.args[0] is not self.object:  # type: ignore[attr-defined]  # a partial
-            raise ConfigError(f"{repr_of(method)} is no command or query of this object")
+            raise ConfigError(f"{repr_of(method)} is not a command or query of this object")
         version = found.in_use(self._version or found.newest)
         if version is None:
             raise VersionError(

@@ -1,9 +1,7 @@
-"""Replicas in a process of their own, for `check`: ``python -m trioraft.testing._replica``.
+"""The child process of `check`: ``python -m trioraft.testing._replica``.
 
-The process reads one CBOR value from standard input, runs the commands on each replica, and writes
-one CBOR value to standard output. For each replica that is a row for each command: the answer, the
-digests of all attributes, the functions that the body has called although no body should, what it
-has done outside of the object, and what it had changed when it raised.
+It reads one CBOR request from standard input, runs the commands on each replica, and writes one
+CBOR response to standard output. The response has a `Row` per replica and command.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ from ..replicated import (
 from ..replicated._methods import UPGRADE
 from ..wire import decode_value, encode_value
 
-_FOREIGN: Final = frozenset(
+_NONDETERMINISTIC: Final = frozenset(
     {
         "time.time", "time.time_ns", "time.monotonic", "time.perf_counter", "time.localtime",
         "time.gmtime", "datetime.now", "datetime.utcnow", "datetime.today", "date.today",
@@ -51,14 +49,16 @@ _FOREIGN: Final = frozenset(
 
 
 Row: TypeAlias = tuple[bytes, dict[str, bytes], list[str], list[str], str]
-"""What one command did: see above."""
+"""The record of one command: its encoded result, a digest per attribute, the nondeterministic
+functions it called, its side effects, and a description of what it changed before it raised.
+"""
 
-_ASKED_EVERY: Final = 20
-"""So many commands are between two times at which all queries are asked."""
+_QUERY_EVERY: Final = 20
+"""All queries run at this interval, in commands."""
 
 
-class _Watch:
-    """Notes which of `_FOREIGN` the body of a command calls."""
+class _CallWatcher:
+    """A profiler hook that records calls of nondeterministic functions."""
 
     def __init__(self) -> None:
         self.seen: dict[str, None] = {}
@@ -68,55 +68,54 @@ class _Watch:
             owner = getattr(function, "__self__", None)
             where = getattr(owner, "__name__", type(owner).__name__)
             name = f"{where}.{function.__name__}"
-            if name in _FOREIGN:
+            if name in _NONDETERMINISTIC:
                 self.seen[name] = None
 
 
-_ACTS: Final = (
+_SIDE_EFFECT_EVENTS: Final = (
     "os.", "shutil.", "smtplib.", "socket.connect", "socket.sendto", "sqlite3.connect",
     "subprocess.Popen", "urllib.Request",
 )  # fmt: skip
-"""Audit events of Python that tell of an effect outside of the process, by how they begin."""
+"""Prefixes of the audit events that indicate a side effect outside the process."""
 
 _HARMLESS: Final = frozenset({"os.listdir", "os.scandir", "os.walk", "os.fwalk"})
 
 Shared: TypeAlias = dict[str, tuple[Mapping[str, Any], str]]
-"""What all objects in a process share, by the name that users know: a namespace, and a key there.
-"""
+"""Process-wide state that a method body could change: display name -> (namespace, key)."""
 
 
-class _Outside:
-    """Notes what a body does outside of its object."""
+class _SideEffects:
+    """Detects side effects of a method body outside its object."""
 
     def __init__(self) -> None:
-        self._acts: list[str] | None = None
-        sys.addaudithook(self._hear)
+        self._effects: list[str] | None = None
+        sys.addaudithook(self._on_audit_event)
 
-    def _hear(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if self._acts is None:
+    def _on_audit_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if self._effects is None:
             return
         if event == "open" and {*str(arguments[1])} & {*"wax+"}:
-            self._acts.append(f"writes to the file {arguments[0]!r}")
-        elif event.startswith(_ACTS) and event not in _HARMLESS:
-            self._acts.append(f"does something outside of the process ({event})")
+            self._effects.append(f"writes to the file {arguments[0]!r}")
+        elif event.startswith(_SIDE_EFFECT_EVENTS) and event not in _HARMLESS:
+            self._effects.append(f"has a side effect outside the process ({event})")
 
     @contextmanager
     def watching(self, shared: Shared) -> Iterator[list[str]]:
-        """Yield a list that has, at the end of the block, what was done in it."""
-        before = [_picture(namespace.get(key)) for namespace, key in shared.values()]
-        acts = self._acts = []
+        """Yield a list that describes the block's side effects once the block has exited."""
+        before = [_fingerprint(namespace.get(key)) for namespace, key in shared.values()]
+        effects = self._effects = []
         try:
-            yield acts
+            yield effects
         finally:
-            self._acts = None
-            for (name, (namespace, key)), picture in zip(shared.items(), before, strict=True):
-                if _picture(namespace.get(key)) != picture:
-                    acts.append(f"changes {name}, which all objects in a process share")
+            self._effects = None
+            for (name, (namespace, key)), fingerprint in zip(shared.items(), before, strict=True):
+                if _fingerprint(namespace.get(key)) != fingerprint:
+                    effects.append(f"changes {name}, which all objects in a process share")
 
 
 def find_shared(kind: type[Replicated]) -> Shared:
-    """Return what a body could change by mistake: attributes of the class, the defaults of its
-    methods, and the global variables that they name.
+    """Return state that a body could change by mistake: class attributes, default arguments, and
+    the globals that its methods refer to.
     """
     found: Shared = {}
     functions: list[FunctionType] = []
@@ -125,7 +124,7 @@ def find_shared(kind: type[Replicated]) -> Shared:
             if not key.startswith(("__", "_trioraft")):
                 found[f"{base.__name__}.{key}"] = vars(base), key
                 functions += _functions_of(value)
-    for function in functions:  # more are added on the way
+    for function in functions:  # the list grows during the loop
         for parameter in inspect.signature(function).parameters.values():
             name = f"the default of {parameter.name!r} in {function.__qualname__}()"
             found[name] = {"": parameter.default}, ""
@@ -138,7 +137,7 @@ def find_shared(kind: type[Replicated]) -> Shared:
 
 
 def _functions_of(value: Any) -> list[FunctionType]:
-    """Return the functions behind an attribute of a class."""
+    """Return the functions that a class attribute wraps."""
     parts = [value, getattr(value, "fget", None), getattr(value, "__func__", None)]
     if isinstance(value, Method):
         parts += [body.function for body in value.bodies.values()]
@@ -152,26 +151,26 @@ def _names_in(code: CodeType) -> Iterator[str]:
             yield from _names_in(constant)
 
 
-_PICTURED: Final = (
+_FINGERPRINTED: Final = (
     *(NoneType, bool, int, float, str, bytes, tuple),
     *(list, dict, set, bytearray, deque, itertools.count),
 )
 
 
-def _picture(value: Any) -> str:
-    """Return a text that changes with a value, as far as that can be seen."""
+def _fingerprint(value: Any) -> str:
+    """Return a fingerprint of a value, or an empty string for unsupported types."""
     if isinstance(value, Queue | SimpleQueue):
         return str(value.qsize())
-    return repr(value) if isinstance(value, _PICTURED) else ""
+    return repr(value) if isinstance(value, _FINGERPRINTED) else ""
 
 
 @functools.cache
-def _outside() -> _Outside:
-    return _Outside()  # once, because Python never forgets an audit hook
+def _side_effects() -> _SideEffects:
+    return _SideEffects()  # cached, because an audit hook cannot be removed
 
 
 def load_class(module: str, file: str, name: str) -> type[Replicated]:
-    """Import a class by the name of its module, or else from its file."""
+    """Import a class by module name, falling back to the module's file."""
     try:
         found = importlib.import_module(module)
     except ImportError:
@@ -187,10 +186,10 @@ def load_class(module: str, file: str, name: str) -> type[Replicated]:
 
 
 def make_object(kind: type[Replicated], *, reverse: bool) -> Replicated:
-    """Make a fresh object; a database in a temporary directory.
+    """Create a fresh object. A database gets a temporary directory.
 
     Args:
-        reverse: a database gives rows in the opposite order where no order is asked for.
+        reverse: make a database return rows in reverse order for queries without ORDER BY.
     """
     if not issubclass(kind, ReplicatedDatabase):
         return kind()
@@ -202,23 +201,23 @@ def make_object(kind: type[Replicated], *, reverse: bool) -> Replicated:
 
 
 def digest_state(machine: Replicated, index: int) -> dict[str, bytes]:
-    """Return a digest of each attribute, or of each table."""
+    """Return a digest of each attribute, or of each table of a database."""
     if isinstance(machine, ReplicatedDatabase):
         machine.store_state(index, (), replace=False)
         digests: Any = machine.digest()
-        return digests()  # type: ignore[no-any-return]  # a small database has a digest to make
+        return digests()  # type: ignore[no-any-return]  # small databases always have a digest
     attributes, name = read_attributes(machine, Replicated), type(machine).__name__
     if type(machine).save is Replicated.save:
         return digest_attributes(freeze_attributes(attributes, name), name)
     found: dict[str, bytes] = {}
     for each, value in attributes.items():
-        with contextlib.suppress(WireError):  # such an attribute shows in answers only
+        with contextlib.suppress(WireError):  # cannot be compared directly
             found |= digest_attributes({each: _make_plain(value)}, name)
     return found
 
 
 def _make_plain(value: Any) -> Any:
-    """Return a collection as plain values, without the order of sets. Others stay as they are."""
+    """Convert collections to serializable values, sorting sets. Other values are unchanged."""
     if isinstance(value, set | frozenset):
         return sorted(map(repr, value))
     if isinstance(value, dict):
@@ -226,21 +225,23 @@ def _make_plain(value: Any) -> Any:
     return [*map(_make_plain, value)] if isinstance(value, list | tuple | deque) else value
 
 
-def ask_all(machine: Replicated, questions: list[Any], index: int) -> list[str]:
-    """Ask queries, and return what they have changed."""
-    acts = []
-    for name, arguments in questions:
+def run_queries(machine: Replicated, queries: list[Any], index: int) -> list[str]:
+    """Run the queries, and describe any state change or missing attribute."""
+    effects = []
+    for name, arguments in queries:
         before = digest_state(machine, index)
-        with contextlib.suppress(Exception):  # an error is an answer, too
+        with contextlib.suppress(Exception):  # a query may raise
             try:
                 machine.query([name, arguments])
             except AttributeError as error:
                 if error.obj is machine and machine._trioraft_migrations.steps:
-                    acts.append(f"queries {name}(), which raises AttributeError: {error}")
+                    effects.append(f"queries {name}(), which raises AttributeError: {error}")
         after = digest_state(machine, index)
         changed = [each for each in {*before, *after} if before.get(each) != after.get(each)]
-        acts += [f"asks {name}(), and that query changes attribute {each!r}" for each in changed]
-    return acts
+        effects += [
+            f"calls the query {name}(), which changes attribute {each!r}" for each in changed
+        ]
+    return effects
 
 
 def run_commands(
@@ -248,16 +249,17 @@ def run_commands(
     commands: list[Any],
     restore_every: int,
     *,
-    questions: list[Any],
+    queries: list[Any],
     node_id: int,
     reverse: bool = False,
 ) -> list[Row]:
     """Run commands on a fresh object.
 
     Args:
-        commands: each is a name, a version, packed arguments, and a time.
-        restore_every: after so many commands, a new object takes over from a snapshot. 0: never.
-        questions: queries that are asked now and then: name and packed arguments.
+        commands: tuples of name, version, packed arguments and time.
+        restore_every: restore the object from a snapshot at this interval, in commands. 0 means
+            never.
+        queries: queries to run periodically, as pairs of name and packed arguments.
         reverse: see `make_object`.
     """
     machine, shared = make_object(kind, reverse=reverse), find_shared(kind)
@@ -269,41 +271,42 @@ def run_commands(
             machine.restore(iter(records))
             if isinstance(machine, ReplicatedDatabase):
                 machine.store_state(number, (), replace=True)
-        context, watch = ApplyContext(1, number + 1, 1, node_id, time), _Watch()
-        with _outside().watching(shared) as acts:
+        context, watch = ApplyContext(1, number + 1, 1, node_id, time), _CallWatcher()
+        with _side_effects().watching(shared) as effects:
             sys.setprofile(watch)
             try:
                 answer = machine.apply(Call(name, version, arguments), context)
             finally:
                 sys.setprofile(None)
-        if (number % _ASKED_EVERY == 0 or name == UPGRADE) and not isinstance(
+        if (number % _QUERY_EVERY == 0 or name == UPGRADE) and not isinstance(
             machine, ReplicatedDatabase
         ):
-            acts += ask_all(machine, questions, number + 1)
-        state, half_change = digest_state(machine, number + 1), ""
+            effects += run_queries(machine, queries, number + 1)
+        state, partial_change = digest_state(machine, number + 1), ""
         if rows and state != rows[-1][1] and (error := _error_of(machine, name, answer)):
-            # A command may let things expire before it raises. They do so only once.
+            # A command may legitimately expire items before it raises. That happens only once, so
+            # repeat the command and report only what changes again.
             machine.apply(Call(name, version, arguments), context)
             before, state = state, digest_state(machine, number + 1)
             if changed := [repr(each) for each in state if state[each] != before.get(each)]:
-                half_change = f"raises {error} after it has changed {', '.join(changed)}"
-        rows.append((answer, state, list(watch.seen), acts, half_change))
+                partial_change = f"raises {error} after changing {', '.join(changed)}"
+        rows.append((answer, state, list(watch.seen), effects, partial_change))
     return rows
 
 
 def _error_of(machine: Replicated, name: str, answer: bytes) -> str:
-    """Return the class of the error that the body of a command raised. Empty: it did not raise."""
+    """Return the class name of the error that a command raised, or an empty string."""
     try:
         open_answer(answer, machine.declared_errors, name, 0)
-    except ResultError:  # its result cannot travel
+    except ResultError:  # the result is not serializable
         return ""
-    except Exception as error:  # noqa: BLE001  # bodies raise any error
+    except Exception as error:  # noqa: BLE001  # a body may raise anything
         return str(getattr(error, "class_name", type(error).__name__))
     return ""
 
 
 def main() -> None:
-    """Do what standard input says."""
+    """Serve the request on standard input."""
     given = decode_value(sys.stdin.buffer.read())
     tempfile.tempdir = given["directory"]
     sys.path[:] = given["path"]
@@ -314,12 +317,12 @@ def main() -> None:
             kind,
             given["commands"],
             restore_every,
-            questions=given["questions"],
+            queries=given["queries"],
             node_id=node_id,
             reverse=given["reverse"],
         )
         replicas.append([list(row) for row in rows])
-        kept.append([object() for _ in range(9973)])  # so that new objects lie elsewhere
+        kept.append([object() for _ in range(9973)])  # shifts later memory addresses
     sys.stdout.buffer.write(encode_value(replicas))
 
 

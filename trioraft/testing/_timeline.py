@@ -1,7 +1,6 @@
-"""One page that shows a run: what each node did, the faults, the calls, and what was wrong.
+"""An HTML timeline of a test run: node states, faults, calls, and the violation if there was one.
 
-`render` makes the page from a `Record`. `write_record`, at the end, does so for clusters under
-test.
+`render` builds the page from `Record` objects. `write_record` does that for a test cluster.
 """
 
 from __future__ import annotations
@@ -22,10 +21,10 @@ from ._violation import PropertyViolation
 
 if TYPE_CHECKING:
     from .cluster._cluster import RaftCluster
-    from .cluster._history import Asked
+    from .cluster._history import RecordedCall
 
 RECORD: Final = "TRIORAFT_RECORD"
-"""The variable of the environment that names the page of a cluster under test."""
+"""The environment variable that names the timeline file of a test cluster."""
 
 _OFF: Final = ("false", "0", "no", "off", "")
 
@@ -34,41 +33,41 @@ ROW = 22
 LEFT = 150
 CALLS_SHOWN = 4000
 SECONDS_BEFORE = 8
-"""So much is shown in large of what came before a false answer."""
+"""The length of the zoomed-in view that leads up to a violation."""
 LEGEND = {
-    "down": "killed, until it serves again",
-    "stopped": "stopped, or its disk fails",
-    "fault": "connections hurt; members or leaders changed",
-    "unknown": "a call without an answer",
+    "down": "down",
+    "stopped": "paused, or disk fault",
+    "fault": "network fault, membership change or leadership transfer",
+    "unknown": "call with unknown outcome",
 }
 
 
 @attrs.define
 class Span:
-    """Something that lasted for a while. Times are in seconds."""
+    """An interval on the timeline. Times are in seconds."""
 
     row: str
     text: str
     kind: str
-    """The class of its colour."""
+    """The CSS class that sets its colour."""
     began: float
     ended: float = math.inf
 
 
 @attrs.define
 class Record:
-    """What a run has noted."""
+    """The data of one run."""
 
     title: str
     rows: list[str]
     spans: list[Span] = attrs.Factory(list)
     calls: list[Timed] = attrs.Factory(list)
-    """Their texts say what was asked for and answered."""
+    """Each call is displayed with `str`."""
     seconds: float = 0.0
     violation: Sequence[Timed] = ()
-    """The calls that show what was wrong; the last one is the first that shows it."""
+    """The calls that demonstrate the violation. It first becomes visible with the last one."""
     complaint: str = ""
-    """What was wrong. Empty: nothing."""
+    """A description of the failure, or empty if the run passed."""
 
 
 _STYLE = """
@@ -87,7 +86,7 @@ flex-direction:column-reverse}.good{color:#1b7f3b}.wrong{color:#c0302b}
 
 
 def render(records: Sequence[Record], heading: str) -> str:
-    """Return the page. It loads nothing from elsewhere."""
+    """Return a self-contained HTML page."""
     parts = [
         "<!doctype html><html lang=en><meta charset=utf-8>",
         f"<meta name=viewport content='width=device-width'><title>trioraft: {heading}</title>",
@@ -103,17 +102,17 @@ def _render_run(record: Record) -> Iterable[str]:
     yield f"<h2>{html.escape(record.title)}</h2>"
     yield (
         f"<p>{record.seconds:.0f} seconds, {len(record.calls):,} calls,"
-        f" {len(record.calls) - answered:,} without an answer.</p>"
+        f" {len(record.calls) - answered:,} with unknown outcome.</p>"
     )
     if not record.complaint:
-        yield "<p class=good><b>All answers were right.</b></p>"
+        yield "<p class=good><b>All results were correct.</b></p>"
     else:
         wrong = record.violation
         shown = "\n".join(map(str, wrong))
         yield (
             f"<p class=wrong><b>{html.escape(record.complaint)}</b></p>"
             f"<div class=tail><pre>{html.escape(shown)}</pre></div>"
-            "<p>The seconds before it, with these calls in red:</p>"
+            "<p>The seconds before the failure, with these calls in red:</p>"
         )
         end = min(wrong[-1].ended if wrong else math.inf, record.seconds)
         yield _draw(record, max(0.0, end - SECONDS_BEFORE), end)
@@ -124,12 +123,12 @@ def _render_run(record: Record) -> Iterable[str]:
 
 
 def _draw(record: Record, begin: float, end: float) -> str:
-    """Draw one time line: a row for each node and for the faults, and the calls below."""
+    """Draw one timeline as SVG: a row per node, rows for faults, and call latencies below."""
     scale = (WIDTH - LEFT - 40) / max(end - begin, 1e-3)
     top = {row: 30 + ROW * number for number, row in enumerate(record.rows)}
     bottom = 40 + ROW * len(record.rows)
     height = bottom + 170
-    shapes = [f"<svg viewBox='0 0 {WIDTH} {height}' role=img aria-label='time line'>"]
+    shapes = [f"<svg viewBox='0 0 {WIDTH} {height}' role=img aria-label='timeline'>"]
     every = max(1, round((end - begin) / 12))
     for second in range(math.ceil(begin), int(end) + 1, every):
         x = LEFT + (second - begin) * scale
@@ -137,7 +136,7 @@ def _draw(record: Record, begin: float, end: float) -> str:
         shapes.append(f"<text x={x:.1f} y=14>{second} s</text>")
     for row, y in top.items():
         shapes.append(f"<text x=18 y={y + 14}>{html.escape(row)}</text>")
-        if row.startswith("node "):  # the colour by which the node is shown as a leader
+        if row.startswith("node "):  # the colour that marks this node as leader
             colour = row.replace("node ", "n")
             shapes.append(f"<rect class={colour} x=0 y={y + 4} width=12 height=12 />")
     for span in record.spans:
@@ -150,9 +149,9 @@ def _draw(record: Record, begin: float, end: float) -> str:
             f"<rect class='{span.kind}' {place} height={ROW - 4}><title>{html.escape(span.text)},"
             f" {span.began:.2f} s</title></rect>"
         )
-    shapes.append(f"<text x=0 y={bottom + 20}>calls by how long</text>")
-    shapes.append(f"<text x=0 y={bottom + 36}>they took (1 ms</text>")
-    shapes.append(f"<text x=0 y={bottom + 52}>below, 10 s above)</text>")
+    shapes.append(f"<text x=0 y={bottom + 20}>call latency</text>")
+    shapes.append(f"<text x=0 y={bottom + 36}>(1 ms at the bottom,</text>")
+    shapes.append(f"<text x=0 y={bottom + 52}>10 s at the top)</text>")
     wrong = {id(call) for call in record.violation}
     calls = [call for call in record.calls if begin <= call.began <= end]
     slow = sorted(calls, key=lambda call: call.began - min(call.ended, 1e9))[:200]
@@ -168,14 +167,14 @@ def _draw(record: Record, begin: float, end: float) -> str:
 
 
 _KINDS = {"crash": "down", "clock": "down", "pause": "stopped", "slow-disk": "stopped"}
-"""How faults are drawn; others are in the row of the network."""
+"""The CSS class of each node fault. Other faults are drawn in the network row."""
 
 
 @attrs.frozen
 class _Call:
-    """A call as it is drawn."""
+    """Adapts a recorded call to the `Timed` protocol."""
 
-    asked: Asked
+    asked: RecordedCall
 
     @property
     def began(self) -> float:
@@ -190,31 +189,30 @@ class _Call:
 
 
 def page_path(given: str | Path) -> Path:
-    """Return the absolute path to which a time line is to be written.
+    """Return the absolute path of the timeline file.
 
     Raises:
-        ConfigError: writing would destroy a file, as after ``pytest --record test_jobs.py``.
+        ConfigError: `given` is not a file name, or writing would overwrite an unrelated file, as
+            with ``pytest --record test_jobs.py``.
     """
     if str(given).lower() in ("true", "1", "yes", "on", *_OFF):
-        raise ConfigError(f"the time line needs a file name such as run.html, not {str(given)!r}")
-    path = absolute_path(given, "the file for the time line")
+        raise ConfigError(f"the timeline needs a file name such as run.html, not {str(given)!r}")
+    path = absolute_path(given, "the file for the timeline")
     start = b""
     if path.is_file():
         with path.open("rb") as file:
             start = file.read(200)
     is_ours = start.startswith(b"<!doctype html>") and b"<title>trioraft: " in start
     if path.is_dir() or (start and not is_ours):
-        raise ConfigError(
-            f"{path} exists and is not a time line: name a new file, such as run.html"
-        )
+        raise ConfigError(f"{path} exists and is not a timeline: name a new file, such as run.html")
     return path
 
 
 def write_record(cluster: RaftCluster[Any], error: BaseException | None) -> None:
-    """Write what has happened in a cluster, if a page for it is named."""
+    """Write the timeline of a cluster, if ``TRIORAFT_RECORD`` names a file."""
     page = os.environ.get(RECORD, "")
     if page.lower() not in _OFF:
-        page_path(page).write_text(render([_record_of(cluster, error)], "A cluster under test"))
+        page_path(page).write_text(render([_record_of(cluster, error)], "Test cluster"))
 
 
 def _record_of(cluster: RaftCluster[Any], error: BaseException | None) -> Record:

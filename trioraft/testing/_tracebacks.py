@@ -1,8 +1,7 @@
-"""Errors that show the frames of the user's code, and not those of the library.
+"""Removes library frames from tracebacks, so that a failing test shows the user's code.
 
-A test fails because of what the user has written, so that is what its error shows. Faults of the
-library stay visible: an unexpected error keeps all frames behind the first one of the user's, and
-what stopped a replica is the cause of the error.
+Library bugs stay visible: an unexpected error keeps every frame from the first user frame on, and
+the error that stopped a replica is chained as the cause.
 """
 
 from __future__ import annotations
@@ -18,16 +17,16 @@ from ._violation import PropertyViolation
 T = TypeVar("T")
 
 _FOREIGN: Final = frozenset({"trioraft", "trio", "outcome", "contextlib"})
-"""The packages whose frames lead from a test to the user's code, and back."""
+"""Packages whose frames are hidden."""
 
 
 def show_own_frames(
     error: BaseException, expected: tuple[type[Exception], ...] = ()
 ) -> BaseException:
-    """Leave out the frames of the library, and return the same error.
+    """Remove library frames from the traceback of `error`, and return `error`.
 
     Args:
-        expected: errors that tell of no fault of the library, besides its own.
+        expected: error types that, like `RaftError`, do not indicate a library bug.
     """
     frames = [*_frames_of(error.__traceback__)]
     own = [frame for frame in frames if _is_own(frame)]
@@ -51,7 +50,7 @@ def _is_own(frame: TracebackType) -> bool:
 
 
 class CheckedBlock(AbstractAsyncContextManager[T]):
-    """A block in a test. What is found wrong at its end shows the user's frames."""
+    """Wraps a context manager, and hides library frames in violations that it raises on exit."""
 
     def __init__(self, inner: AbstractAsyncContextManager[T]) -> None:
         self._inner = inner
@@ -67,6 +66,6 @@ class CheckedBlock(AbstractAsyncContextManager[T]):
     ) -> bool | None:
         __tracebackhide__ = True  # for pytest
         try:
-            return await self._inner.__aexit__(kind, error, traceback)  # noqa: ASYNC102  # it shields what it must
+            return await self._inner.__aexit__(kind, error, traceback)  # noqa: ASYNC102  # the inner block shields its cleanup
         except PropertyViolation as violation:
             raise show_own_frames(violation) from violation.__cause__

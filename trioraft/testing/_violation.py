@@ -9,33 +9,31 @@ import attrs
 
 @attrs.define(eq=False)
 class PropertyViolation(Exception):
-    """A property of the protocol does not hold: which one, how it shows, and the seed that shows it
-    again.
+    """A checked property, such as linearizability, was violated.
 
-    Not a `RaftError`: nothing in the library may catch it as expected trouble.
+    This is deliberately not a `RaftError`, so that the library never handles it as an expected
+    error.
     """
 
-    __module__ = "trioraft.testing"  # where users find it
+    __module__ = "trioraft.testing"  # the public import path
 
     name: str
-    """The property, as `Checker.name`, or a name of the simulator itself (``liveness``,
-    ``quietness``, ``invariant``, ``crash``).
-    """
+    """The name of the property, such as ``election-safety`` or ``liveness``."""
 
     detail: str
-    """What was seen, with nodes, terms and indexes."""
+    """A description of the violation."""
 
     seed: int | None = None
-    """The schedule's seed; None while the checker is used outside of a simulation."""
+    """The simulator seed that reproduces the violation, or None outside the simulator."""
 
     trace: tuple[str, ...] = ()
-    """The last events before the violation, rendered."""
+    """The simulator's last events before the violation, as text."""
 
     def __str__(self) -> str:
         return f"{self.name}: {self.detail}" + ("" if self.seed is None else f" (seed {self.seed})")
 
-    # NB: exceptions are pickled by their `args`, which attrs does not fill. Worker processes return
-    # violations to the program.
+    # NB: exceptions are pickled through `args`, which attrs does not set. Violations must be
+    # picklable, because worker processes return them.
     def __reduce__(self) -> tuple[Any, ...]:
         arguments = self.name, self.detail, self.seed, self.trace
         return _rebuild, (getattr(self, "__notes__", []), *arguments)

@@ -29,14 +29,14 @@ from trioraft.testing.sim._checkers import (
     Checker,
     CommitAgreement,
     CommitOwnTerm,
-    DurableBeforeTold,
+    DurableBeforeSent,
     ElectionSafety,
     LeaderAppendOnly,
     LeaderCompleteness,
     LogMatching,
     PropertyViolation,
     StateMachineSafety,
-    TimeNeverFalls,
+    TimeIsMonotonic,
     VotesOnce,
     Who,
     World,
@@ -45,7 +45,7 @@ from trioraft.testing.sim._client_checkers import (
     Checkers,
     InstallsForward,
     LogIsBounded,
-    ReadsWhatItHas,
+    ReadsOnlyStoredEntries,
     SnapshotSafety,
 )
 from trioraft.testing.sim._disk import GroupDisk, LogWindow, Snapshot, Write
@@ -83,8 +83,8 @@ def disk(
     return GroupDisk(HardState(term, vote), log(*terms, start=start), me=Member(node))
 
 
-def durable_before_told() -> DurableBeforeTold:
-    return DurableBeforeTold(CommitAgreement(world((), (), ())))
+def durable_before_told() -> DurableBeforeSent:
+    return DurableBeforeSent(CommitAgreement(world((), (), ())))
 
 
 def world(*logs: tuple[int, ...]) -> World:
@@ -109,7 +109,7 @@ def test_leader_append_only_fails_for_a_leader_that_replaces_or_cuts() -> None:
     checker.writes(N1, written(entry(2, 2)), log(1, 1), None)  # a follower may
     with pytest.raises(PropertyViolation, match="replaces 2@1 by 2@2"):
         checker.writes(N1, written(entry(2, 2)), log(1, 1), 2)
-    with pytest.raises(PropertyViolation, match="cuts its log"):
+    with pytest.raises(PropertyViolation, match="truncates its log"):
         checker.writes(N1, written(entry(2, 1)), log(1, 1, 1), 2)
 
 
@@ -142,7 +142,7 @@ def test_log_matching_fails_for_a_log_that_goes_on_behind_a_snapshot_of_another_
     checker = LogMatching()
     checker.writes(N1, written(*entries_of(1, 1, 3)), log(), None)
     checker.synced(N1, disk((3,), start=EntryId(1, 2)))
-    with pytest.raises(PropertyViolation, match="begins behind 2@2 with 3@3, which follows term 1"):
+    with pytest.raises(PropertyViolation, match="starts after 2@2 with 3@3, which follows term 1"):
         checker.synced(N2, disk((3,), start=EntryId(2, 2)))
 
 
@@ -227,13 +227,13 @@ def test_time_never_falls_fails_for_an_earlier_time_and_for_two_times_of_an_entr
     def at(index: int, time: int) -> Entry:
         return Entry(index, 1, EntryKind.COMMAND, b"x", time)
 
-    checker = TimeNeverFalls()
+    checker = TimeIsMonotonic()
     for who in (N1, N2):
         checker.applies(who, at(1, 5), disk())
         checker.applies(who, at(2, 5), disk())
-    with pytest.raises(PropertyViolation, match="at 6, and others do at 5"):
+    with pytest.raises(PropertyViolation, match="at 6, but others at 5"):
         checker.applies(N3, at(2, 6), disk())
-    with pytest.raises(PropertyViolation, match="at 4, behind an entry of 5"):
+    with pytest.raises(PropertyViolation, match="at 4, after an entry with time 5"):
         checker.applies(N1, at(3, 4), disk())
 
 
@@ -373,7 +373,7 @@ def test_snapshot_safety_fails_for_another_history() -> None:
     agreement = agreed(1, 1, 2)
     checker = SnapshotSafety(agreement)
     checker.saves(N1, snapshot(committed(agreement, 1)), disk())
-    with pytest.raises(PropertyViolation, match="something else than what was committed"):
+    with pytest.raises(PropertyViolation, match="entries other than the committed ones"):
         checker.saves(N1, snapshot(log(1, 1, 2), LEARNING), disk())
     longer = Snapshot(EntryId(1, 1), VOTERS, tuple(agreement.committed[1][:2]))
     with pytest.raises(PropertyViolation, match="holds 2 entries"):
@@ -399,7 +399,7 @@ def test_snapshot_safety_fails_for_a_life_that_begins_with_what_was_never_commit
     checker.started(N1, disk(start=EntryId(2, 3)), agreement.committed[1])
     with pytest.raises(PropertyViolation, match="not all of which are committed"):
         checker.started(N1, disk(), [*agreement.committed[1], entry(4, 2)])
-    with pytest.raises(PropertyViolation, match="begins behind 3@1"):
+    with pytest.raises(PropertyViolation, match="starts after 3@1"):
         checker.started(N1, disk(start=EntryId(1, 3)), ())
 
 
@@ -445,7 +445,7 @@ def test_apply_once_counts_a_snapshot_as_everything_up_to_it() -> None:
 
 
 def test_reads_what_it_has_fails_for_an_entry_that_is_nowhere() -> None:
-    checker, load = ReadsWhatItHas(), LoadEntries(None, 3, 4, 100)
+    checker, load = ReadsOnlyStoredEntries(), LoadEntries(None, 3, 4, 100)
     checker.reads(N1, load, entries_of(1, behind=2), log(1, 1, 1, 1), disk())
     checker.reads(N1, load, (), log(1, start=EntryId(1, 3)), disk())  # cut since
     checker.reads(N1, load, (), log(1, 1), disk())  # truncated since
@@ -459,7 +459,7 @@ def test_log_is_bounded_fails_for_a_log_that_is_cut_too_late_or_too_far() -> Non
     checker.compacts(N1, Compaction(EntryId(1, 8), EntryId(1, 6), 10), held)
     with pytest.raises(PropertyViolation, match="keeps its log from 5@1 on"):
         checker.compacts(N1, Compaction(EntryId(1, 8), EntryId(1, 5), 10), held)
-    with pytest.raises(PropertyViolation, match="behind its snapshot 8@1"):
+    with pytest.raises(PropertyViolation, match="past its snapshot 8@1"):
         checker.compacts(N1, Compaction(EntryId(1, 8), EntryId(1, 9), 10), held)
 
 

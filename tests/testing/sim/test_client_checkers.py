@@ -23,12 +23,12 @@ from trioraft.testing.sim._checkers import CommitAgreement, ElectionSafety, Who,
 from trioraft.testing.sim._client_checkers import (
     ConfigurationsFollow,
     ExactlyOnce,
-    GoesByItsLog,
     LeaseIsBacked,
+    LeasePromisesAreKept,
     MembersCount,
     OneChangeAtATime,
-    PromisesAreKept,
     ReadsAreConfirmed,
+    UsesLatestConfiguration,
 )
 from trioraft.testing.sim._disk import Command, GroupDisk, LogWindow, SimulatedMachine
 
@@ -116,10 +116,10 @@ def test_reads_are_confirmed_fails_for_a_read_without_a_quorum(
     who: Who, reply: HeartbeatReply
 ) -> None:
     checker = ReadsAreConfirmed()
-    checker.sends(N3, HeartbeatReply(M3, M1, 1, 4, 1), DISK)  # before the read came
+    checker.sends(N3, HeartbeatReply(M3, M1, 1, 4, 1), DISK)  # before the read began
     checker.asks(N1, "read")
     checker.sends(who, reply, DISK)
-    with pytest.raises(PropertyViolation, match="have said a word"):
+    with pytest.raises(PropertyViolation, match="have confirmed it"):
         checker.tells(N1, "read", 4, 1, [VOTERS])
 
 
@@ -137,7 +137,7 @@ def test_lease_is_backed_fails_when_no_quorum_is_bound_any_more_or_another_leads
     clock.now = 999
     checker.leases(N1, 1, VOTERS)
     clock.now = 1000
-    with pytest.raises(PropertyViolation, match="are bound to it"):
+    with pytest.raises(PropertyViolation, match="have promised to support it"):
         checker.leases(N1, 1, VOTERS)
     clock.now = 999
     checker.elected(N3, 2)
@@ -145,11 +145,11 @@ def test_lease_is_backed_fails_when_no_quorum_is_bound_any_more_or_another_leads
         checker.leases(N1, 1, VOTERS)
 
 
-def promises() -> tuple[PromisesAreKept, Clock]:
+def promises() -> tuple[LeasePromisesAreKept, Clock]:
     """At 500 n2 has confirmed n1, which had asked at 400."""
     clock, elections = Clock(), ElectionSafety()
     elections.elected(N1, 1)
-    checker = PromisesAreKept(clock.world, elections, 1000)
+    checker = LeasePromisesAreKept(clock.world, elections, 1000)
     clock.now = 400
     checker.sends(N1, Heartbeat(M1, M2, 1, 4, 7), DISK)
     clock.now = 500
@@ -161,9 +161,9 @@ def test_promises_are_kept_fails_for_a_vote_and_for_a_campaign() -> None:
     checker, clock = promises()
     vote, campaign = RequestVoteReply(M2, M3, 2, True), RequestVote(M2, M3, 2, EntryId(1, 4))
     clock.now = 1399
-    with pytest.raises(PropertyViolation, match="n1 has its word"):
+    with pytest.raises(PropertyViolation, match="promised n1 its support"):
         checker.sends(N2, vote, DISK)
-    with pytest.raises(PropertyViolation, match="n1 has its word"):
+    with pytest.raises(PropertyViolation, match="promised n1 its support"):
         checker.sends(N2, campaign, DISK)
     clock.now = 1400
     checker.sends(N2, vote, DISK)
@@ -223,12 +223,12 @@ def test_members_count_fails_for_a_leader_that_others_than_its_voters_have_elect
     checker.sends(N3, RequestVoteReply(M3, M1, 1, True), DISK)
     checker.leads(N1, 1, log_of())
     checker.sends(N3, RequestVoteReply(source, M1, 2, True), DISK)
-    with pytest.raises(PropertyViolation, match="which is no quorum"):
+    with pytest.raises(PropertyViolation, match="which is not a quorum"):
         checker.leads(N1, 2, log_of())
 
 
 def test_goes_by_its_log_fails_for_entries_to_somebody_whose_configuration_is_gone() -> None:
-    checker, append = GoesByItsLog(), AppendEntries(M1, NEW, 1, EntryId(0, 0), 0)
+    checker, append = UsesLatestConfiguration(), AppendEntries(M1, NEW, 1, EntryId(0, 0), 0)
     checker.leads(N1, 1, log_of(changed(grown(2, 1, 2, 3, 4), 2)))
     checker.sends(N1, append, DISK)
     checker.leads(N1, 2, log_of())

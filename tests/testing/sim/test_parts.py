@@ -227,7 +227,7 @@ def test_a_disk_cuts_its_log_and_prunes_its_snapshots() -> None:
     assert (durable.snapshot, durable.commit) == (EntryId(2, 4), 4)
     with pytest.raises(InvariantError, match="relies on the snapshot"):
         disk.write(Write(1, 0, compaction=Compaction(EntryId(4, 5), EntryId(2, 4), 5)))
-    with pytest.raises(InvariantError, match="behind the snapshot"):
+    with pytest.raises(InvariantError, match="past the snapshot"):
         disk.write(Write(1, 0, compaction=Compaction(EntryId(2, 4), EntryId(4, 5), 5)))
 
 

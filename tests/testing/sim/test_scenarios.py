@@ -362,7 +362,7 @@ def test_CM_5_crash_at_every_step_of_an_append(moment: str, kind: type | None) -
 @pytest.mark.parametrize("seed", range(20))
 def test_EL_1_and_EL_10_votes_survive_a_crash_at_any_moment(seed: int) -> None:
     """Everybody campaigns and dies at a step of its turn, over and over; `VotesOnce` and
-    `DurableBeforeTold` watch.
+    `DurableBeforeSent` watch.
     """
     sim = cluster(seed, sync_ms=(1, 30))
     sim.run_for(200)

@@ -11,7 +11,7 @@ import pytest
 
 from trioraft.core import _fast_path
 from trioraft.testing import FAULT_WEIGHTS, Schedule, Simulator, Trace, run_seed
-from trioraft.testing.sim._command import compare_ways, main
+from trioraft.testing.sim._command import compare_paths, main
 from trioraft.testing.sim._faults import FAULTS
 
 
@@ -70,13 +70,13 @@ def test_equal_seeds_give_equal_traces_and_others_other_ones() -> None:
 def test_the_fast_path_and_the_slow_path_are_equivalent(seeds: int) -> None:
     """The same messages, writes and answers at the same time, whichever way each turn takes."""
     for seed in range(seeds):
-        compare_ways(seed, operations=60, duration=6000)
+        compare_paths(seed, operations=60, duration=6000)
 
 
 @pytest.mark.parametrize("seed", [376, 530])
 def test_entries_leave_memory_in_the_same_turn_either_way(seed: int) -> None:
     """In these seeds, entries can leave memory in a turn that hands out nothing."""
-    compare_ways(seed)
+    compare_paths(seed)
 
 
 def test_the_command_tells_where_the_short_way_differs(
@@ -85,7 +85,7 @@ def test_the_command_tells_where_the_short_way_differs(
     monkeypatch.setattr(_fast_path, "count_own_write", lambda *_: None)  # only slower
     assert main(["--seeds", "3", "--jobs", "1", "--operations", "60", "--compare"]) == 1
     printed = capsys.readouterr().out
-    assert "VIOLATED equal ways: the long way leads to" in printed
+    assert "VIOLATED equal ways: the slow path gives" in printed
     assert main(printed.splitlines()[-1].split()[3:]) == 1
 
 

@@ -1,8 +1,7 @@
-"""Whole clusters for tests of programs: real nodes in virtual time, faults, and checks of all
-answers.
+"""In-process test clusters: real nodes in virtual time, with fault injection and result checks.
 
-Read `_cluster` first. `_faults` says what happens to the nodes, `_history` takes note of calls and
-applied commands, `_verdict` compares them, and `_world` makes a run the same each time.
+Start with `_cluster`. `_faults` injects faults, `_history` records calls and applied commands, and
+`_verdict` checks that record. `_world` makes runs deterministic, and `_simulate` runs many seeds.
 """
 
 from ._cluster import RaftCluster as RaftCluster, raft_cluster as raft_cluster

@@ -1,8 +1,8 @@
-"""A whole cluster in one process, for tests of programs: real nodes on simulated disks and a
-network in memory, in virtual time.
+"""`raft_cluster`: real nodes in one process, with simulated disks, an in-memory network and virtual
+time.
 
-`raft_cluster` is what tests use, and `RaftCluster` is what they get. When its block ends,
-everything that the clients heard is compared with what the replicas did (`_verdict`).
+When the block exits, `_verdict` compares the results that clients observed with the commands that
+the replicas applied.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ from .._tracebacks import CheckedBlock
 from .._violation import PropertyViolation
 from ._faults import FaultKind, Faults, Incident
 from ._history import NEVER, History
-from ._verdict import judge
+from ._verdict import check_history
 from ._world import RunQueue, virtual_world, wall_clock_skew
 
 T = TypeVar("T", bound=Replicated)
 
 CLUSTER_ID: Final = "test"
 _SYNC_SECONDS: Final = 0.001
-_PATIENCE: Final = 120.0
-"""Seconds of virtual time that a call waits for a leader. Faults end much earlier."""
+_CALL_TIMEOUT: Final = 120.0
+"""How long a client call retries, in virtual seconds. Much longer than any fault."""
 _SETTLE_SECONDS: Final = 120.0
-"""Seconds of virtual time that the replicas may take to agree at the end."""
+"""How long replicas may take to converge after the last fault, in virtual seconds."""
 
 
 @attrs.define(eq=False)
 class _Node:
-    """The machine of a node, and while it runs, its process."""
+    """A simulated host, and its node's process while that is running."""
 
     node_id: NodeId
     disk: SimulatedDisk
     skew: float = 0.0
-    """Seconds by which its wall clock is ahead, from its next start on."""
+    """How far the wall clock is ahead, in seconds. Takes effect at the next start."""
     manager: MultiRaftManager | None = None
     scope: trio.CancelScope | None = None
     task: trio.lowlevel.Task | None = None
@@ -59,11 +59,11 @@ class _Node:
 
 
 class RaftCluster(Generic[T]):
-    """Some nodes with a group, or several, whose machine is the object under test."""
+    """A test cluster in which each group replicates one object. Created by `raft_cluster`."""
 
     objects: tuple[T, ...]
-    """The objects of all groups as a client sees them, for calls from any task. Calls go on over
-    faults, and each command is applied once.
+    """A client proxy for each group's object, usable from any task. Calls are retried across
+    faults, and each command is applied exactly once.
     """
 
     def __init__(
@@ -78,18 +78,19 @@ class RaftCluster(Generic[T]):
         self.group_ids: Final = tuple(range(1, groups + 1))
         self.node_ids: Final = tuple(range(1, nodes + 1))
         self.network: Final = MemoryNetwork(random.Random(f"{seed}/network"))
-        """`cut`, `isolate`, `set_delay` and `set_loss` hurt it, until `heal_all`. Clients are node
-        0."""
+        """The network. Inject faults with `cut`, `isolate`, `set_delay` and `set_loss`, and end
+        partitions with `heal_all`. Clients use node id 0.
+        """
         self.network.set_delay(0.001, 0.002)
         self.seed: Final = seed
         self.histories: Final = {group_id: History() for group_id in self.group_ids}
-        """What has happened in each group."""
+        """The recorded calls and applied commands of each group."""
         self.incidents: Final[list[Incident]] = []
-        """What was done to the nodes."""
+        """The faults that `faults` has injected."""
         self.reached: Final[Counter[str]] = Counter()
-        """How often which rare things have happened."""
+        """How often notable events, such as elections, occurred."""
         self.seconds = 0.0
-        """How long the run took, in virtual time; known at its end."""
+        """The duration of the run in virtual seconds. Set when the run ends."""
         self._make, self._config, self._queue = make, config, queue
         self._nodes = {
             node_id: _Node(node_id, SimulatedDisk(random.Random(f"{seed}/disk {node_id}")))
@@ -100,38 +101,42 @@ class RaftCluster(Generic[T]):
         self._nursery: trio.Nursery | None = None
         self._began = trio.current_time()
 
-    # --- what tests call --------------------------------------------------------------------------
+    # --- public methods ---------------------------------------------------------------------------
 
     @property
     def object(self) -> T:
-        """The object of the first group, as a client sees it."""
+        """The client proxy for the first group's object."""
         return self.objects[0]
 
     @property
     def history(self) -> History:
-        """What has happened in the group in which something was wrong, or else in the first."""
+        """The history of the group that had a violation, or else of the first group."""
         histories = [*self.histories.values()]
         return next((history for history in histories if history.wrong), histories[0])
 
     def on(self, node_id: NodeId, group_id: GroupId = 1) -> T:
-        """Return the replica of a node that runs, with its attributes. Calls on it are made in that
-        node's process: they end with an error when it is killed.
+        """Return a running node's replica, for inspecting its attributes.
+
+        Calls on the replica go through that node, and fail if it crashes.
+
+        Raises:
+            RuntimeError: the node is not running.
         """
         machine: T | None = self._node(node_id).machines.get(group_id)
         if machine is None:
-            raise RuntimeError(f"node {node_id} does not run: start it first")
+            raise RuntimeError(f"node {node_id} is not running: start it first")
         return machine
 
     @property
     def leader(self) -> NodeId | None:
-        """The node that leads the first group, as far as it knows. None: there is none."""
+        """A node that considers itself the leader of the first group, or None."""
         for node in self._nodes.values():
             if node.manager is not None and node.manager.get_group(1).is_leader:
                 return node.node_id
         return None
 
     async def start(self, node_id: NodeId) -> None:
-        """Start a node that does not run. Does nothing if it runs."""
+        """Start a node. Does nothing if it is already running."""
         node = self._node(node_id)
         if node.manager is None and self._nursery is not None:
             await self._nursery.start(self._serve, node)
@@ -139,47 +144,47 @@ class RaftCluster(Generic[T]):
             await trio.lowlevel.checkpoint()
 
     async def crash(self, node_id: NodeId) -> None:
-        """End a node at once, as by a power cut. What its disk had not synced may be lost."""
+        """Simulate a power cut on a node. Writes that were not synced may be lost."""
         node = self._node(node_id)
         if node.scope is not None and node.manager is not None:
             self.network.kill(node_id)
             self.reached["changes that a crash has lost"] += node.disk.crash()
             node.scope.cancel()
             node.manager, node.machines = None, {}
-            self.resume(node_id)  # so that its tasks can be cancelled
+            self.resume(node_id)  # paused tasks cannot be cancelled
         await trio.lowlevel.checkpoint()
 
     def pause(self, node_id: NodeId) -> None:
-        """Let the process of a node stand still, as by SIGSTOP, until `resume`."""
+        """Freeze a node until `resume`, like SIGSTOP."""
         node = self._node(node_id)
         if node.task is not None and node.manager is not None:
             self._queue.pause(node.task)
 
     def resume(self, node_id: NodeId) -> None:
-        """Let a process go on. It finds that time has passed."""
+        """Resume a paused node. Its clock has advanced in the meantime."""
         node = self._node(node_id)
         if node.task is not None:
             self._queue.resume(node.task)
 
     def slow_disk(self, node_id: NodeId, seconds: float = _SYNC_SECONDS) -> None:
-        """Let each sync of a node's disk take so long; without `seconds`, as long as usually."""
+        """Make each sync on a node take `seconds`. Omit `seconds` to restore normal speed."""
         self._node(node_id).disk.sync_seconds = seconds
 
     def set_clock(self, node_id: NodeId, ahead: float) -> None:
-        """Put the wall clock of a node `ahead` seconds forward, or back, from its next start on."""
+        """Offset a node's wall clock by `ahead` seconds, starting at its next start."""
         self._node(node_id).skew = ahead
 
     def faults(
         self, *kinds: FaultKind, seed: int | None = None, only: frozenset[int] | None = None
     ) -> AbstractAsyncContextManager[None]:
-        """Hurt nodes while the block runs, and repair everything at its end.
+        """Inject faults while the block runs, and call `settle` when it exits.
 
         Args:
-            kinds: ``crash``, ``partition``, ``pause``, ``slow-disk``, ``clock``, ``lossy-network``.
-                None: all of them.
-            seed: decides what happens when. None: the seed of the cluster.
-            only: the numbers of the faults that happen. None: all. The others are left out without
-                a change to these.
+            kinds: any of ``crash``, ``partition``, ``pause``, ``slow-disk``, ``clock`` and
+                ``lossy-network``. Defaults to all.
+            seed: determines the faults and their timing. Defaults to the cluster's seed.
+            only: inject only the faults with these numbers (`Incident.number`). Skipping a fault
+                does not affect the others.
         """
         return CheckedBlock(
             self._run_faults(Faults(self, kinds, self.seed if seed is None else seed, only))
@@ -192,20 +197,20 @@ class RaftCluster(Generic[T]):
         await self.settle()
 
     async def settle(self) -> None:
-        """End all faults, start the nodes that do not run, and wait until each group has a leader,
-        and all its replicas have applied the same entries.
+        """End all faults, start stopped nodes, and wait until each group has a leader and its
+        replicas have applied the same entries.
 
         Raises:
-            PropertyViolation: that does not happen in time, or a replica has stopped.
+            PropertyViolation: that takes more than 120 virtual seconds, or a replica has failed.
         """
         await self._repair()
         with trio.move_on_after(_SETTLE_SECONDS) as scope:
-            while not self._agree():  # noqa: ASYNC110  # replicas have no event for it
+            while not self._agree():  # noqa: ASYNC110  # there is no event to wait for
                 await trio.sleep(0.05)
         if scope.cancelled_caught:
             late = [group_id for group_id in self.group_ids if not self._agree_on(group_id)]
             text = f"{_SETTLE_SECONDS:g} s after the last fault, the replicas of groups {late}"
-            self.history.violate("liveness", f"{text} have no common leader, or differ in the log")
+            self.history.violate("liveness", f"{text} have no common leader or have not converged")
 
     async def _repair(self) -> None:
         self.network.heal_all()
@@ -215,15 +220,17 @@ class RaftCluster(Generic[T]):
             self.slow_disk(node_id)
             await self.start(node_id)
 
-    # --- the nodes --------------------------------------------------------------------------------
+    # --- nodes ------------------------------------------------------------------------------------
 
     def _node(self, node_id: NodeId) -> _Node:
         if node_id not in self._nodes:
-            raise ConfigError(f"the nodes are {[*self._nodes]}, and not {repr_of(node_id)}")
+            raise ConfigError(
+                f"there is no node {repr_of(node_id)}: the nodes are {[*self._nodes]}"
+            )
         return self._nodes[node_id]
 
     async def _serve(self, node: _Node, *, task_status: trio.TaskStatus[None]) -> None:
-        """Run a node until it is killed."""
+        """Run a node until it is crashed."""
         node.task, node.scope = trio.lowlevel.current_task(), trio.CancelScope()
         wall_clock_skew.set(node.skew)
 
@@ -259,29 +266,28 @@ class RaftCluster(Generic[T]):
         self.reached["snapshots sent to a node that was behind"] += counters.snapshots_sent
         self.reached["entries read back from the disk"] += counters.entries_loaded
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- start and final checks -------------------------------------------------------------------
 
     async def run(self, nursery: trio.Nursery) -> None:
-        """Start all nodes in a nursery."""
+        """Start all nodes in `nursery`. Called by `raft_cluster`."""
         self._nursery = nursery
         async with trio.open_nursery() as starting:
             for node_id in self.node_ids:
                 starting.start_soon(self.start, node_id)
 
     async def check(self) -> None:
-        """Check everything that has happened: see `raft_cluster`. This is done at the end of its
-        block anyway.
+        """Call `settle`, then check the history so far. `raft_cluster` does this on exit.
 
         Raises:
-            PropertyViolation: something is wrong.
+            PropertyViolation: a check failed.
         """
         await self.settle()
         for group_id, history in self.histories.items():
             replicas = {node_id: self.on(node_id, group_id) for node_id in self.node_ids}
-            judge(history, self._make, replicas)
+            check_history(history, self._make, replicas)
 
     def finish(self) -> None:
-        """Add up what has happened."""
+        """Compute the statistics of the run. Called by `raft_cluster`."""
         self.seconds = trio.current_time() - self._began
         asked = [one for history in self.histories.values() for one in history.asked]
         self.reached["calls without an answer"] = sum(one.ended is NEVER for one in asked)
@@ -300,7 +306,7 @@ class RaftCluster(Generic[T]):
         ]
         for group in groups:
             if group.failure is not None:
-                text = f"a replica has stopped: {group.failure}"
+                text = f"a replica failed: {group.failure}"
                 self.histories[group_id].violate("failure", text, cause=group.failure)
         states = [group.status() for group in groups]
         return (
@@ -318,26 +324,27 @@ def raft_cluster(
     seed: int = 0,
     config: GroupConfig | None = None,
 ) -> AbstractAsyncContextManager[RaftCluster[T]]:
-    """Run a cluster while the block runs. In the block time is virtual: it jumps when all tasks
-    wait::
+    """Run a test cluster for the duration of the block::
 
         async with raft_cluster(Jobs) as cluster:
             async with cluster.faults("crash", "partition", seed=7):
                 await cluster.object.add("a job")
 
-    At the end of the block everything is checked: no command that was acknowledged is lost, each
-    was applied once, all answers are those that a single object would have given in some order that
-    fits the times of the calls, and the replicas are equal.
+    Time is virtual inside the block: the clock jumps forward whenever all tasks are waiting.
+
+    On exit, the cluster checks that no acknowledged command was lost, that each was applied exactly
+    once, that all results are linearizable, and that the replicas are identical. If the block
+    raises or is cancelled, the nodes stop and these checks are skipped.
 
     Args:
-        make: the `Replicated` class under test, or a function without arguments that makes an
-            object.
-        groups: how many groups there are, each with an object of its own (`RaftCluster.objects`).
-        seed: decides everything that is random here. The same seed gives the same run.
-        config: of the groups. None: snapshots are taken after 20 commands.
+        make: the `Replicated` class under test, or a factory that takes no arguments.
+        nodes: the number of nodes. Each is a voter in every group.
+        groups: the number of groups. Each has its own object in `RaftCluster.objects`.
+        seed: the seed for all randomness. The same seed reproduces the same run.
+        config: the group configuration. By default, a snapshot is taken every 20 entries.
 
     Raises:
-        PropertyViolation: something is wrong; the text has the calls that show it.
+        PropertyViolation: a check failed. The message lists the calls involved.
     """
     config = config or GroupConfig(snapshot_entries=20, keep_entries=5)
     return CheckedBlock(_run_cluster(make, nodes, groups, seed, config))
@@ -350,12 +357,12 @@ async def _run_cluster(
     with virtual_world(seed) as queue:
         error: BaseException | None = None
         async with trio.open_nursery() as nursery:
-            queue.on_standstill = nursery.cancel_scope.cancel
+            queue.on_busy_loop = nursery.cancel_scope.cancel
             cluster = RaftCluster(make, nodes, groups, seed, config, queue)
             await cluster.run(nursery)
             addresses = [f"node-{node_id}:1" for node_id in cluster.node_ids]
             async with connect(
-                addresses, cluster_id=CLUSTER_ID, network=cluster.network, patience=_PATIENCE
+                addresses, cluster_id=CLUSTER_ID, network=cluster.network, patience=_CALL_TIMEOUT
             ) as client:
                 kind = type(cluster.on(1))
                 cluster.objects = tuple(client.open(each, kind) for each in cluster.group_ids)
@@ -364,12 +371,12 @@ async def _run_cluster(
                 try:
                     yield cluster
                     await cluster.check()
-                except BaseException as raised:  # noqa: BLE001, ASYNC103  # re-raised below, outside of the nursery
+                except BaseException as raised:  # noqa: BLE001, ASYNC103  # re-raised outside the nursery
                     error = raised
             nursery.cancel_scope.cancel()
-        if queue.restless:
-            text = f"time stands still: {queue.restless} runs again and again without waiting"
-            error = PropertyViolation("liveness", f"{text}. Let it sleep")
+        if queue.busy_task:
+            text = f"virtual time cannot advance: task {queue.busy_task} loops without waiting"
+            error = PropertyViolation("liveness", f"{text}. Add a sleep")
         cluster.finish()
         write_record(cluster, error)
         if error is not None:

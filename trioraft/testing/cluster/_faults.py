@@ -1,5 +1,6 @@
-"""What happens to the nodes of a cluster under test, and when. A seed decides it beforehand, so any
-fault can be left out without a change to the others.
+"""Fault injection for test clusters.
+
+Each fault has its own random generator, so any fault can be skipped without changing the others.
 """
 
 from __future__ import annotations
@@ -18,32 +19,35 @@ if TYPE_CHECKING:
     from ._cluster import RaftCluster
 
 FaultKind: TypeAlias = Literal["crash", "partition", "pause", "slow-disk", "clock", "lossy-network"]
-"""- ``crash``: a node dies as by a power cut, and starts again later.
-- ``partition``: a node hears no other one. It may still be heard, or reached by clients.
-- ``pause``: the process of a node stands still, like one that was swapped out.
-- ``slow-disk``: each sync of a node takes up to a second.
-- ``clock``: a node is killed, and starts again with a wall clock that is minutes off.
-- ``lossy-network``: a tenth of all messages is lost.
+"""A kind of fault that `RaftCluster.faults` injects.
 
-A fault mostly hurts one node, and now and then several at once, or all.
+- ``crash``: a node loses power, and restarts later.
+- ``partition``: a node receives nothing from other nodes. It may still be able to send, and clients
+  may still reach it.
+- ``pause``: a node's process freezes, as if it were swapped out.
+- ``slow-disk``: each sync on a node takes up to a second.
+- ``clock``: a node crashes, and restarts with its wall clock off by up to five minutes.
+- ``lossy-network``: 10 % of all messages are dropped.
+
+Most faults affect one node. Some affect several nodes, or all of them.
 """
 
 _KINDS: Final[tuple[FaultKind, ...]] = get_args(FaultKind)
 
-_CALM: Final = (0.2, 2.0)
-"""The shortest and the longest time between two faults, in seconds."""
-_TROUBLE: Final = (0.5, 5.0)
-"""The shortest and the longest time that a fault lasts, in seconds."""
+_PAUSE_SECONDS: Final = (0.2, 2.0)
+"""The range of the pause between two faults, in seconds."""
+_FAULT_SECONDS: Final = (0.5, 5.0)
+"""The range of a fault's duration, in seconds."""
 _SEVERAL: Final = 0.3
-"""The share of faults that hurt several nodes at once."""
+"""The fraction of faults that affect several nodes."""
 
 
 @attrs.define
 class Incident:
-    """Something that was done to a node. Times are in seconds."""
+    """One fault on one node. Times are in seconds."""
 
     number: int
-    """Tells `RaftCluster.faults` which it is."""
+    """Identifies the fault for the `only` argument of `RaftCluster.faults`."""
     kind: FaultKind
     node_id: NodeId
     began: float
@@ -57,7 +61,7 @@ class Incident:
 
 
 class Faults:
-    """Hurts nodes, one fault after the other."""
+    """Injects faults one at a time."""
 
     def __init__(
         self,
@@ -73,12 +77,12 @@ class Faults:
         self._kinds = kinds or _KINDS
 
     async def run(self) -> None:
-        """Go on until cancelled."""
+        """Inject faults until cancelled."""
         number = 0
         while True:
             draw = random.Random(f"{self._seed}/fault {number}")
-            await trio.sleep(draw.uniform(*_CALM))
-            kind, seconds = draw.choice(self._kinds), draw.uniform(*_TROUBLE)
+            await trio.sleep(draw.uniform(*_PAUSE_SECONDS))
+            kind, seconds = draw.choice(self._kinds), draw.uniform(*_FAULT_SECONDS)
             node_ids = self._draw_nodes(draw)
             if self._only is not None and number not in self._only:
                 await trio.sleep(seconds)
@@ -87,7 +91,7 @@ class Faults:
                 self._cluster.incidents.extend(
                     Incident(number, kind, node_id, now, now + seconds) for node_id in node_ids
                 )
-                await self._hurt(kind, node_ids, seconds, draw)
+                await self._inject(kind, node_ids, seconds, draw)
             number += 1
 
     def _draw_nodes(self, draw: random.Random) -> Sequence[NodeId]:
@@ -95,10 +99,10 @@ class Faults:
         if draw.random() < _SEVERAL:
             return draw.sample(node_ids, draw.randint(min(2, len(node_ids)), len(node_ids)))
         if draw.random() < 0.5 and self._cluster.leader:
-            return [self._cluster.leader]  # it is hurt more often than the others
+            return [self._cluster.leader]  # target the leader more often
         return [draw.choice(node_ids)]
 
-    async def _hurt(
+    async def _inject(
         self, kind: FaultKind, node_ids: Sequence[NodeId], seconds: float, draw: random.Random
     ) -> None:
         cluster = self._cluster
@@ -107,7 +111,7 @@ class Faults:
                 for node_id in node_ids:
                     if kind == "clock":
                         cluster.set_clock(node_id, draw.uniform(-300, 300))
-                    cluster.slow_disk(node_id, 0.5)  # so that there is something to lose
+                    cluster.slow_disk(node_id, 0.5)  # so that the crash loses unsynced writes
                 await trio.sleep(draw.uniform(0, 0.4))
                 for node_id in node_ids:
                     await cluster.crash(node_id)
@@ -116,7 +120,7 @@ class Faults:
                 for node_id in node_ids:
                     await cluster.start(node_id)
             case "partition":
-                self._cut_off(node_ids, draw)
+                self._partition(node_ids, draw)
                 await trio.sleep(seconds)
                 cluster.network.heal_all()
             case "pause":
@@ -136,7 +140,7 @@ class Faults:
                 await trio.sleep(seconds)
                 cluster.network.set_loss(0)
 
-    def _cut_off(self, node_ids: Sequence[NodeId], draw: random.Random) -> None:
+    def _partition(self, node_ids: Sequence[NodeId], draw: random.Random) -> None:
         network = self._cluster.network
         cut = draw.choice((network.cut, network.cut, network.cut_one_way))
         clients = draw.choice(((), (0,)))

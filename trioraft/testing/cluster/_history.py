@@ -1,7 +1,7 @@
-"""What clients asked for and heard, and what the replicas did: the evidence for `_verdict`.
+"""Records client calls and applied commands, which `_verdict` then checks.
 
-Everything that happens has a `Moment`: its number among all events, and the time. In virtual time
-many things happen at once, and only their numbers tell which came first.
+Many events share one instant of virtual time, so each `Moment` also has a sequence number that
+orders them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .._violation import PropertyViolation
 
 
 class Moment(NamedTuple):
-    """When something happened."""
+    """The sequence number and time of an event."""
 
     number: float
     time: float
@@ -37,12 +37,12 @@ NEVER: Final = Moment(math.inf, math.inf)
 
 @attrs.frozen(eq=False)
 class Applied:
-    """A command that the replicas have applied."""
+    """A command that at least one replica applied."""
 
     call: Call
     answer: bytes
     context: ApplyContext
-    """As the first replica had it."""
+    """The context on the first replica that applied it."""
     moment: Moment
     """When the first replica applied it."""
 
@@ -54,52 +54,52 @@ class Applied:
 
 
 @attrs.define(eq=False)
-class Asked:
-    """A call, and what its caller heard."""
+class RecordedCall:
+    """A client call and its result."""
 
     name: str
     arguments: dict[str, Any]
-    """Packed."""
+    """In packed form."""
     began: Moment
     version: int = 0
-    """Of the body; 0: this is a query."""
+    """The version of the command's body, or 0 for a query."""
     level: str = ""
-    """Of a query."""
+    """The read level, for a query."""
     ended: Moment = NEVER
-    """Never: its caller heard no answer. A command may have been applied."""
+    """`NEVER` if the caller got no result. A command may still have been applied."""
     answer: Any = None
-    """Of a command: bytes. Of a query: what the caller got, as text."""
+    """The encoded result of a command, or a textual form of the result of a query."""
     was_refused: bool = False
-    """An error has said that the command is in no log."""
+    """Whether the command failed with an error that guarantees it was not appended."""
 
     def __str__(self) -> str:
         return f"{self.began} to {self.ended}: {describe(self.name, self.arguments)}"
 
 
 def describe(name: str, arguments: dict[str, Any]) -> str:
-    """Return a call as it stands in a program, cut if it is long."""
+    """Format a call as source code, truncating long arguments."""
     text = ", ".join(f"{key}={value!r}" for key, value in arguments.items())
     return f"{name}({text[:200]})"
 
 
 def advise(name: str) -> str:
-    """Say what to do about a command that gives different answers."""
+    """Return advice for a command whose result is not deterministic."""
     return (
-        f"the body of {name}() depends on something else than its arguments and what a snapshot"
-        " has of the attributes. trioraft.testing.check tells on what"
+        f"the body of {name}() depends on more than its arguments and the replicated state."
+        " Run trioraft.testing.check to find the cause"
     )
 
 
 class History:
-    """Takes note of calls and of applied commands."""
+    """The calls and applied commands of one group."""
 
     def __init__(self) -> None:
         self.applied: Final[dict[Index, Applied]] = {}
-        self.asked: Final[list[Asked]] = []
+        self.asked: Final[list[RecordedCall]] = []
         self.last_index: list[tuple[float, Index]] = [(-math.inf, 0)]
-        """When the highest index that any replica has applied rose, and to what."""
-        self.wrong: Final[list[Asked]] = []
-        """The calls that show what is wrong."""
+        """Each increase of the highest applied index, as (event number, new index)."""
+        self.wrong: Final[list[RecordedCall]] = []
+        """The calls that demonstrate the violation."""
         self._violation: PropertyViolation | None = None
         self._events = 0
 
@@ -108,23 +108,23 @@ class History:
         return Moment(self._events, trio.current_time())
 
     def violate(
-        self, name: str, detail: str, *wrong: Asked, cause: BaseException | None = None
+        self, name: str, detail: str, *wrong: RecordedCall, cause: BaseException | None = None
     ) -> NoReturn:
-        """Raise what is wrong.
+        """Raise a `PropertyViolation`.
 
         Args:
-            wrong: the calls that show it.
+            wrong: the calls that demonstrate it.
         """
         self.wrong.extend(wrong)
         raise PropertyViolation(name, detail) from cause
 
     def check(self) -> None:
-        """Raise what was found while the cluster ran."""
+        """Raise the violation that was detected during the run, if any."""
         if self._violation is not None:
             raise self._violation
 
     def watch(self, node_id: NodeId, machine: Replicated) -> None:
-        """Note each command that a replica applies, and the calls that are made on it."""
+        """Record the commands that a replica applies, and the calls made on it."""
         bodies = {body: key for key, body in logged_bodies(type(machine)).items()}
         calls = calls_of(machine)
         run = calls.run
@@ -150,19 +150,19 @@ class History:
         elif self._violation is None and (before.call != call or before.answer != answer):
             text = f". But node {node_id} has {describe(call.name, call.arguments)} there"
             if before.call == call:
-                again = " when it ran again" if node_id == before.context.node_id else ""
-                text = f". It gave another answer on node {node_id}{again}: {advise(call.name)}"
+                again = " on replay" if node_id == before.context.node_id else ""
+                text = f". The result differs on node {node_id}{again}: {advise(call.name)}"
             self._violation = PropertyViolation("replicas equal", f"{before}{text}")
 
     def listen(self, machine: Replicated) -> None:
-        """Note each call that is made on an object, and what its caller hears."""
+        """Record the calls made on an object, and their results."""
         calls = calls_of(machine)
         carry_out, ask = calls.carry_out, calls.ask
 
         async def command(group: Any, call: Call) -> bytes:
             if not call.name:  # an upgrade
                 return await carry_out(group, call)
-            asked = Asked(call.name, call.arguments, self._now(), call.version)
+            asked = RecordedCall(call.name, call.arguments, self._now(), call.version)
             answer: bytes = await self._note_answer(asked, carry_out(group, call))
             return answer
 
@@ -170,12 +170,12 @@ class History:
             method: Query[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
         ) -> Any:
             arguments = method.body.pack(args, kwargs)
-            asked = Asked(method.name, arguments, self._now(), level=method.level)
+            asked = RecordedCall(method.name, arguments, self._now(), level=method.level)
             return await self._note_answer(asked, ask(method, args, kwargs))
 
         calls.carry_out, calls.ask = command, query  # type: ignore[method-assign]  # as above
 
-    async def _note_answer(self, asked: Asked, answer: Awaitable[Any]) -> Any:
+    async def _note_answer(self, asked: RecordedCall, answer: Awaitable[Any]) -> Any:
         self.asked.append(asked)
         try:
             value = await answer

@@ -1,7 +1,7 @@
-"""Many runs of a program on a cluster under faults, each from a seed of its own.
+"""`simulate`: runs a workload on a test cluster under faults, once per seed.
 
-A run that fails is made smaller: faults are left out as long as it still fails in the same way. The
-error has the command that repeats what is left.
+A failing run is shrunk by removing faults while it still fails in the same way. The error includes
+a command that replays the shrunk run.
 """
 
 from __future__ import annotations
@@ -36,30 +36,29 @@ from ._faults import FaultKind
 T = TypeVar("T", bound=Replicated)
 
 REPLAY: Final = "TRIORAFT_REPLAY"
-"""The variable of the environment that has one run repeated: a seed, and behind a colon the numbers
-of the faults that are to happen.
-"""
-_TOLD_EVERY: Final = 5.0
-"""Seconds between two lines of progress."""
+"""The environment variable that replays one run: ``SEED``, or ``SEED:FAULT,FAULT,...``."""
+_REPORT_EVERY: Final = 5.0
+"""Seconds between progress reports."""
 _SHRINK_SECONDS: Final = 60.0
 
 
 @attrs.define
 class SimulationReport:
-    """What some runs have shown."""
+    """Statistics of the runs of `simulate`."""
 
     runs: int = 0
     virtual_seconds: float = 0.0
     real_seconds: float = 0.0
     reached: Counter[str] = attrs.Factory(Counter)
-    """How often rare things have happened, by name. 0: never."""
+    """How often notable events occurred, by name. A count of 0 shows a gap in coverage."""
 
     def __str__(self) -> str:
         speed = self.virtual_seconds / max(self.real_seconds, 1e-9)
         never = [name for name, count in self.reached.items() if not count]
         seen = ", ".join(f"{count} {name}" for name, count in self.reached.items() if count)
         return (
-            f"{self.runs} runs, {speed:.0f} times as fast as real time; {seen or 'nothing rare'}"
+            f"{self.runs} runs, {speed:.0f} times as fast as real time;"
+            f" {seen or 'no notable events'}"
             + (f"; never reached: {', '.join(never)}" if never else "")
         )
 
@@ -68,7 +67,7 @@ class SimulationReport:
 class _Failure:
     error: BaseException
     numbers: tuple[int, ...]
-    """Of the faults that had begun."""
+    """The numbers of the faults that had started."""
 
     def is_like(self, other: _Failure) -> bool:
         mine, others = self.error, other.error
@@ -90,29 +89,31 @@ def simulate(
     config: GroupConfig | None = None,
     record: str | Path | None = None,
 ) -> SimulationReport:
-    """Run a program on a cluster under faults, once for each seed, and check everything that
-    `raft_cluster` checks. This is no coroutine: call it from a plain test.
+    """Run a workload under faults once per seed, with all the checks of `raft_cluster`.
+
+    This function calls `trio.run`, so call it from a synchronous test.
 
     Args:
-        make: as for `raft_cluster`.
-        workload: what one client does: it gets the object and a source of randomness. Several
-            clients run it at once.
-        groups: how many groups there are. The clients are spread over them.
-        faults: which happen; none given: all.
-        record: a page for the time line of the run that failed, or else of the last one. The
-            variable ``TRIORAFT_RECORD`` does the same.
+        make: see `raft_cluster`.
+        workload: the code of one client. It receives the object and a random generator.
+        seeds: the number of runs. Their seeds count up from `first_seed`.
+        clients: how many clients run `workload` concurrently.
+        groups: the number of groups. Clients are distributed evenly over them.
+        faults: the kinds of fault to inject. Defaults to all.
+        record: a file for an HTML timeline of the failing run, or else of the last run. Equivalent
+            to setting ``TRIORAFT_RECORD``.
 
     Raises:
-        PropertyViolation: an answer was wrong, or replicas differ.
-        Exception: what `workload` has raised.
+        PropertyViolation: a result was wrong, or replicas diverged.
+        Exception: whatever `workload` raised.
 
-    Either has notes: which faults are needed for it, and the command that repeats the run, also
-    with another hash seed of Python. The traceback has your frames only, and the log of the nodes
-    is not kept. The repeated run has all frames, and the log.
+    Notes on the exception list the faults needed for the failure, and a command that replays it
+    regardless of `PYTHONHASHSEED`. Library frames and the nodes' logs are hidden, except in a
+    replay.
     """
-    __tracebackhide__ = True  # pytest shows the test instead
+    __tracebackhide__ = True  # makes pytest hide this frame
     if type(seeds) is not int or seeds < 1:
-        raise ConfigError(f"`seeds` is the number of runs, at least 1, and not {seeds!r}")
+        raise ConfigError(f"`seeds` is the number of runs, at least 1, not {seeds!r}")
     given_faults: object = faults
     if isinstance(given_faults, str):
         raise ConfigError(f"`faults` must be a list, such as [{faults!r}], not a string")
@@ -125,7 +126,7 @@ def simulate(
 
 
 def _run_all(runs: _Runs[Any], seeds: range) -> BaseException | None:
-    """Do all runs, or the one that is to be repeated. Return why one failed; None: none did."""
+    """Run all seeds, or only the one to replay. Return the first error, or None."""
     replay = os.environ.get(REPLAY)
     if replay:
         if not re.fullmatch(r"-?\d+(:[\d,]*)?", replay):
@@ -136,15 +137,15 @@ def _run_all(runs: _Runs[Any], seeds: range) -> BaseException | None:
         only = frozenset(map(int, filter(None, faults_only.split(","))))
         failure = runs.run(int(number), only if ":" in replay else None)
         return None if failure is None else failure.error
-    told = time.perf_counter()
+    reported = time.perf_counter()
     with _quiet():
         for seed in seeds:
             failure = runs.run(seed)
             if failure is not None:
-                print(f"seed {seed} fails: which faults does that need?", file=sys.stderr)
+                print(f"seed {seed} failed; shrinking its faults", file=sys.stderr)
                 return _explained(runs.shrink(seed, failure), seed, runs)
-            if time.perf_counter() >= told + _TOLD_EVERY:
-                told = time.perf_counter()
+            if time.perf_counter() >= reported + _REPORT_EVERY:
+                reported = time.perf_counter()
                 print(f"of {len(seeds)} seeds: {runs.report}", file=sys.stderr, flush=True)
     print(runs.report, file=sys.stderr, flush=True)
     return None
@@ -152,7 +153,7 @@ def _run_all(runs: _Runs[Any], seeds: range) -> BaseException | None:
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Keep what the nodes say about the faults out of the log."""
+    """Suppress the library's log, which injected faults would flood."""
     logger = logging.getLogger("trioraft")
     level = logger.level
     logger.setLevel(logging.CRITICAL + 1)
@@ -163,18 +164,18 @@ def _quiet() -> Iterator[None]:
 
 
 def _explained(failure: _Failure, seed: int, runs: _Runs[Any]) -> BaseException:
-    """Return the error with notes on what is needed for it."""
+    """Return the error, with notes on how to reproduce it."""
     numbers = ",".join(map(str, failure.numbers))
     happened = [str(each) for each in runs.cluster.incidents] if runs.cluster else []
     expected = runs.cluster.object.declared_errors if runs.cluster else ()
     error = show_own_frames(failure.error, expected)
-    error.add_note("\n  ".join(["Faults that are needed for it:", *(happened or ["none"])]))
-    error.add_note(f"To repeat it: {REPLAY}={seed}:{numbers} python {_this_program()}")
+    error.add_note("\n  ".join(["Faults needed to reproduce:", *(happened or ["none"])]))
+    error.add_note(f"To replay: {REPLAY}={seed}:{numbers} python {_this_program()}")
     return error
 
 
 def _this_program() -> str:
-    """Return what makes Python run the present test, or else this program, once more."""
+    """Return the Python arguments that rerun the current test, or else the current program."""
     test = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" (")[0]
     if test:
         return f'-m pytest "{test}"'
@@ -183,7 +184,7 @@ def _this_program() -> str:
 
 
 class _Runs(Generic[T]):
-    """Runs one program again and again."""
+    """Runs one workload repeatedly, and accumulates statistics."""
 
     def __init__(
         self,
@@ -200,21 +201,21 @@ class _Runs(Generic[T]):
         self._faults, self._config = faults, config
         self.report: Final = SimulationReport()
         self.cluster: RaftCluster[T] | None = None
-        """Of the last run."""
+        """The cluster of the last run."""
         self._error: BaseException | None = None
 
     def run(self, seed: int, only: frozenset[int] | None = None) -> _Failure | None:
-        """Do one run. Return how it failed; None: all was well.
+        """Run one seed. Return the failure, or None if the run passed.
 
         Args:
-            only: the numbers of the faults that happen; None: all.
+            only: the numbers of the faults to inject, or None for all.
         """
         begun, self._error = time.perf_counter(), None
         try:
             trio.run(self._main, seed, only, clock=trio.testing.MockClock())
         except (KeyboardInterrupt, SystemExit):
             raise
-        except BaseException as error:  # noqa: BLE001, ASYNC103  # the caller raises it, with notes
+        except BaseException as error:  # noqa: BLE001, ASYNC103  # re-raised by the caller
             while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
                 error = error.exceptions[0]
             self._error = error
@@ -251,8 +252,9 @@ class _Runs(Generic[T]):
                 self.report.reached[name] += count
 
     def shrink(self, seed: int, failure: _Failure) -> _Failure:
-        """Leave out faults as long as the run fails in the same way, for a minute at most. The last
-        run is that of the failure that is returned.
+        """Remove faults while the run still fails in the same way, for about a minute at most.
+
+        The returned failure is always that of the last run, so `cluster` matches it.
         """
         end = time.perf_counter() + _SHRINK_SECONDS
         size = len(failure.numbers)

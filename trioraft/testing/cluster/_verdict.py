@@ -1,21 +1,18 @@
-"""Whether the answers that clients got are right.
+"""Checks the recorded history of a test cluster.
 
-The replicas applied the commands in one order, and that order is known. So it need not be searched
-for, and the check takes time in proportion to the calls. These must hold:
+The log gives the order of the commands, so no search for a linearization is needed. The checks are:
 
-1. Each command that was acknowledged is among the applied ones, with the answer that its caller
-   got, and was applied between call and answer. So it is not lost, and the order fits the times of
-   the calls: the history is *linearizable* (Herlihy and Wing 1990).
-2. Each applied command was asked for, and as often as it was applied. So nothing was applied twice,
-   and nothing that was refused.
-3. A fresh object that runs the same commands gives the same answers, and ends in the same state as
-   each replica.
-4. Each query shows a state that was there while the query was under way, and no older one than what
-   its caller, or any other one before, had been told. At the level ``stale`` any earlier state will
-   do.
+1. Each acknowledged command was applied between its call and its return, with the result that the
+   caller got. So it was not lost, and the history is linearizable (Herlihy and Wing 1990).
+2. Each applied command corresponds to a distinct call that was not rejected. So nothing was applied
+   twice.
+3. Replaying the commands on a fresh object gives the same results, and the same final state as on
+   every replica.
+4. Each query reflects a state that existed while it was in flight, and that is no older than any
+   state observed before it began. A ``stale`` query may reflect any earlier state.
 
-Commands are told apart by their name, arguments and answer. Where several are equal in all of that,
-it does not matter which is which.
+Commands are identified by name, arguments and result. Commands that are equal in all three are
+interchangeable.
 """
 
 from __future__ import annotations
@@ -33,23 +30,23 @@ from ..._types import Index, NodeId
 from ...replicated import Call, Replicated, calls_of, logged_bodies, open_answer
 from ...wire import encode_value
 from .._histories import Placeable, find_misplaced
-from ._history import ALWAYS, NEVER, Applied, Asked, History, Moment, advise
+from ._history import ALWAYS, NEVER, Applied, History, Moment, RecordedCall, advise
 
 T = TypeVar("T", bound=Replicated)
 
 _SHOWN: Final = 12
-"""Calls that an error shows."""
+"""The maximum number of concurrent calls listed in an error."""
 
 
-def judge(history: History, make: Callable[[], T], replicas: Mapping[NodeId, T]) -> None:
-    """Check everything. To be called when all replicas have applied the same.
+def check_history(history: History, make: Callable[[], T], replicas: Mapping[NodeId, T]) -> None:
+    """Run all checks. All replicas must have applied the same entries.
 
     Raises:
-        PropertyViolation: something is wrong; the text has the calls that show it.
+        PropertyViolation: a check failed. The message lists the calls involved.
     """
     history.check()
     entries = [history.applied[index] for index in sorted(history.applied)]
-    indexes = _match(history, [entry for entry in entries if entry.call.name])  # no upgrades
+    indexes = _match(history, [entry for entry in entries if entry.call.name])  # skip upgrades
     replay = _Replay(history, make(), indexes)
     for entry in entries:
         replay.apply(entry)
@@ -60,8 +57,8 @@ def judge(history: History, make: Callable[[], T], replicas: Mapping[NodeId, T])
             names = sorted(name for name in {*own, *digest} if own.get(name) != digest.get(name))
             history.violate(
                 "replicas equal",
-                f"{', '.join(map(repr, names))} of the object on node {node_id} is not what the"
-                " commands make of a fresh object: trioraft.testing.check finds the command",
+                f"{', '.join(map(repr, names))} of the object on node {node_id} differs from a"
+                " replay on a fresh object. Run trioraft.testing.check to find the command",
             )
 
 
@@ -75,12 +72,12 @@ def _digest(machine: Replicated) -> Mapping[str, bytes]:
 
 
 def _match(history: History, entries: Sequence[Applied]) -> dict[int, Index]:
-    """Find an applied command for each acknowledged one, and a call for each applied one. Return
-    the indexes, by the `id` of the call.
+    """Match acknowledged calls with applied commands, in both directions. Return the log index of
+    each acknowledged call, keyed by the call's `id`.
     """
     places: dict[int, Index] = {}
     rest: dict[bytes, list[Applied]] = defaultdict(list)
-    acknowledged: dict[tuple[bytes, bytes], list[Asked]] = defaultdict(list)
+    acknowledged: dict[tuple[bytes, bytes], list[RecordedCall]] = defaultdict(list)
     applied: dict[tuple[bytes, bytes], list[Applied]] = defaultdict(list)
     for asked in history.asked:
         if asked.version and asked.ended < NEVER:
@@ -94,13 +91,13 @@ def _match(history: History, entries: Sequence[Applied]) -> dict[int, Index]:
 
 
 def _assign(
-    history: History, calls: list[Asked], entries: list[Applied], places: dict[int, Index]
+    history: History, calls: list[RecordedCall], entries: list[Applied], places: dict[int, Index]
 ) -> list[Applied]:
-    """Give each of some equal calls an entry that was applied while the call was under way. Return
-    the entries that are left.
+    """Assign each of several equal calls an entry that was applied while it was in flight. Return
+    the unassigned entries.
     """
     left: list[Applied] = []
-    waiting: list[tuple[Moment, int, Asked]] = []
+    waiting: list[tuple[Moment, int, RecordedCall]] = []
     calls = sorted(calls, key=lambda call: call.began, reverse=True)
     for entry in sorted(entries, key=lambda entry: entry.moment):
         while calls and calls[-1].began <= entry.moment:
@@ -114,15 +111,15 @@ def _assign(
     if missing:
         history.violate(
             "acknowledged commands are applied",
-            "this call was answered, and no replica applied it, with this answer, between call and"
-            f" answer:\n{_show(history, missing[0])}",
+            "this call was acknowledged, but no replica applied it with this result while it was"
+            f" in flight:\n{_show(history, missing[0])}",
             missing[0],
         )
     return left
 
 
 def _explain_rest(history: History, rest: Mapping[bytes, list[Applied]]) -> None:
-    """Check that calls without an answer explain the entries that no answered one asked for."""
+    """Check that each remaining entry is explained by a call with an unknown outcome."""
     opened: dict[bytes, list[Moment]] = defaultdict(list)
     for asked in history.asked:
         if asked.version and asked.ended == NEVER and not asked.was_refused:
@@ -133,12 +130,12 @@ def _explain_rest(history: History, rest: Mapping[bytes, list[Applied]]) -> None
             if not calls or calls[-1] > entry.moment:
                 history.violate(
                     "commands are applied once",
-                    f"applied more often than asked for, or though it was refused:\n{entry}",
+                    f"applied more often than it was called, or despite being rejected:\n{entry}",
                 )
             calls.pop()
 
 
-def _key(asked: Asked) -> bytes:
+def _key(asked: RecordedCall) -> bytes:
     return _key_of(Call(asked.name, asked.version, asked.arguments))
 
 
@@ -146,29 +143,30 @@ def _key_of(call: Call) -> bytes:
     return encode_value(list(call))
 
 
-def _show(history: History, call: Asked) -> str:
-    """Return a call, and those that were under way at the same time."""
+def _show(history: History, call: RecordedCall) -> str:
+    """Format a call together with the calls that overlapped it."""
     near = [
         str(other)
         for other in history.asked
         if other is not call and other.began <= call.ended and other.ended >= call.began
     ]
     more = f"\n... and {len(near) - _SHOWN} more" if len(near) > _SHOWN else ""
-    return "\n".join([str(call), "Meanwhile:", *near[:_SHOWN]]) + more
+    return "\n".join([str(call), "Concurrent calls:", *near[:_SHOWN]]) + more
 
 
 # --- queries --------------------------------------------------------------------------------------
 
 
 class _Replay:
-    """Runs the commands on a fresh object, and asks it what clients have asked."""
+    """Replays the commands on a fresh object, and repeats the clients' queries on it."""
 
     def __init__(self, history: History, machine: Replicated, places: dict[int, Index]) -> None:
         self.machine: Final = machine
         self._bodies = logged_bodies(type(machine))
         self._history = history
         self._possible: dict[int, list[Index]] = defaultdict(list)
-        """The indexes at which a query would have had its answer, by the `id` of the query."""
+        """The indexes at which each query returns its observed result, keyed by the query's `id`.
+        """
         self._answers: dict[bytes, Any] = {}
         self._queries = sorted(
             (one for one in history.asked if not one.version and one.ended < NEVER),
@@ -177,13 +175,11 @@ class _Replay:
         self._places = places
         self._windows = {id(query): self._window(query) for query in self._queries}
         self._opening = sorted(self._queries, key=lambda one: self._windows[id(one)][0])[::-1]
-        self._open: list[Asked] = []
-        self._look(0)
+        self._open: list[RecordedCall] = []
+        self._evaluate_queries(0)
 
-    def _window(self, query: Asked) -> tuple[Index, Index]:
-        """Return the first and the last index that the answer may show, as far as the commands
-        tell.
-        """
+    def _window(self, query: RecordedCall) -> tuple[Index, Index]:
+        """Return the lowest and highest index that a query may reflect, given the commands."""
         first = 0
         if query.level != "stale":
             first = max(
@@ -198,19 +194,19 @@ class _Replay:
         return first, rises[bisect_right(rises, (query.ended.number, sys.maxsize)) - 1][1]
 
     def apply(self, entry: Applied) -> None:
-        """Run the next command."""
+        """Apply the next command."""
         machine, call = self.machine, entry.call
         body = self._bodies[call.name, call.version]
         answer = calls_of(machine).run(body, call.arguments, entry.context)
         if answer != entry.answer:
             self._history.violate(
                 "replicas equal",
-                f"{entry}. A fresh object gives another answer: {advise(call.name)}",
+                f"{entry}. A fresh object returns a different result: {advise(call.name)}",
             )
-        self._look(entry.context.index)
+        self._evaluate_queries(entry.context.index)
 
-    def _look(self, index: Index) -> None:
-        """Ask the object, as it is at `index`, all queries that may show this state."""
+    def _evaluate_queries(self, index: Index) -> None:
+        """Evaluate every query that may reflect the state at `index`."""
         while self._opening and self._windows[id(self._opening[-1])][0] <= index:
             self._open.append(self._opening.pop())
         self._answers.clear()
@@ -219,7 +215,7 @@ class _Replay:
             if self._ask(query) == query.answer:
                 self._possible[id(query)].append(index)
 
-    def _ask(self, query: Asked) -> Any:
+    def _ask(self, query: RecordedCall) -> Any:
         question = encode_value([query.name, query.arguments])
         if question not in self._answers:
             machine = self.machine
@@ -227,13 +223,13 @@ class _Replay:
                 answer = machine.query([query.name, query.arguments])
                 value = open_answer(answer, machine.declared_errors, query.name, 0)
                 self._answers[question] = "returned", repr(value)
-            except Exception as error:  # noqa: BLE001  # an error is an answer, too
+            except Exception as error:  # noqa: BLE001  # errors are compared too
                 self._answers[question] = "raised", explain(error)
         return self._answers[question]
 
     def finish(self) -> None:
-        """Check that the answers of the queries fit one order of all calls. A stale answer may come
-        from any earlier time.
+        """Check that the query results fit one linearization. Stale queries may reflect any earlier
+        state.
         """
         wrong = find_misplaced(
             Placeable(query, ALWAYS, NEVER, self._possible[id(query)])
@@ -247,6 +243,6 @@ class _Replay:
             self._history.violate(
                 "answers of queries",
                 f"{query} -> {query.answer[1]}: no state between entry {max(first, least)} and"
-                f" entry {last} gives this answer:\n{_show(self._history, query)}",
+                f" entry {last} gives this result:\n{_show(self._history, query)}",
                 query,
             )

@@ -1,9 +1,8 @@
-"""A world that is the same each time: virtual time, tasks in an order that a seed decides, threads
-that run one at a time, and processes that can be made to stand still.
+"""Deterministic execution: virtual time, seeded task scheduling, serialized threads, and pausable
+nodes.
 
-`virtual_world` changes how Trio and the module `time` work while its block runs, for everything in
-this process. Time passes only when all tasks wait, and then it jumps. Nothing of this is for
-production.
+While `virtual_world` is active, it patches Trio and the `time` module for the whole process. The
+clock advances only when all tasks are waiting. This is for tests only.
 """
 
 from __future__ import annotations
@@ -23,35 +22,35 @@ from typing import Any, Final, cast
 import outcome
 import trio
 import trio.testing
-from trio._core import _run as trio_run  # no other way leads to the order of tasks
+from trio._core import _run as trio_run  # Trio has no public API for task order
 
 EPOCH: Final = 1_800_000_000.0
-"""What `time.time` returns at the moment 0 of Trio's clock."""
+"""The value of `time.time` when Trio's clock reads 0."""
 
 _WORK_SECONDS: Final = (0.0,) * 30 + (0.0002, 0.002, 0.006)
-"""How long a piece of work may take."""
+"""Simulated CPU times in seconds, from which one is drawn at random."""
 
 STEPS_MAX = 100_000
-"""After so many steps of tasks, time must have passed. Otherwise a task runs without ever waiting,
-and time would stand still for ever.
+"""The clock is checked after this many task steps. If it has not advanced, a task is busy-looping
+and would stop virtual time forever.
 """
 
 wall_clock_skew: ContextVar[float] = ContextVar("wall_clock_skew", default=0.0)
-"""Seconds by which the wall clock of a process is ahead. Tasks inherit it."""
+"""How far a node's wall clock is ahead, in seconds. The node's tasks inherit it."""
 
 
 class RunQueue(deque[trio.lowlevel.Task]):
-    """Trio's queue of tasks that can run, less those of processes that stand still."""
+    """A replacement for Trio's run queue that holds back the tasks of paused nodes."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.on_standstill: Callable[[], object] = lambda: None
-        """Called when a task keeps time from passing."""
-        self.restless = ""
+        self.on_busy_loop: Callable[[], object] = lambda: None
+        """Called when a busy-looping task stops virtual time."""
+        self.busy_task = ""
         """The name of that task."""
-        self._steps, self._looked_at = 0, -1.0
+        self._steps, self._checked_at = 0, -1.0
         self._running: Counter[str] | None = None
-        """How often which tasks have run since time seems to stand still."""
+        """Steps per task name, counted once the clock appears to be stuck."""
         self._paused: dict[trio.lowlevel.Task, list[trio.lowlevel.Task]] = {}
 
     def append(self, task: trio.lowlevel.Task) -> None:
@@ -67,21 +66,21 @@ class RunQueue(deque[trio.lowlevel.Task]):
         if self._running is not None:
             self._running[task.name] += 1
         if self._steps >= STEPS_MAX:
-            self._look_at_clock()
+            self._check_clock()
 
-    def _look_at_clock(self) -> None:
+    def _check_clock(self) -> None:
         now = trio.current_time()
-        if now != self._looked_at:
+        if now != self._checked_at:
             self._running = None
         elif self._running is None:
             self._running = Counter()
         else:
-            self.restless = self._running.most_common(1)[0][0]
-            self.on_standstill()
-        self._steps, self._looked_at = 0, now
+            self.busy_task = self._running.most_common(1)[0][0]
+            self.on_busy_loop()
+        self._steps, self._checked_at = 0, now
 
     def pause(self, task: trio.lowlevel.Task) -> None:
-        """Let a task and all tasks below it run no more, until `resume`."""
+        """Stop scheduling a task and its descendants until `resume`."""
         self._paused.setdefault(task, [])
 
     def resume(self, task: trio.lowlevel.Task) -> None:
@@ -90,26 +89,26 @@ class RunQueue(deque[trio.lowlevel.Task]):
 
 @contextmanager
 def virtual_world(seed: int) -> Iterator[RunQueue]:
-    """Let this process be the same each time while the block runs. To be entered inside of Trio.
+    """Make this process deterministic for the duration of the block. Must be entered inside Trio.
 
     Args:
-        seed: decides in which order tasks run that could run at once.
+        seed: determines the order of runnable tasks.
     """
-    runner: Any = trio.lowlevel.current_task()._runner  # as above
+    runner: Any = trio.lowlevel.current_task()._runner  # no public API
     before = runner.runq
     runner.runq = run_queue = RunQueue()
     run_queue.extend(before)
     clock = runner.clock
     threshold = runner.clock_autojump_threshold
     runner.clock = mock = trio.testing.MockClock()
-    mock.jump(clock.current_time())  # so that deadlines from outside stay right
+    mock.jump(clock.current_time())  # keeps enclosing deadlines valid
     mock.autojump_threshold = 0
-    # NB: only in the library, because other threads would draw from `work`, too.
-    work = _Work(mock.current_time, random.Random(f"{seed}/work"))
+    # NB: patch only the library. Other threads would draw from `work` and break determinism.
+    work = _CpuClock(mock.current_time, random.Random(f"{seed}/work"))
     replaced = _replace({time.perf_counter: work.now}, _own_modules())
     replaced += _replace(_clocks(mock.current_time), [time, *_own_modules()])
     replaced += _replace(
-        {trio.to_thread.run_sync: _run_alone, trio.from_thread.run: _call_back},
+        {trio.to_thread.run_sync: _run_in_thread, trio.from_thread.run: _call_back},
         [trio.to_thread, trio.from_thread, *_own_modules()],
     )
     order = trio_run._r, trio_run._ALLOW_DETERMINISTIC_SCHEDULING
@@ -128,7 +127,7 @@ def virtual_world(seed: int) -> Iterator[RunQueue]:
 
 
 def _clocks(now: Callable[[], float]) -> dict[Any, Any]:
-    """Return what takes the place of the clocks of the module `time`."""
+    """Return replacements for the clock functions of the `time` module."""
 
     def wall() -> float:
         return EPOCH + now() + wall_clock_skew.get()
@@ -144,18 +143,18 @@ def _clocks(now: Callable[[], float]) -> dict[Any, Any]:
     }
 
 
-class _Work:
-    """A clock on which work takes time: mostly none, and now and then some milliseconds.
+class _CpuClock:
+    """A clock that simulates CPU time: usually none, occasionally a few milliseconds.
 
-    Otherwise time would stand still between two waits, and the library would never find that it has
-    been busy for long enough.
+    Without it, no time would pass between checkpoints, and the library's time budgets would never
+    run out.
     """
 
     def __init__(self, now: Callable[[], float], rng: random.Random) -> None:
         self._now, self._rng, self._last = now, rng, 0.0
 
     def now(self) -> float:
-        """Return what `time.perf_counter` does: at most a few milliseconds more than the time."""
+        """Replace `time.perf_counter`. At most a few milliseconds ahead of virtual time."""
         self._last = max(self._last, self._now() + self._rng.choice(_WORK_SECONDS))
         return self._last
 
@@ -165,7 +164,7 @@ def _own_modules() -> list[ModuleType]:
 
 
 def _replace(functions: dict[Any, Any], modules: list[ModuleType]) -> list[tuple[Any, str, Any]]:
-    """Replace functions where modules have them. Return what was there."""
+    """Patch every reference to `functions` in `modules`. Return the originals."""
     found = [
         (module, name, value)
         for module in modules
@@ -180,11 +179,11 @@ def _replace(functions: dict[Any, Any], modules: list[ModuleType]) -> list[tuple
 # --- threads --------------------------------------------------------------------------------------
 
 _own = threading.local()
-"""The `_Thread` that runs in a thread."""
+"""Holds the `_Thread` of the current thread."""
 
 
 class _Thread:
-    """A thread that runs while the event loop waits for it, and waits while the event loop runs."""
+    """A worker thread that never runs at the same time as the event loop."""
 
     def __init__(self, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
         self.requests: queue.SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...]] | Any]
@@ -196,8 +195,8 @@ class _Thread:
         self.requests.put(outcome.capture(function, *arguments))
 
 
-async def _run_alone(function: Callable[..., Any], *arguments: Any, **_options: Any) -> Any:
-    """Take the place of `trio.to_thread.run_sync`."""
+async def _run_in_thread(function: Callable[..., Any], *arguments: Any, **_options: Any) -> Any:
+    """Replace `trio.to_thread.run_sync`."""
     await trio.lowlevel.checkpoint()
     thread = _Thread(function, arguments)
     while True:
@@ -209,7 +208,7 @@ async def _run_alone(function: Callable[..., Any], *arguments: Any, **_options: 
 
 
 def _call_back(function: Callable[..., Awaitable[Any]], *arguments: Any, **_options: Any) -> Any:
-    """Take the place of `trio.from_thread.run`."""
+    """Replace `trio.from_thread.run`."""
     thread = cast("_Thread", _own.thread)
     thread.requests.put((function, arguments))
     return thread.answers.get().unwrap()

@@ -1,14 +1,15 @@
-"""Simulated clusters: whole groups of cores in virtual time, under faults, with one checker per
-property.
+"""A deterministic simulator for the Raft core, with fault injection and one checker per property.
 
-- `_schedule`: what a seed does, drawn before the run, the simulated network, and the trace and the
-  statistics of a run.
-- `_simulator`: runs one cluster by its schedule, and demands that it recovers at the end.
+It runs the production core, scheduler step and node heartbeat logic on simulated disks and a
+simulated network, without Trio. (`raft_cluster`, in contrast, runs complete nodes.)
+
+- `_schedule`: everything that a seed determines in advance; the network, the trace and statistics.
+- `_simulator`: runs one schedule, then checks that the cluster recovers.
 - `_node`, `_replica`, `_applier`, `_disk`: a simulated node and its parts.
-- `_faults`: what goes wrong, and changes of members while it does. `_clients`: commands and reads.
-- `_checkers`, `_client_checkers`: the properties, one class each. They see only what leaves a core.
-- `_injected_bugs`: bugs that are planted in the core, to prove that the checkers find them.
-- `_command`: the program.
+- `_faults`: faults and membership changes. `_clients`: commands and reads.
+- `_checkers`, `_client_checkers`: the properties, one class each.
+- `_injected_bugs`: deliberate bugs, which show that the checkers work.
+- `_command`: the command line.
 
-Each run depends on its seed alone, so a seed that fails shows the same failure again.
+A run depends only on its seed, so a failing seed replays exactly.
 """

@@ -1,28 +1,22 @@
-"""What a simulated replica does beside its core, in one life: it applies entries, answers reads,
-and takes, sends and receives snapshots. All of it takes time.
+"""The parts of a simulated replica around its core: applying entries, serving reads and handling
+snapshots. Each operation takes simulated time.
 
-**Applying.** `SimulatedApplier` gives the machine what the core hands out, and answers the callers
-that wait for it. A machine in memory begins with the newest snapshot. A durable machine stores its
-state by itself, now and then and as a whole, and begins with what it has stored. If the log no
-longer reaches back to that state, the durable machine begins with the newest snapshot too.
+**Applying.** `SimulatedApplier` applies committed entries and resolves waiting proposals. An
+in-memory state machine restarts from the newest snapshot. A durable one stores its whole state at
+random times and restarts from that, or from the snapshot if the log no longer reaches back far
+enough.
 
-**Reads.** `SimulatedReader` answers them as the group floor does. The core tells from which index
-on a state is new enough (the read index). There are three levels:
+**Reads.** `SimulatedReader` implements the same read levels as a real group:
 
-- *linearizable*: the leader's core tells the index after a round of heartbeats. The answer comes
-  from the leader's machine.
-- *lease*: the leader answers at once while it holds a lease. It checks the lease again right before
-  the answer, because the process may have been paused.
-- *follower*: any replica asks the leader for the index, and answers from its own machine. The
-  messages for this may be lost or come twice.
+- *linearizable*: the leader confirms a read index with a round of heartbeats, and serves the read.
+- *lease*: the leader serves the read at once if it holds a lease. It checks the lease again just
+  before responding, because the process may have been paused.
+- *follower*: any replica requests a read index from the leader, and serves the read itself. These
+  messages may be lost or duplicated.
 
-**Snapshots.** `SimulatedSnapshots` takes them, streams them to others, and receives them from a
-leader. The network carries a stream as one packet. The packet may be lost, or come twice, or come
-when the stream is long forgotten. The sender tells its core of the end of each stream exactly once:
-when the receiver says that it has all of it, when the stream breaks, or when the sender has heard
-nothing for too long.
-
-The file has these three parts in this order.
+**Snapshots.** `SimulatedSnapshots` takes, sends and receives snapshots. A whole stream is one
+packet, which may be lost, duplicated or very late. The sender reports the end of each stream to its
+core exactly once: on acknowledgement, on failure, or on timeout.
 """
 
 from __future__ import annotations
@@ -46,12 +40,12 @@ if TYPE_CHECKING:
     from ._clients import Reading
     from ._replica import SimulatedReplica
 
-_STORES = 0.6
-"""The chance that a durable machine stores its state after it has applied entries."""
+_STORE_CHANCE = 0.6
+"""The probability that a durable state machine stores its state after applying entries."""
 
 
 class Outcome(NamedTuple):
-    """The answer to a proposal."""
+    """The result of a proposal."""
 
     who: Who
     entry: Entry
@@ -60,7 +54,7 @@ class Outcome(NamedTuple):
 
 @attrs.define(eq=False)
 class Question:
-    """A caller that waits for a read index, or until that index is applied."""
+    """A caller that waits for a read index, or for an index to be applied."""
 
     succeed: Callable[[Index], None]
     fail: Callable[[Exception], None] = lambda _error: None
@@ -68,7 +62,7 @@ class Question:
 
 
 class SimulatedApplier:
-    """Gives the machine what the core hands out, and answers the callers that wait for it."""
+    """Applies committed entries, and resolves the callers that wait for them."""
 
     def __init__(self, replica: SimulatedReplica) -> None:
         self._replica = replica
@@ -76,9 +70,7 @@ class SimulatedApplier:
         self.is_durable = replica.node.simulator.schedule.has_durable_machine
         self.machine = self._find_start()
         self.proposals = Proposals()
-        """The callers whose commands are in the log. This class and `IndexWaiters` are those that
-        real groups use.
-        """
+        """The waiting proposals. `Proposals` and `IndexWaiters` are the production classes."""
         self._queue: deque[Entry] = deque()
         self._readers = IndexWaiters()
         self._restore: EntryId | None = None
@@ -110,16 +102,14 @@ class SimulatedApplier:
         return self._restore is not None
 
     def when_applied(self, index: Index, call: Callable[[], None]) -> None:
-        """Call `call` once everything up to `index` is applied, at once if that is so already."""
+        """Call `call` as soon as `index` is applied, which may be immediately."""
         if self.index >= index and not self.is_restoring:
             call()
         else:
             self._readers.add(index, Question(lambda _index: call()))
 
     def restore(self, at: EntryId) -> None:
-        """Replace the state by a snapshot. The entries that wait are dropped: the snapshot has
-        them.
-        """
+        """Restore a snapshot. Queued entries are dropped, because the snapshot covers them."""
         self._queue.clear()
         self._restore = at
         self._begin()
@@ -185,7 +175,7 @@ class SimulatedApplier:
                 check(who, entry, machine)
             if self.proposals:
                 self._answer(entry, result)
-        if self.is_durable and self._replica.node.simulator.random.random() < _STORES:
+        if self.is_durable and self._replica.node.simulator.random.random() < _STORE_CHANCE:
             disk.machine += machine.history[len(disk.machine) :]
 
     def _answer(self, entry: Entry, result: Result) -> None:
@@ -195,31 +185,31 @@ class SimulatedApplier:
 
 
 LEVELS = ("linearizable", "follower", "lease")
-"""The levels of reads. The last one needs `GroupConfig.lease_reads`."""
+"""The read levels. The last one requires `GroupConfig.lease_reads`."""
 
 
-class IndexAsked(NamedTuple):
-    """A replica asks the leader for the read index of a read that it was asked for."""
+class ReadIndexRequest(NamedTuple):
+    """A follower's request to the leader for a read index."""
 
     source: NodeId
     target: NodeId
     life: int
-    """The life of the source. Its numbers begin anew with each life."""
+    """The sender's incarnation. `number` restarts in each incarnation."""
     number: int
 
     def __str__(self) -> str:
-        return f"n{self.source} -> n{self.target} which index? ({self.life}.{self.number})"
+        return f"n{self.source} -> n{self.target} read index? ({self.life}.{self.number})"
 
 
-class IndexTold(NamedTuple):
-    """The answer to `IndexAsked`."""
+class ReadIndexResponse(NamedTuple):
+    """The response to `ReadIndexRequest`."""
 
     source: NodeId
     target: NodeId
     life: int
     number: int
     read_index: Index | None
-    """None: the replica that was asked does not lead."""
+    """None if the responder is not the leader."""
 
     def __str__(self) -> str:
         return (
@@ -228,7 +218,7 @@ class IndexTold(NamedTuple):
 
 
 class SimulatedReader:
-    """Answers the reads that one replica is asked for."""
+    """Serves the reads of one replica."""
 
     def __init__(self, replica: SimulatedReplica) -> None:
         self._replica = replica
@@ -236,7 +226,7 @@ class SimulatedReader:
         self._count = 0
 
     def read(self, reading: Reading) -> None:
-        """Answer a client, now or later."""
+        """Serve a read, now or later."""
         raft = self._replica.raft
         if reading.level == "follower" and raft.leader != self._replica.node.id:
             if raft.leader is None:
@@ -266,9 +256,7 @@ class SimulatedReader:
         return self._replica.node.local_now() < self._replica.raft.lease_until
 
     def _end_lease(self, reading: Reading) -> None:
-        """Answer by the lease. By now everything is applied that was committed when the lease was
-        checked first.
-        """
+        """Serve a lease read, once the commit index at the first lease check has been applied."""
         replica = self._replica
         if not self._holds_lease:
             self._ask_core(reading)
@@ -278,32 +266,32 @@ class SimulatedReader:
             check(replica.who, replica.raft.term, replica.log.configurations[-1][1])
         reading.answer(replica.applier.machine.registers.get(reading.key))
 
-    # --- indexes from the leader ------------------------------------------------------------------
+    # --- follower reads ---------------------------------------------------------------------------
 
     def _ask_leader(self, reading: Reading, leader: NodeId) -> None:
         node = self._replica.node
         self._count += 1
         self._asked[self._count] = reading
-        asked = IndexAsked(node.id, leader, node.life, self._count)
+        asked = ReadIndexRequest(node.id, leader, node.life, self._count)
         node.send(self._replica.group, leader, asked)
 
-    def asked(self, message: IndexAsked) -> None:
-        """Answer another replica that asks for a read index. A question that arrives twice is
-        answered twice.
-        """
+    def asked(self, message: ReadIndexRequest) -> None:
+        """Handle a request for a read index. A duplicate request gets a second response."""
         self._replica.ask_index(
             Question(
                 lambda index: self._tell(message, index), lambda _error: self._tell(message, None)
             )
         )
 
-    def _tell(self, message: IndexAsked, index: Index | None) -> None:
-        told = IndexTold(message.target, message.source, message.life, message.number, index)
+    def _tell(self, message: ReadIndexRequest, index: Index | None) -> None:
+        told = ReadIndexResponse(
+            message.target, message.source, message.life, message.number, index
+        )
         self._replica.node.send(self._replica.group, told.target, told)
 
-    def told(self, message: IndexTold) -> None:
-        """Take the leader's answer. An answer to a former life, or one that has come before, has no
-        effect.
+    def told(self, message: ReadIndexResponse) -> None:
+        """Handle the leader's response. Duplicates and responses to earlier incarnations are
+        ignored.
         """
         if (
             message.life != self._replica.node.life
@@ -316,12 +304,12 @@ class SimulatedReader:
             self._answer_at(message.read_index, reading)
 
 
-_BROKEN = 0.15
-"""The chance that a stream breaks before anything has arrived."""
+_STREAM_FAILURE_CHANCE = 0.15
+"""The probability that a stream fails before anything arrives."""
 
 
 class Stream(NamedTuple):
-    """A whole snapshot on its way to another replica."""
+    """A whole snapshot in transit."""
 
     message: InstallSnapshot
     snapshot: Snapshot
@@ -333,7 +321,7 @@ class Stream(NamedTuple):
 
 
 class StreamEnd(NamedTuple):
-    """The receiver says that it has the whole snapshot and has handed it to its core."""
+    """The receiver's acknowledgement that it has passed the snapshot to its core."""
 
     sender: Member
     receiver: Member
@@ -370,9 +358,7 @@ class SimulatedSnapshots:
     # --- taking -----------------------------------------------------------------------------------
 
     def consider(self) -> None:
-        """Take a snapshot if one is due, and sometimes when none is. Called whenever the machine
-        has applied something.
-        """
+        """Take a snapshot if one is due, and occasionally when it is not. Called after applying."""
         replica, schedule = self._replica, self._schedule
         raft, applier = replica.raft, replica.applier
         index = applier.index
@@ -389,7 +375,7 @@ class SimulatedSnapshots:
         ):
             return
         if not raft.configuration_at(index).voters:
-            return  # the replica joined, and does not know yet who was in the group at `index`
+            return  # a joining replica does not know the configuration at `index` yet
         at = EntryId(raft.term_at(index), index)
         snapshot = applier.machine.snapshot(at, raft.configuration_at(index))
         self._is_taking = True
@@ -413,7 +399,7 @@ class SimulatedSnapshots:
     # --- sending ----------------------------------------------------------------------------------
 
     def send(self, request: SendSnapshot) -> None:
-        """Stream the snapshot that was asked for, or a newer one."""
+        """Send the requested snapshot, or a newer one."""
         self._simulator.counts["streams"] += 1
         self._later((0, self._schedule.snapshot_ms[1]), self._start, request)
 
@@ -431,7 +417,7 @@ class SimulatedSnapshots:
                 f"{replica.who} wants to send {request.at}, but its newest is {newest}",
             )
         end = SnapshotSent(request.target, newest, False)
-        if self._random.random() < _BROKEN:
+        if self._random.random() < _STREAM_FAILURE_CHANCE:
             replica.put(end)
             return
         self._simulator.stream_count += 1
@@ -449,7 +435,7 @@ class SimulatedSnapshots:
         self._later((500, 3000), self._end, number, False)
 
     def ended(self, end: StreamEnd) -> None:
-        """Take the receiver's word that it has the whole snapshot."""
+        """Handle the receiver's acknowledgement."""
         if end.sender == self._replica.me:
             self._end(end.number, True)
 
@@ -461,8 +447,8 @@ class SimulatedSnapshots:
     # --- receiving --------------------------------------------------------------------------------
 
     def receive(self, stream: Stream) -> None:
-        """Take a snapshot from a leader. If it is of no use, it goes to the core without being
-        saved, and the core answers it like any message that comes too late.
+        """Receive a snapshot. An outdated one goes to the core unsaved, like any other stale
+        message.
         """
         message, raft = stream.message, self._replica.raft
         if message.target != self._replica.me or raft.is_superseded(message.source):

@@ -1,14 +1,11 @@
-"""What watches a simulated cluster: the base class of all checkers, and one checker for each
-property of the protocol.
+"""The base class of the simulator's checkers, and the checkers of Raft's safety properties.
 
-A checker never looks into a core. It sees only what leaves a core: what is written, what is on the
-disks, what a node sends, and what is committed, applied and acknowledged. So it cannot share a
-mistake with the core.
+These are the properties in figure 3 of the Raft paper, plus those that concern durability.
+`_client_checkers` covers clients, membership changes and snapshots.
 
-The parts in order: `PropertyViolation` (what a checker raises), `Who` and `World` (what a checker
-is given), `Checker`, and the checkers of the protocol: figure 3 of the Raft paper, and what
-durability adds to it. The checkers of what clients rely on, of changes of members and of snapshots
-are in `_client_checkers`.
+A checker never inspects the core's state. It sees only the core's output (writes, messages,
+commits, applied entries and acknowledgements) and the disks, so it cannot share a bug with the
+core.
 """
 
 from __future__ import annotations
@@ -37,31 +34,33 @@ from ._disk import GroupDisk, LogWindow, SimulatedMachine, Snapshot, Write
 
 
 class Who(NamedTuple):
-    """One replica in one life: from a start of its node to the next crash."""
+    """Identifies a replica during one incarnation (`life`) of its node, from start to crash."""
 
     node: NodeId
     group: GroupId
     life: int
     replica: EntryId = NOTHING
-    """The replica number when this life began."""
+    """The replica number at the start of the incarnation."""
     disk: int = 0
-    """`GroupDisk.number`: a node may remove its replica and begin anew within one life."""
+    """`GroupDisk.number`, because a replica can be removed and re-created within one incarnation.
+    """
 
     def __str__(self) -> str:
-        return f"{Member(self.node, self.replica)}/g{self.group} (life {self.life})"
+        return f"{Member(self.node, self.replica)}/g{self.group} (incarnation {self.life})"
 
 
 def halves_of(configuration: Configuration) -> list[frozenset[NodeId]]:
-    """Return the sets of voters of which each must agree: two while a change is under way."""
+    """Return the voter sets that each need a majority: two in a joint configuration, else one."""
     return [half for half in (configuration.voters, configuration.outgoing) if half]
 
 
 def has_quorum(
     configuration: Configuration, members: set[Member], leader: NodeId | None = None
 ) -> bool:
-    """Return whether these members are a majority of each half of the voters. Each counts only
-    under its present replica number. `leader` counts as well. This repeats a function of the core
-    in a simpler way, so that a mistake there is none here.
+    """Return whether `members`, plus `leader`, form a quorum. A member counts only under its
+    current replica number.
+
+    This is deliberately independent of the core's implementation.
     """
     voters = configuration.voter_ids()
     found = {id_ for id_ in voters if id_ == leader or configuration.member(id_) in members}
@@ -70,9 +69,7 @@ def has_quorum(
 
 @attrs.frozen
 class World:
-    """What checkers may look at: the disks as they are now, and the first configuration of each
-    group.
-    """
+    """The state that checkers may inspect: the disks, and each group's initial configuration."""
 
     configurations: Mapping[GroupId, Configuration]
     disks: Mapping[tuple[GroupId, NodeId], GroupDisk]
@@ -80,9 +77,7 @@ class World:
     """Returns the simulated time."""
 
     def is_on_majority(self, group: GroupId, entry: Entry, configuration: Configuration) -> bool:
-        """Return whether the entry is on the disks of a majority of each half of the voters. A
-        snapshot that covers the entry counts too.
-        """
+        """Return whether the entry is durable on a quorum, in a log or in a snapshot."""
         members = map(configuration.member, configuration.voter_ids())
         holders = {member for member in members if self._holds(group, member, entry)}
         return has_quorum(configuration, holders)
@@ -93,15 +88,11 @@ class World:
 
 
 InEffect: TypeAlias = Sequence[Configuration]
-"""The configurations that a replica went by since the last call: each was the newest one in its
-log.
-"""
+"""The configurations that were in effect on a replica since the previous call."""
 
 
 class Checker:
-    """Watches for one property. Subclasses override the hooks that they need. Each hook is called
-    at the moment that its name says.
-    """
+    """Checks one property. Subclasses override the hooks that they need."""
 
     name: ClassVar[str]
 
@@ -109,25 +100,21 @@ class Checker:
         raise PropertyViolation(self.name, detail)
 
     def started(self, who: Who, disk: GroupDisk, history: Sequence[Entry]) -> None:
-        """A replica begins a life with what is on its disk, and with a machine that has been given
-        `history`.
-        """
+        """A replica starts from `disk`, with a state machine that has applied `history`."""
 
     def writes(self, who: Who, write: Write, log: LogWindow, leads: Term | None) -> None:
-        """A replica has handed out a write, which becomes durable later.
+        """A replica submits a write, which becomes durable later.
 
-        `log` is its log before that write. `leads` is the term that it leads in, or None.
+        `log` is its log before the write. `leads` is its term if it is the leader, else None.
         """
 
     def installs(
         self, who: Who, message: InstallSnapshot, log: LogWindow, commit: Index, disk: GroupDisk
     ) -> None:
-        """A replica has handed out a write that replaces its log by a snapshot. It knew its log to
-        be committed up to `commit`.
-        """
+        """A replica with commit index `commit` submits a write that installs a snapshot."""
 
     def compacts(self, who: Who, compaction: Compaction, log: LogWindow) -> None:
-        """A replica has told its disk to cut its log. `log` is the log before the cut."""
+        """A replica requests a log compaction. `log` is the log before it."""
 
     def synced(self, who: Who, disk: GroupDisk) -> None:
         """A write of the replica has become durable."""
@@ -136,60 +123,52 @@ class Checker:
         """A replica has become leader in `term`."""
 
     def leads(self, who: Who, term: Term, log: LogWindow) -> None:
-        """A replica that leads in `term` has handed out its log up to now. Called for each turn in
-        which it leads.
-        """
+        """A leader has submitted its log up to the end of `log`. Called after each of its steps."""
 
     def sends(self, who: Who, message: Message, disk: GroupDisk) -> None:
-        """A message leaves a node whose disk holds `disk` at this moment."""
+        """A replica sends a message. `disk` is its durable state at that moment."""
 
     def commits(
         self, who: Who, commit: Index, log: LogWindow, term: Term, leads: bool, in_force: InEffect
     ) -> None:
-        """The commit index of a replica in `term` has changed. `leads` says whether the replica has
-        led that term all the while.
+        """A replica's commit index has changed. `leads` is true if it was the leader of `term`
+        throughout the step.
         """
 
     def applies(self, who: Who, entry: Entry, disk: GroupDisk) -> None:
-        """A replica is given an entry to apply."""
+        """A replica is about to apply an entry."""
 
     def takes_effect(self, who: Who, entry: Entry, machine: SimulatedMachine) -> None:
-        """A replica's machine has applied an entry."""
+        """A replica's state machine has applied an entry."""
 
     def saves(self, who: Who, snapshot: Snapshot, disk: GroupDisk) -> None:
-        """A snapshot is on the replica's disk. It was taken there or received."""
+        """A snapshot, taken locally or received, has become durable."""
 
     def restores(self, who: Who, snapshot: Snapshot, disk: GroupDisk) -> None:
-        """A snapshot replaces the state of a replica's machine."""
+        """A replica restores its state machine from a snapshot."""
 
     def reads(
         self, who: Who, load: LoadEntries, entries: Sequence[Entry], log: LogWindow, disk: GroupDisk
     ) -> None:
-        """A replica with this log has had entries read from its disk."""
+        """A replica has read entries back from its disk."""
 
     def acknowledges(self, who: Who, entry: Entry) -> None:
-        """A client is told that its command, which is `entry`, is done."""
+        """A client receives the acknowledgement of the command in `entry`."""
 
     def asks(self, who: Who, question: object) -> None:
-        """A replica is asked for a read index: the index from which on a state shows everything
-        that is acknowledged by now.
-        """
+        """A replica receives a request for a read index."""
 
     def tells(
         self, who: Who, question: object, index: Index, term: Term, in_force: InEffect
     ) -> None:
-        """A replica answers such a question. It has led in `term`, and may have been deposed
-        since.
-        """
+        """A replica returns a read index. It led `term`, but may have been deposed since."""
 
     def leases(self, who: Who, term: Term, configuration: Configuration) -> None:
-        """A replica that leads in `term` answers a read by its lease."""
+        """The leader of `term` serves a read under its lease."""
 
 
 _Place: TypeAlias = tuple[GroupId, NodeId, int]
-"""One replica's data on one disk, for as long as the data is kept. The replica's number may change
-meanwhile.
-"""
+"""Identifies one replica's data on one disk. The replica number may change during its lifetime."""
 
 
 class ElectionSafety(Checker):
@@ -224,7 +203,7 @@ class LeaderAppendOnly(Checker):
                 )
         if write.entries[-1].index < log.last_index:
             self.fail(
-                f"{who} leads in term {leads} and cuts its log from {log.last} to"
+                f"{who} leads in term {leads} and truncates its log from {log.last} to"
                 f" {write.entries[-1]}"
             )
 
@@ -233,9 +212,8 @@ class LogMatching(Checker):
     """Paper 5.3: "if two logs contain an entry with the same index and term, then the logs are
     identical in all entries up through the given index".
 
-    By induction it is enough to check that equal (index, term) means an equal command, and an equal
-    term of the entry before. The entry before may be in the log, or may be the last one in the
-    snapshot that the log begins with.
+    By induction, it suffices that an equal (index, term) implies an equal entry and an equal term
+    of the previous entry. That previous entry may be the last one in the snapshot.
     """
 
     name = "log-matching"
@@ -255,7 +233,7 @@ class LogMatching(Checker):
         previous = log.term_at(first - 1)
         for expected, entry in enumerate(entries, first):
             if entry.index != expected or entry.term < previous:
-                self.fail(f"{who} writes {entry} behind {expected - 1}@{previous}")
+                self.fail(f"{who} writes {entry} after {expected - 1}@{previous}")
             known = self._known.setdefault((who.group, entry.index, entry.term), (entry, previous))
             if (known[0] is not entry and known[0] != entry) or known[1] != previous:
                 self.fail(
@@ -270,17 +248,17 @@ class LogMatching(Checker):
             _, previous = self._known[who.group, entry.index, entry.term]
             if previous != start.term:
                 self.fail(
-                    f"the log on the disk of {who} begins behind {start} with {entry}, which"
+                    f"the log on the disk of {who} starts after {start} with {entry}, which"
                     f" follows term {previous}"
                 )
 
 
 class CommitAgreement(Checker):
-    """A committed entry is never lost and never replaced (paper 5.3, 5.4.2; dissertation 10.2.1).
+    """A committed entry is never lost or replaced (paper 5.3, 5.4.2; dissertation 10.2.1).
 
-    - No two replicas, in any lives, commit different entries at an index.
-    - An entry that is committed for the first time is durable on a majority of the voters.
-    - The commit index of a life never goes back.
+    - No two replicas, in any incarnation, commit different entries at the same index.
+    - When an entry is first committed, it is durable on a quorum.
+    - The commit index never decreases within an incarnation.
     """
 
     name = "commit-agreement"
@@ -291,15 +269,15 @@ class CommitAgreement(Checker):
             group: LogWindow(configurations=[(0, first)])
             for group, first in world.configurations.items()
         }
-        """Of each group, all that is committed."""
+        """The committed log of each group."""
         self.committed = {group: log.entries for group, log in self.logs.items()}
         self.committed_in: dict[GroupId, list[Term]] = {group: [] for group in world.configurations}
         """For each entry, the term of the replica that committed it first."""
         self.committed_by: dict[GroupId, list[InEffect]] = {
             group: [] for group in world.configurations
         }
-        """For each entry, the configurations by which it was committed first. A majority of one of
-        them held the entry then.
+        """For each entry, the configurations in effect when it was first committed. A quorum of one
+        of them held it.
         """
         self._last: dict[Who, Index] = {}
 
@@ -315,7 +293,7 @@ class CommitAgreement(Checker):
         committed = self.committed[who.group]
         if log.start.index > len(committed):
             self.fail(
-                f"the log of {who} begins behind {log.start}, but only {len(committed)} have been"
+                f"the log of {who} starts after {log.start}, but only {len(committed)} have been"
                 " committed"
             )
         for entry in log.behind(last, commit):
@@ -340,7 +318,7 @@ class CommitAgreement(Checker):
         self.committed_by[who.group].append(in_force)
 
     def is_committed(self, group: GroupId, history: Sequence[Entry]) -> bool:
-        """Return whether `history` equals the first entries that were committed."""
+        """Return whether `history` is a prefix of the committed log."""
         return self.committed[group][: len(history)] == list(history)
 
 
@@ -375,8 +353,8 @@ class LeaderCompleteness(Checker):
         if (who, term) in self._checked:
             return
         self._checked.add((who, term))
-        # NB: a leader may be elected late: the votes of term 4 may arrive when term 5 has committed
-        # entries. The leader of term 4 need not have those.
+        # NB: a leader may be elected late. The votes of term 4 can arrive after term 5 has
+        # committed entries, and the leader of term 4 need not have those.
         for entry, committed_in in zip(
             self._agreement.committed[who.group],
             self._agreement.committed_in[who.group],
@@ -391,7 +369,7 @@ class LeaderCompleteness(Checker):
 
 class StateMachineSafety(Checker):
     """Paper 5.4.3: "if a server has applied a log entry at a given index to its state machine, no
-    other server will ever apply a different log entry for the same index". Later lives of the same
+    other server will ever apply a different log entry for the same index". Later incarnations of a
     server count as other servers.
     """
 
@@ -409,9 +387,9 @@ class StateMachineSafety(Checker):
             )
 
 
-class TimeNeverFalls(Checker):
-    """Each entry has one time on all replicas (`ApplyContext.time`), and none has an earlier time
-    than the entry before, however wrong the clocks of the leaders are.
+class TimeIsMonotonic(Checker):
+    """An entry has the same `ApplyContext.time` on all replicas, and entry times never decrease,
+    however wrong the leaders' clocks are.
     """
 
     name = "time-never-falls"
@@ -422,17 +400,17 @@ class TimeNeverFalls(Checker):
     def applies(self, who: Who, entry: Entry, disk: GroupDisk) -> None:
         known = self._times.setdefault((who.group, entry.index), entry.time)
         if known != entry.time:
-            self.fail(f"{who} applies {entry} at {entry.time}, and others do at {known}")
+            self.fail(f"{who} applies {entry} at {entry.time}, but others at {known}")
         before = self._times.get((who.group, entry.index - 1), 0)
         if entry.time < before:
-            self.fail(f"{who} applies {entry} at {entry.time}, behind an entry of {before}")
+            self.fail(f"{who} applies {entry} at {entry.time}, after an entry with time {before}")
 
 
 class ApplyOnce(Checker):
-    """Within one life each committed entry is applied once, in order, without gaps, and only when
-    it is durable on this replica's disk (``docs/architecture.md``, "The way of a proposal").
+    """Within an incarnation, each committed entry is applied once, in order, without gaps, and only
+    after it is durable on the local disk.
 
-    A snapshot counts as all entries up to it, and never leads back.
+    Restoring a snapshot counts as applying all its entries, and must move the state forward.
     """
 
     name = "apply-once"
@@ -458,24 +436,23 @@ class ApplyOnce(Checker):
         self._last[who] = snapshot.at.index
 
 
-class DurableBeforeTold(Checker):
-    """What a message promises is durable on the sender's disk when the message leaves ("updated on
-    stable storage before responding to RPCs", paper figure 2). This covers:
+class DurableBeforeSent(Checker):
+    """Whatever a message promises is durable when it is sent ("updated on stable storage before
+    responding to RPCs", paper figure 2). This covers:
 
-    - a vote that is asked for or granted;
-    - a log that matches the leader's;
-    - the term of a leader: it sends only in a term that its disk knows.
+    - a vote that is requested or granted;
+    - the acknowledged part of a follower's log, which may be in its snapshot;
+    - the term of a leader.
 
-    A snapshot holds what was cut off the log that begins with it. A promise of an older term than
-    the disk's is void: a receiver can do nothing with it that the newer term does not undo. A
-    leader sends only entries of its own log.
+    An acknowledgement from a term older than the durable one is not checked, because the newer term
+    supersedes it. The checker also verifies that a leader sends only entries from its own log.
     """
 
     name = "durable-before-told"
 
     def __init__(self, agreement: CommitAgreement) -> None:
         self._agreement = agreement
-        # NB: the term is 0 here for entries that a leader has cut off its log. Those are committed.
+        # NB: compacted entries, which are committed, have term 0 here.
         self._leader_logs: dict[tuple[GroupId, Term], list[Term]] = {}
 
     def leads(self, who: Who, term: Term, log: LogWindow) -> None:
@@ -489,7 +466,7 @@ class DurableBeforeTold(Checker):
             case AppendEntries():
                 if disk.hard_state.term < message.term:
                     self.fail(
-                        f"{who} leads in term {message.term}, but its disk knows only"
+                        f"{who} leads in term {message.term}, but its disk has only"
                         f" {disk.hard_state}"
                     )
                 for entry in message.entries[:1] + message.entries[-1:]:
@@ -527,7 +504,7 @@ class DurableBeforeTold(Checker):
             return
         if disk.hard_state.term < message.term:
             self.fail(
-                f"{who} acknowledges in term {message.term}, but its disk knows only"
+                f"{who} acknowledges in term {message.term}, but its disk has only"
                 f" {disk.hard_state}"
             )
         leader_log = self._leader_logs.get((who.group, message.term), [])
@@ -546,7 +523,7 @@ class DurableBeforeTold(Checker):
 
 
 class VotesOnce(Checker):
-    """Term and vote of a replica never go back, over all its lives, so it never votes twice in a
+    """A replica's term and vote never regress, even across restarts, so it votes at most once per
     term (paper 5.2; scenario EL-1).
     """
 
@@ -595,9 +572,7 @@ class VotesOnce(Checker):
 
 
 class AcknowledgedIsDurable(Checker):
-    """A guarantee of the README: before a proposal is acknowledged it is on stable storage of a
-    majority, and it is never lost.
-    """
+    """An acknowledged proposal is committed, and durable on a quorum."""
 
     name = "acknowledged-is-durable"
 
@@ -609,8 +584,8 @@ class AcknowledgedIsDurable(Checker):
         committed = agreement.committed[group]
         if entry.index > len(committed) or committed[entry.index - 1] != entry:
             self.fail(f"{who} acknowledges {entry}, which is not committed")
-        # The members that held the entry when it was committed may have been removed since. Then
-        # the present members hold it.
+        # The members that held the entry when it was committed may have been removed since. The
+        # current members must then hold it.
         in_force = [
             *agreement.committed_by[group][entry.index - 1],
             agreement.logs[group].configurations[-1][1],

@@ -1,12 +1,11 @@
-"""The properties that clients and operators rely on, one checker each. The base class is in
-`_checkers`.
+"""Checkers for the properties that clients and operators rely on. See `_checkers` for the base
+class.
 
-The parts in order:
+- Sessions, reads and leases (dissertation 6.3, 6.4).
+- Membership changes (dissertation 4; scenarios MB).
+- Snapshots and log compaction (paper 7; scenarios SN).
 
-- commands of sessions, reads that a round confirms, and leases (dissertation 6.3, 6.4);
-- changes of members (dissertation 4; scenarios MB);
-- snapshots, and logs that begin behind one (paper 7; scenarios SN);
-- `Checkers`, which holds all checkers and calls each hook only where it is overridden.
+`Checkers`, at the end, combines all checkers.
 """
 
 from __future__ import annotations
@@ -37,14 +36,14 @@ from ._checkers import (
     Checker,
     CommitAgreement,
     CommitOwnTerm,
-    DurableBeforeTold,
+    DurableBeforeSent,
     ElectionSafety,
     InEffect,
     LeaderAppendOnly,
     LeaderCompleteness,
     LogMatching,
     StateMachineSafety,
-    TimeNeverFalls,
+    TimeIsMonotonic,
     VotesOnce,
     Who,
     World,
@@ -55,8 +54,8 @@ from ._disk import GroupDisk, LogWindow, SimulatedMachine, Snapshot, Write
 
 
 class ExactlyOnce(Checker):
-    """Dissertation 6.3: a command takes effect once at each replica, however often it is in the
-    log, before or behind a snapshot.
+    """Dissertation 6.3: a command takes effect once on each replica, even if it is in the log
+    several times, with or without a snapshot in between.
     """
 
     name = "exactly-once"
@@ -69,8 +68,8 @@ class ExactlyOnce(Checker):
 
 
 class ReadsAreConfirmed(Checker):
-    """Dissertation 6.4: only a leader answers a read, and a quorum has confirmed that leader since
-    the read came. The answer shows everything that was acknowledged before the read came.
+    """Dissertation 6.4: a leader returns a read index only after a quorum has confirmed its
+    leadership since the request. The index covers everything acknowledged before the request.
     """
 
     name = "reads-are-confirmed"
@@ -102,30 +101,29 @@ class ReadsAreConfirmed(Checker):
         asked, acknowledged = self._asked.pop(question)
         if index < acknowledged:
             self.fail(
-                f"{who} reads at {index}, but {acknowledged} was acknowledged before the read came"
+                f"{who} reads at {index}, but {acknowledged} was acknowledged before the read began"
             )
         confirmed = self._confirmed[who.group, term, who.node]
         heard = {member for member, at in confirmed.items() if at > asked}
         if not any(has_quorum(one, heard, who.node) for one in in_force):
             text = (
-                f"since it came only {sorted(map(str, heard))} of {' or '.join(map(str, in_force))}"
-                " have said a word"
+                f"since the request only {sorted(map(str, heard))} of"
+                f" {' or '.join(map(str, in_force))} have confirmed it"
             )
-            self.fail(f"{who} answers a read in term {term}, but {text}")
+            self.fail(f"{who} serves a read in term {term}, but {text}")
 
 
 class LeaseIsBacked(Checker):
-    """Dissertation 6.4.1: while a leader answers by its lease, a quorum has promised to help no
-    other node to lead, and no other node is elected.
+    """Dissertation 6.4.1: while a leader serves lease reads, a quorum has promised not to elect
+    another node, and no other node has been elected.
     """
 
     name = "lease-is-backed"
 
     def __init__(self, world: World, fastest: int) -> None:
-        """
-        Args:
-            fastest: how fast the fastest clock runs, per thousand. A replica that is bound measures
-                the time by its own clock.
+        """Args:
+        fastest: the rate of the fastest clock, per thousand. A follower measures the duration
+            of its promise on its own clock.
         """
         self._world, self._fastest = world, fastest
         self._bound: defaultdict[tuple[GroupId, Term, NodeId], dict[Member, Millis]] = defaultdict(
@@ -140,30 +138,30 @@ class LeaseIsBacked(Checker):
         if type(message) is HeartbeatReply and message.round:
             bound = self._bound[who.group, message.term, message.target.node_id]
             until = self._world.now() + message.binds * 1000 // self._fastest
-            # A replica may have promised more before it was started again with other settings.
+            # The replica may have promised longer before a restart with other settings.
             bound[message.source] = max(bound.get(message.source, 0), until)
 
     def leases(self, who: Who, term: Term, configuration: Configuration) -> None:
         newest, leader = self._newest[who.group]
         if newest > term:
             self.fail(
-                f"{who} answers by its lease of term {term}, but n{leader} leads in term {newest}"
+                f"{who} serves a lease read in term {term}, but n{leader} leads in term {newest}"
             )
         bound, now = self._bound[who.group, term, who.node], self._world.now()
         held = {member for member, until in bound.items() if until > now}
         if not has_quorum(configuration, held, who.node):
             self.fail(
-                f"{who} answers by its lease of term {term}, but only {sorted(map(str, held))} of"
-                f" {configuration} are bound to it"
+                f"{who} serves a lease read in term {term}, but only {sorted(map(str, held))} of"
+                f" {configuration} have promised to support it"
             )
 
 
-class PromisesAreKept(Checker):
-    """Dissertation 6.4.1: a replica that has confirmed a leader neither votes for another node nor
-    campaigns for a while, unless the leader asks for that.
+class LeasePromisesAreKept(Checker):
+    """Dissertation 6.4.1: after confirming a leader, a replica neither campaigns nor votes for
+    another node for the duration it promised, except in a leadership transfer.
 
-    The time is what the replica has said, and counts from when the leader asked. The leader counts
-    on no more than that. A restart with other settings changes nothing.
+    The duration counts from when the leader sent its heartbeat, which is all that the leader relies
+    on. The promise survives a restart with other settings.
     """
 
     name = "promises-are-kept"
@@ -195,7 +193,7 @@ class PromisesAreKept(Checker):
         ):
             until = asked + message.binds * 1000 // self._fastest
             place = (who.group, who.node, disk.number)
-            # That a later leader was elected proves that no lease of an earlier one counts.
+            # The election of a later leader implies that earlier leases have ended.
             self._bound[place] = max(
                 self._bound.get(place, (0, 0, 0)), (message.term, until, message.target.node_id)
             )
@@ -209,24 +207,22 @@ class PromisesAreKept(Checker):
             and (who.group, term, candidate) not in self._transfers
         ):
             self.fail(
-                f"{who} helps n{candidate} to lead in term {term}, but n{leader} has its word from"
-                f" term {bound_in} until {until}"
+                f"{who} supports n{candidate} in term {term}, but promised n{leader} its support"
+                f" from term {bound_in} until {until}"
             )
 
 
-def _always_meet(one: frozenset[NodeId], other: frozenset[NodeId]) -> bool:
-    """Return whether each majority of the one set shares a node with each majority of the other."""
+def _majorities_intersect(one: frozenset[NodeId], other: frozenset[NodeId]) -> bool:
+    """Return whether every majority of `one` intersects every majority of `other`."""
     apart_one = max(len(one) // 2 + 1 - len(one - other), 0)
     apart_other = max(len(other) // 2 + 1 - len(other - one), 0)
     return apart_one + apart_other > len(one & other)
 
 
 class ConfigurationsFollow(Checker):
-    """Dissertation 4.1, 4.3: quorums of configurations that follow each other have a voter in
-    common.
+    """Dissertation 4.1, 4.3: the quorums of consecutive configurations intersect.
 
-    A new member has the position of the entry that added it as its replica number, so no number is
-    ever used twice (``docs/architecture.md``, "Who is who").
+    A new member's replica number is the id of the entry that added it, so numbers are never reused.
     """
 
     name = "configurations-follow"
@@ -248,21 +244,23 @@ class ConfigurationsFollow(Checker):
         self, who: Who, before: Configuration, index: Index, after: Configuration
     ) -> None:
         if not any(
-            _always_meet(one, other) for one in halves_of(before) for other in halves_of(after)
+            _majorities_intersect(one, other)
+            for one in halves_of(before)
+            for other in halves_of(after)
         ):
-            self.fail(
-                f"{who} commits {after} after {before}: two leaders could be elected side by side"
-            )
+            self.fail(f"{who} commits {after} after {before}: two leaders could be elected at once")
         at = self._agreement.committed[who.group][index - 1].id
         if after.index != index:
-            self.fail(f"{who} commits {after} at {index}, which says that it is of {after.index}")
+            self.fail(
+                f"{who} commits {after} at {index}, but the configuration has index {after.index}"
+            )
         for node_id, number in after.replicas.items():
             if number != before.replicas.get(node_id, at):
                 self.fail(f"{who} commits {after} at {at}, in which n{node_id} has number {number}")
 
 
 class OneChangeAtATime(Checker):
-    """Dissertation 4.1: a leader appends no configuration while the one before is not committed."""
+    """Dissertation 4.1: a leader appends a configuration only once the last one is committed."""
 
     name = "one-change-at-a-time"
 
@@ -271,8 +269,8 @@ class OneChangeAtATime(Checker):
 
     def leads(self, who: Who, term: Term, log: LogWindow) -> None:
         history = log.configurations
-        # NB: configurations that the leader has found in its log may be committed without a live
-        # replica knowing that. The replica that knew may have died.
+        # NB: a configuration that the leader inherited may be committed even though no live replica
+        # knows that.
         if (
             len(history) > 2
             and history[-2][0] > len(self._agreement.committed[who.group])
@@ -287,8 +285,7 @@ class OneChangeAtATime(Checker):
 class MembersCount(Checker):
     """Paper 5.2, 6: a leader has the votes of a quorum of the newest configuration in its log.
 
-    Replicas count by their numbers. So these votes do not count: of learners, of removed members,
-    and of the former replica of a node that was removed and added again.
+    Votes of learners, of removed members, and of earlier replicas on a re-added node do not count.
     """
 
     name = "members-count"
@@ -309,20 +306,20 @@ class MembersCount(Checker):
         if not has_quorum(configuration, granted, who.node):
             self.fail(
                 f"{who} leads in term {term} with the votes of {sorted(map(str, granted))}, which"
-                f" is no quorum of {configuration}"
+                f" is not a quorum of {configuration}"
             )
 
 
-class GoesByItsLog(Checker):
-    """Dissertation 4.1: a leader uses the newest configuration in its log. If that entry is gone,
-    it uses the one before.
+class UsesLatestConfiguration(Checker):
+    """Dissertation 4.1: a leader uses the newest configuration in its log, and falls back to the
+    previous one if that entry is truncated.
     """
 
     name = "goes-by-its-log"
 
     def __init__(self) -> None:
-        # NB: two configurations are kept, because a message that was queued earlier in a turn may
-        # be for a member that is removed by its end.
+        # NB: keep two configurations, because a message queued early in a step may be for a member
+        # that is removed later in that step.
         self._members: dict[tuple[Who, Term], tuple[Configuration, Configuration]] = {}
 
     def leads(self, who: Who, term: Term, log: LogWindow) -> None:
@@ -348,11 +345,10 @@ class GoesByItsLog(Checker):
 
 
 class SnapshotSafety(Checker):
-    """A snapshot holds exactly what was committed up to its index, and the configuration in force
-    at that index.
+    """A snapshot contains exactly the committed entries up to its index, and the configuration in
+    effect there.
 
-    The same is true of the machine with which a life begins, whether it was restored or found on
-    the disk.
+    The same holds for the state machine that a replica starts with, whether restored or durable.
     """
 
     name = "snapshot-safety"
@@ -363,12 +359,12 @@ class SnapshotSafety(Checker):
     def started(self, who: Who, disk: GroupDisk, history: Sequence[Entry]) -> None:
         if not self._agreement.is_committed(who.group, history):
             self.fail(
-                f"{who} starts with a machine that was given {len(history)} entries, not all of"
+                f"{who} starts with a state machine that applied {len(history)} entries, not all of"
                 " which are committed"
             )
         start = disk.log.start
         if start.term != self._agreement.logs[who.group].term_at(start.index):
-            self.fail(f"the log of {who} begins behind {start}, which is not committed")
+            self.fail(f"the log of {who} starts after {start}, which is not committed")
 
     def saves(self, who: Who, snapshot: Snapshot, disk: GroupDisk) -> None:
         at = snapshot.at
@@ -378,7 +374,7 @@ class SnapshotSafety(Checker):
                 f" {snapshot.history[-1]}"
             )
         if not self._agreement.is_committed(who.group, snapshot.history):
-            self.fail(f"the snapshot {at} of {who} holds something else than what was committed")
+            self.fail(f"the snapshot {at} of {who} holds entries other than the committed ones")
         expected = self._agreement.logs[who.group].configuration_at(at.index)
         if snapshot.configuration != expected:
             self.fail(
@@ -388,9 +384,8 @@ class SnapshotSafety(Checker):
 
 
 class InstallsForward(Checker):
-    """A snapshot replaces a log only if it is on the disk, holds what was committed, and goes
-    beyond what the replica knew as committed. It replaces the state of a machine only after it has
-    durably replaced the log.
+    """An installed snapshot is durable, committed, and ahead of the replica's commit index. The
+    state machine is restored from it only after the installation is durable.
     """
 
     name = "installs-forward"
@@ -417,14 +412,14 @@ class InstallsForward(Checker):
     def restores(self, who: Who, snapshot: Snapshot, disk: GroupDisk) -> None:
         if disk.log.start.index < snapshot.at.index:
             self.fail(
-                f"{who} restores {snapshot.at}, but the log on its disk begins behind"
+                f"{who} restores {snapshot.at}, but the log on its disk starts after"
                 f" {disk.log.start}: not installed yet"
             )
 
 
-class ReadsWhatItHas(Checker):
-    """A replica asks its disk only for entries that the disk has, unless the log has been cut or
-    replaced since.
+class ReadsOnlyStoredEntries(Checker):
+    """A replica reads only entries that are on its disk, unless they were compacted or replaced
+    after it asked.
     """
 
     name = "reads-what-it-has"
@@ -441,8 +436,8 @@ class ReadsWhatItHas(Checker):
 
 
 class LogIsBounded(Checker):
-    """The log is cut whenever there is a newer snapshot, also if a member is dead or slow. There is
-    a limit to what is kept before the snapshot.
+    """Compaction keeps a bounded number of entries before the snapshot, even if a member is down or
+    slow.
     """
 
     name = "log-is-bounded"
@@ -450,7 +445,7 @@ class LogIsBounded(Checker):
     def __init__(self, config: GroupConfig) -> None:
         self._config = config
         self._before: dict[Who, Index] = {}
-        """Where each log ended before its last write: it may have been cut before that."""
+        """Each log's last index before its latest write, which may have followed the compaction."""
 
     def writes(self, who: Who, write: Write, log: LogWindow, leads: Term | None) -> None:
         self._before[who] = log.last_index
@@ -459,7 +454,7 @@ class LogIsBounded(Checker):
         start, snapshot = compaction.start, compaction.snapshot
         last = min(log.last_index, self._before.get(who, log.last_index))
         if start.index > snapshot.index:
-            self.fail(f"{who} cuts its log at {start}, behind its snapshot {snapshot}")
+            self.fail(f"{who} compacts its log to {start}, past its snapshot {snapshot}")
         least = min(
             snapshot.index - self._config.keep_entries,
             last - self._config.stream_hold_entries,
@@ -475,14 +470,11 @@ _Hook: TypeAlias = Callable[..., None]
 
 
 class Checkers:
-    """All checkers together. Each attribute is named after a hook, and is the list of the checkers'
-    methods that override it.
-    """
+    """All checkers. For each hook, an attribute of that name lists the methods that override it."""
 
     def __init__(self, world: World, config: GroupConfig, *, fastest: int = 1000) -> None:
-        """
-        Args:
-            fastest: how fast the fastest clock runs, per thousand.
+        """Args:
+        fastest: the rate of the fastest clock, per thousand.
         """
         self.agreement = CommitAgreement(world)
         self.elections = ElectionSafety()
@@ -490,27 +482,30 @@ class Checkers:
             self.elections,
             LeaderAppendOnly(),
             LogMatching(),
-            DurableBeforeTold(self.agreement),
+            DurableBeforeSent(self.agreement),
             VotesOnce(),
             self.agreement,
             CommitOwnTerm(),
             LeaderCompleteness(self.agreement),
             StateMachineSafety(),
-            TimeNeverFalls(),
+            TimeIsMonotonic(),
             ApplyOnce(),
             AcknowledgedIsDurable(world, self.agreement),
             SnapshotSafety(self.agreement),
             InstallsForward(self.agreement),
-            ReadsWhatItHas(),
+            ReadsOnlyStoredEntries(),
             LogIsBounded(config),
             ConfigurationsFollow(self.agreement),
             OneChangeAtATime(self.agreement),
             MembersCount(),
-            GoesByItsLog(),
+            UsesLatestConfiguration(),
             ExactlyOnce(),
             ReadsAreConfirmed(),
             *(
-                (LeaseIsBacked(world, fastest), PromisesAreKept(world, self.elections, fastest))
+                (
+                    LeaseIsBacked(world, fastest),
+                    LeasePromisesAreKept(world, self.elections, fastest),
+                )
                 if config.lease_reads
                 else ()
             ),

@@ -1,13 +1,9 @@
-"""The clients of a simulation: what they ask for and what they are told. All of it is kept, so that
-the end can be compared with what was promised.
+"""The simulated clients. They record every request and result, to check them against the final log.
 
-- A plain command is sent again only when it is known to be in no log.
-- A command of a session is sent again until there is an answer, always with the same sequence
-  number, and sometimes once more after that. It must take effect once all the same.
-- Reads may be asked of any node.
-
-The parts in order: clients with sessions, and `Clients`, which sends the commands and reads and
-checks them at the end.
+- A plain command is retried only if it is known not to be in any log.
+- A session command is retried with the same sequence number until it has a result, and sometimes
+  once more. It must still take effect only once.
+- Reads may go to any node.
 """
 
 from __future__ import annotations
@@ -43,38 +39,38 @@ if TYPE_CHECKING:
 
 
 SESSIONS = 3
-"""Clients with a session, in each group."""
+"""The number of session clients per group."""
 SESSION_ATTEMPTS_MAX = 6
 AGAIN_MS = (100, 2500)
-"""The shortest and the longest time that such a client waits for an answer."""
+"""The range of a session client's retry timeout."""
 _LATE = 0.3
-"""How often a message with a command arrives once more after the command was answered."""
+"""The probability that a command is sent again after its result arrived."""
 _CLOSES = 0.03
-"""How often a client closes its session before its next command."""
-_HARMLESS = (NotLeaderError, BusyError, ProposalDroppedError)
-"""Errors of an attempt that is in no log."""
+"""The probability that a client closes its session before a command."""
+_NOT_APPENDED = (NotLeaderError, BusyError, ProposalDroppedError)
+"""Errors that guarantee that the attempt is not in any log."""
 
 
 @attrs.define(eq=False)
 class _Sequenced:
-    """A command of a session, for as long as it is asked for."""
+    """A session command that is in flight."""
 
     operation: Operation
     session: int
     sequence: int
     open_attempts: int = 0
-    """Attempts that may have had an effect."""
+    """The number of attempts that may have taken effect."""
     is_given_up: bool = False
 
 
 @attrs.frozen(eq=False)
 class SessionAttempt:
-    """One message of a session client that was sent."""
+    """One request sent by a session client."""
 
     client: SessionClient
     payload: bytes
     command: _Sequenced | None = None
-    """None: the message opens or closes the session."""
+    """None if the request opens or closes the session."""
 
     kind = EntryKind.SESSION
 
@@ -95,20 +91,18 @@ class SessionAttempt:
 
 
 class SessionClient:
-    """One client with a session of its own. When the session has ended, the client opens the next
-    one.
-    """
+    """A client with its own session. It opens a new session when the old one ends."""
 
     def __init__(self, clients: Clients, group: GroupId) -> None:
         self.clients, self.group = clients, group
         self._session: int | None = None
         self._next = 1
-        self._under_way: set[int] = set()
+        self._in_flight: set[int] = set()
         self._waiting: list[Operation] = []
         self._opening = 0
 
     def issue(self, size: int) -> Operation:
-        """Send a command as soon as there is a session."""
+        """Send a command, once a session is open."""
         operation = self.clients.begin(self.group, size)
         operation.fate = "refused"  # not sent yet
         if self._session is not None and self.clients.random.random() < _CLOSES:
@@ -136,7 +130,7 @@ class SessionClient:
     def opened(self, outcome: Outcome) -> None:
         if self._session is None and self._opening:
             self._session, self._next, self._opening = outcome.result[0], 1, 0
-            self._under_way.clear()
+            self._in_flight.clear()
             self._send_waiting()
 
     def _send_waiting(self) -> None:
@@ -144,15 +138,13 @@ class SessionClient:
         for operation in waiting:
             command = _Sequenced(operation, self._session or 0, self._next)
             self._next += 1
-            self._under_way.add(command.sequence)
+            self._in_flight.add(command.sequence)
             self._ask(command)
 
     # --- commands ---------------------------------------------------------------------------------
 
     def _ask(self, command: _Sequenced) -> None:
-        """Send a command, unless it is known what became of it, or it has been asked for often
-        enough.
-        """
+        """Send a command, unless its outcome is known or it has run out of attempts."""
         operation = command.operation
         if operation.fate == "acknowledged" or command.is_given_up:
             return
@@ -166,7 +158,7 @@ class SessionClient:
 
     def _send_command(self, command: _Sequenced) -> None:
         acknowledged = (
-            min(self._under_way, default=self._next) - 1
+            min(self._in_flight, default=self._next) - 1
             if command.session == self._session
             else command.sequence - 1
         )
@@ -189,23 +181,22 @@ class SessionClient:
                 self._later(self._send_once, command, payload)
 
     def failed(self, command: _Sequenced, error: RaftError) -> None:
-        if isinstance(error, _HARMLESS):
+        if isinstance(error, _NOT_APPENDED):
             command.open_attempts -= 1
             if self.clients.may_retry(self.group, error, 0) and command.operation.fate == "unknown":
                 self.clients.later(self._ask, command)
         elif isinstance(error, SessionExpiredError):
-            # An attempt that is refused with this error had no effect, but an attempt before it may
-            # have had one.
+            # This attempt had no effect, but an earlier one may have.
             command.open_attempts -= 1
             if command.session == self._session and error.sequence is None:
                 self._session = None
             self._forget(command)
 
     def _forget(self, command: _Sequenced) -> None:
-        """This command is not asked for again."""
+        """Stop retrying a command."""
         command.is_given_up = True
         if command.session == self._session:
-            self._under_way.discard(command.sequence)
+            self._in_flight.discard(command.sequence)
         if command.operation.fate != "acknowledged":
             command.operation.fate = "unknown" if command.open_attempts else "refused"
 
@@ -223,23 +214,23 @@ class SessionClient:
 
 
 class SessionClients:
-    """All clients with sessions."""
+    """The session clients of all groups."""
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients
         self._by_group: dict[GroupId, list[SessionClient]] = {}
 
     def issue(self, group: GroupId, size: int) -> Operation:
-        """Send a new command in one of the sessions."""
+        """Send a new command in a random session."""
         if group not in self._by_group:
             self._by_group[group] = [SessionClient(self._clients, group) for _ in range(SESSIONS)]
         return self._clients.random.choice(self._by_group[group]).issue(size)
 
     @staticmethod
     def replay(log: Iterable[Entry]) -> list[int]:
-        """Return the numbers of the commands of a log, in the order in which they take effect. This
-        implements the rules of sessions a second time, so that a mistake in the library is none
-        here.
+        """Return the numbers of a log's commands, in the order in which they take effect.
+
+        This is deliberately independent of the library's session table.
         """
         effects: list[int] = []
         sessions: OrderedDict[int, tuple[int, set[int]]] = OrderedDict()
@@ -252,10 +243,9 @@ class SessionClients:
 
 
 def _replay(entry: Entry, sessions: OrderedDict[int, tuple[int, set[int]]]) -> list[int]:
-    """Apply one entry of a session; return the numbers of the commands that take effect.
+    """Apply one session entry, and return the numbers of the commands that take effect.
 
-    `sessions` has for each session the sequence up to which answers are forgotten, and the later
-    sequences that were answered.
+    `sessions` maps each session to its acknowledged sequence number and the later ones applied.
     """
     numbers = [int.from_bytes(entry.payload[at : at + 8], "little") for at in (1, 9, 17)]
     if entry.payload[0] == 0:
@@ -277,11 +267,11 @@ def _replay(entry: Entry, sessions: OrderedDict[int, tuple[int, set[int]]]) -> l
 
 
 KEYS = 3
-"""Registers of a group."""
+"""The number of registers per group."""
 ATTEMPTS_MAX = 4
 RETRY_MS = (5, 60)
-FAITH = 0.95
-"""How often a client asks the leader that it believes in, and not a random node."""
+LEADER_AFFINITY = 0.95
+"""The probability that a client contacts its presumed leader rather than a random node."""
 
 
 @attrs.define(eq=False)
@@ -292,17 +282,15 @@ class Operation:
     command: Command
     payload: bytes
     called: int
-    """A moment, as the clients count them."""
+    """The logical time of the call, from `Clients.moment`."""
     returned: int | None = None
     fate: str = "unknown"
-    """``unknown`` (sent; may or may not happen), ``accepted`` (in a log), ``acknowledged``,
-    ``dropped`` or ``refused`` (in no log).
+    """The outcome: ``unknown`` (may or may not take effect), ``accepted`` (in a log),
+    ``acknowledged``, or ``dropped`` or ``refused`` (in no log).
     """
     attempts: int = 0
     place: int = 0
-    """For an acknowledged command: how many commands had taken effect with it, as the client was
-    told.
-    """
+    """The result of an acknowledged command: its position among the commands that took effect."""
 
     def __str__(self) -> str:
         return self.payload[:12].decode(errors="replace").rstrip("-")
@@ -336,7 +324,7 @@ class Reading:
 
 @attrs.frozen(eq=False)
 class Attempt:
-    """One time that a plain command was sent. The core and the applier answer to this object."""
+    """One attempt to send a plain command. The core and the applier report their results to it."""
 
     clients: Clients
     operation: Operation
@@ -366,9 +354,7 @@ class Attempt:
 
 
 class Clients:
-    """All clients of a simulation. They ask the node that they believe to lead, and follow its
-    hints.
-    """
+    """All clients of a simulation. They contact the presumed leader, and follow leader hints."""
 
     def __init__(self, simulator: Simulator, generator: random.Random) -> None:
         self.simulator = simulator
@@ -379,31 +365,31 @@ class Clients:
         self._believed_leader: dict[GroupId, NodeId] = {}
         self._moments = 0
         self.are_gone = False
-        """Whether the clients have stopped asking."""
+        """Whether the clients have stopped sending requests."""
 
     def moment(self) -> int:
-        """Return the next moment, which is after all events so far."""
+        """Advance the logical clock, and return its value."""
         self._moments += 1
         return self._moments
 
     def believe(self, group: GroupId, leader: NodeId) -> None:
-        """Send the next commands to this node, until it names another leader."""
+        """Presume that `leader` leads the group, until a hint names another node."""
         self._believed_leader[group] = leader
 
-    def choose(self, group: GroupId, faith: float = FAITH) -> NodeId | None:
-        """Return the node to ask: the believed leader, as often as `faith` says, or a random node.
-        None: no node is up.
+    def choose(self, group: GroupId, affinity: float = LEADER_AFFINITY) -> NodeId | None:
+        """Return the presumed leader with probability `affinity`, else a random node. Return None
+        if no node is up.
         """
         if self.are_gone:
             return None
         up = [node.id for node in self.simulator.nodes.values() if node.is_up]
         believed = self._believed_leader.get(group)
-        if believed in up and self.random.random() < faith:
+        if believed in up and self.random.random() < affinity:
             return believed
         return self.random.choice(up) if up else None
 
     def may_retry(self, group: GroupId, error: Exception, attempts: int) -> bool:
-        """Learn from why a request was refused; return whether to ask again."""
+        """Update the presumed leader from an error, and return whether to retry."""
         if isinstance(error, NotLeaderError):
             if error.leader is not None:
                 self._believed_leader[group] = error.leader
@@ -415,12 +401,12 @@ class Clients:
 
     def later(self, call: object, *args: object) -> None:
         delay: Millis = self.random.randint(*RETRY_MS)
-        self.simulator.call_in(delay, call, *args)  # type: ignore[arg-type]  # a bound method of this floor
+        self.simulator.call_in(delay, call, *args)  # type: ignore[arg-type]  # a bound method
 
     # --- commands ---------------------------------------------------------------------------------
 
     def begin(self, group: GroupId, size: int) -> Operation:
-        """Make a new command of at least `size` bytes."""
+        """Create a command of at least `size` bytes."""
         command = Command(len(self.operations), len(self.operations) % KEYS)
         operation = Operation(group, command, command.encode(size), self.moment())
         self.operations.append(operation)
@@ -440,12 +426,12 @@ class Clients:
             self.simulator.nodes[node].propose(operation.group, Attempt(self, operation))
 
     def acknowledged(self, operation: Operation, payload: bytes, outcome: Outcome) -> None:
-        """A command was applied, and its client is told."""
+        """Record the result of an applied command."""
         who, entry, (place, _) = outcome
         if entry.payload != payload:
             raise PropertyViolation(
                 "client-answers",
-                f"the answer to {payload!r} is {entry}, which is {entry.payload!r}",
+                f"the result of {payload!r} came from {entry}, which is {entry.payload!r}",
             )
         for check in self.simulator.checkers.acknowledges:
             check(who, entry)
@@ -462,27 +448,28 @@ class Clients:
     # --- reads ------------------------------------------------------------------------------------
 
     def read(self, group: GroupId, level: str) -> Reading:
-        """Ask a node for the state of one register."""
+        """Start a read of a random register."""
         reading = Reading(group, self.random.randrange(KEYS), level, self.moment(), self)
         self.readings.append(reading)
         self.ask(reading)
         return reading
 
     def ask(self, reading: Reading) -> None:
-        node = self.choose(reading.group, faith=0 if reading.level == "follower" else FAITH)
+        node = self.choose(
+            reading.group, affinity=0 if reading.level == "follower" else LEADER_AFFINITY
+        )
         if node is not None:
             reading.attempts += 1
             self.simulator.nodes[node].read(reading.group, reading)
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- final checks -----------------------------------------------------------------------------
 
     def check(self, committed: Mapping[GroupId, Sequence[Entry]]) -> None:
-        """Compare every promise with what was committed in the end.
+        """Check all client results against the final committed logs.
 
         Raises:
-            PropertyViolation: an acknowledged command is missing; or a command took effect twice;
-                or a refused command took effect; or no single object could have given these
-                answers.
+            PropertyViolation: an acknowledged command is missing, a command took effect twice, a
+                rejected command took effect, or the history is not linearizable.
         """
         for group, log in committed.items():
             effects = self.sessions.replay(log)
@@ -513,12 +500,10 @@ class Clients:
                 )
 
     def _check_history(self, group: GroupId, effects: Sequence[int]) -> None:
-        """Check that each read shows a state of this group, and that the order of the log fits the
-        times of all reads and commands.
-        """
+        """Check that the group's reads and writes are linearizable in log order."""
         writes = [self.operations[number] for number in effects]
-        # In the order of calls, command number `place` stands at ``2 * place``. Reads of the state
-        # behind it stand at the odd number that follows.
+        # The write at `place` has position ``2 * place`` in the linearization. Reads of the
+        # resulting state have the next odd position.
         changes: dict[int, list[tuple[int | None, int]]] = {key: [(None, 0)] for key in range(KEYS)}
         for place, write in enumerate(writes, 1):
             changes[write.command.key].append((write.command.number, place))
@@ -540,5 +525,5 @@ class Clients:
             raise PropertyViolation(
                 "linearizability",
                 f"{wrong[0]}: this does not fit the order in which the commands of group {group}"
-                f" have taken effect, behind number {wrong[1] // 2}",
+                f" took effect, after position {wrong[1] // 2}",
             )

@@ -1,6 +1,4 @@
-"""The program around the simulator: it runs many seeds on all cores, or one seed with its whole
-trace.
-"""
+"""The simulator's command line: runs many seeds in parallel, or one seed with a full trace."""
 
 from __future__ import annotations
 
@@ -25,19 +23,19 @@ from ._simulator import Simulator
 
 PROGRAM = "python -m trioraft.testing.sim"
 _CHUNK = 20
-"""Seeds that one worker takes at a time."""
+"""Seeds per job of a worker process."""
 
 
 _SIZES = {
-    "operations": (210, "least client operations of a seed"),
-    "faults": (10, "least faults of a seed"),
+    "operations": (210, "minimum client operations per seed"),
+    "faults": (10, "minimum faults per seed"),
     "duration": (20_000, "simulated milliseconds of faults and load"),
 }
-"""What `run_seed` takes beside the seed: the default of each, and what it is."""
+"""The size parameters of `run_seed`, each with its default and help text."""
 
 
 class Job(NamedTuple):
-    """What one worker does at a time."""
+    """A batch of seeds for one worker process."""
 
     seeds: range
     sizes: dict[str, Any]
@@ -48,7 +46,7 @@ class Job(NamedTuple):
 
 @attrs.frozen
 class Outcome:
-    """How one seed ended."""
+    """The result of one seed."""
 
     statistics: Statistics | None
     violation: PropertyViolation | None
@@ -63,23 +61,27 @@ def run_seed(
     duration: int = 20_000,
     trace: Trace | None = None,
 ) -> Statistics:
-    """Run one seed.
+    """Simulate the schedule of one seed, and return its statistics.
+
+    Args:
+        operations: the minimum number of client operations.
+        faults: the minimum number of faults.
+        duration: how long faults and load last, in simulated milliseconds.
+        trace: receives the events of the run.
 
     Raises:
-        PropertyViolation: a property does not hold; the exception carries the seed and the last
-            events.
+        PropertyViolation: a property was violated. It carries the seed and the last events.
     """
     return Simulator(
         Schedule.draw(seed, operations=operations, faults=faults, duration=duration), trace=trace
     ).run()
 
 
-def compare_ways(seed: int, **sizes: Any) -> Statistics:
-    """Run one seed three times: the short way through the core is forbidden, switched at random,
-    and allowed.
+def compare_paths(seed: int, **sizes: Any) -> Statistics:
+    """Run one seed with the core's fast path disabled, toggled at random, and enabled.
 
     Raises:
-        PropertyViolation: as `run_seed`; or the runs differ in an event.
+        PropertyViolation: as `run_seed`, or the three traces differ.
     """
     schedule = Schedule.draw(seed, **sizes)
 
@@ -91,17 +93,16 @@ def compare_ways(seed: int, **sizes: Any) -> Statistics:
     for _, lines in map(run, (500, 1000)):
         for place, (long, short) in enumerate(zip_longest(expected, lines)):
             if long != short:
-                detail = f"the long way leads to\n{long}\nand the short way to\n{short}"
+                detail = f"the slow path gives\n{long}\nbut the fast path gives\n{short}"
                 raise PropertyViolation("equal ways", detail, seed, tuple(lines[:place][-120:]))
     return done
 
 
 def _run_chunk(job: Job) -> list[Outcome]:
-    """Run some seeds, up to and including the first that fails unless told to keep going."""
+    """Run a job's seeds, stopping at the first failure unless `keep_going` is set."""
     outcomes: list[Outcome] = []
-    run = compare_ways if job.compares else run_seed
-    # A run leaves many reference cycles behind. They are collected once per chunk, because the
-    # collector would otherwise search for them all the time.
+    run = compare_paths if job.compares else run_seed
+    # A run creates many reference cycles. Collecting once per job is much cheaper.
     gc.disable()
     try:
         with planted(job.plant) if job.plant else contextlib.nullcontext():
@@ -141,13 +142,11 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--digest", action="store_true", help="with --seed: print a fingerprint of the whole trace"
     )
-    parser.add_argument(
-        "--plant", choices=sorted(PLANTS), help="break the core on purpose, to see it found"
-    )
+    parser.add_argument("--plant", choices=sorted(PLANTS), help="inject this bug into the core")
     parser.add_argument(
         "--compare",
         action="store_true",
-        help="run each seed with and without the short way through the core, and compare",
+        help="run each seed with and without the core's fast path, and compare the traces",
     )
     for name, (default, text) in _SIZES.items():
         parser.add_argument(
@@ -157,13 +156,13 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--keep-going", action="store_true", help="run all seeds and list those that fail"
     )
     parser.add_argument(
-        "--jobs", type=int, default=0, help="worker processes (default: one per core)"
+        "--jobs", type=int, default=0, help="worker processes (default: one per CPU)"
     )
     return parser.parse_args(arguments)
 
 
 def replay_command(options: argparse.Namespace, seed: int) -> str:
-    """Return the command that shows a seed's failure again."""
+    """Return the command that replays a failing seed."""
     command = f"{PROGRAM} --seed {seed} --trace{' --compare' * options.compare}"
     for name, value in _sizes_of(options).items():
         if value != _SIZES[name][0]:
@@ -189,7 +188,7 @@ def _run_one(options: argparse.Namespace) -> int:
     with planted(options.plant) if options.plant else contextlib.nullcontext():
         try:
             if options.compare:
-                compare_ways(options.seed, **_sizes_of(options))
+                compare_paths(options.seed, **_sizes_of(options))
             done = run_seed(options.seed, **_sizes_of(options), trace=trace)
         except PropertyViolation as violation:
             if options.digest:
@@ -239,14 +238,14 @@ def _run_many(options: argparse.Namespace) -> int:
     print(describe(runs))
     wall = statistics.median(walls) * 1000
     print(
-        f"{len(runs)} seeds without a violation in {spent:.1f} s ({len(runs) / spent:.1f} a second,"
-        f" median {wall:.0f} ms each)"
+        f"{len(runs)} seeds without a violation in {spent:.1f} s ({len(runs) / spent:.1f} per"
+        f" second, median {wall:.0f} ms each)"
     )
     return 0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the program; return its exit status: 1 when a property is violated."""
+    """Run the command line. Return the exit status, which is 1 if a property was violated."""
     options = _parse(arguments)
     if options.seed is not None:
         return _run_one(options)

@@ -1,29 +1,23 @@
-"""The state of simulated replicas: what a node has on its disk, and the state machine.
+"""The simulated disk and state machine.
 
-**The disk** takes time, and loses what was not synced. It works like the real committer:
+**The disk** batches writes like the real log:
 
-- The writes of all groups wait in a queue. Whenever the disk is idle, the whole queue becomes one
-  batch.
-- When the sync of a batch ends, the whole batch is durable at once, and each group is told once.
-  Batches never overtake each other.
-- A cut of the log (`Compaction`) is a write like any other, but no group is told of it.
+- Writes from all groups are queued. Whenever the disk is idle, the whole queue becomes one batch.
+- When its sync completes, the whole batch is durable, and each group is notified once. Batches
+  complete in order.
+- A compaction is written like anything else, but without a notification.
 
-**A crash** loses the queue, which is only in memory. Of the batch in flight, each group keeps
-*some* prefix of its writes: none, a few or all. The shared log allows less: there, a batch is kept
-or lost as a whole, for all groups. A log for each group allows this. A single write stays whole:
-term and vote, the snapshot that is installed, and the entries of one `Ready` are one record.
+**A crash** loses the queue. Of the batch in flight, each group keeps an arbitrary prefix of its
+writes. That is what per-group logs allow; the shared log keeps or loses a batch as a whole. A
+single write is atomic, including its term, vote, installed snapshot and entries.
 
-Files of snapshots, and the state of a machine that stores it by itself, have syncs of their own.
-They are durable from one moment to the next, before or after the log refers to them.
+Snapshot files and the state of a durable state machine are synced independently of the log, so they
+can become durable before or after the log refers to them.
 
-**The state machine** is a few registers behind the real table of sessions. A command reads
-``c17k2----``: write number 17, to register 2. No two commands have the same number. The result of a
-command is its place among all commands that have taken effect in the group, counted from 1. A
-machine also keeps all entries that it was ever given, so that checkers can tell whether a snapshot
-is right.
-
-The parts, in this order: the state machine (`Command`, `Snapshot`, `SimulatedMachine`), the log
-(`LogWindow`), one replica's disk (`Write`, `GroupDisk`), and one node's disk (`NodeDisk`).
+**The state machine** is a few registers behind the real session table. The payload ``c17k2----`` is
+command number 17, which writes register 2. Command numbers are unique. A command's result is its
+position, from 1, among the commands that took effect. The state machine also keeps every entry that
+it applied, so that checkers can verify snapshots.
 """
 
 from __future__ import annotations
@@ -51,7 +45,7 @@ from ...core import (
 from ...sessions._session_table import SessionTable
 
 Result: TypeAlias = "tuple[Any, Exception | None]"
-"""The result of an entry, and its error if it has failed."""
+"""The result of applying an entry, and the error if it failed."""
 
 
 class Command(NamedTuple):
@@ -61,12 +55,13 @@ class Command(NamedTuple):
     key: int
 
     def encode(self, size: int) -> bytes:
-        """Return the payload of an entry: at least `size` bytes."""
+        """Return the entry payload, padded to at least `size` bytes."""
         return f"c{self.number}k{self.key}-".encode().ljust(size, b"-")
 
     @classmethod
     def decode(cls, payload: bytes) -> Command:
-        """
+        """Parse an entry payload.
+
         Raises:
             ValueError: `payload` is not a command.
         """
@@ -75,16 +70,14 @@ class Command(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """The file of a snapshot."""
+    """The contents of a snapshot file."""
 
     at: EntryId
     configuration: Configuration
     history: tuple[Entry, ...]
-    """All entries that the machine was ever given."""
+    """All entries that the state machine has applied."""
     records: tuple[Any, ...] = ()
-    """The records of the table of sessions, then `registers`, `places` and `effects` of the
-    machine.
-    """
+    """The session table's records, followed by `registers`, `places` and `effects`."""
 
     def __str__(self) -> str:
         return f"{self.at} {self.configuration}"
@@ -92,20 +85,20 @@ class Snapshot(NamedTuple):
 
 @attrs.define(eq=False)
 class SimulatedMachine:
-    """The state of a replica, and how an entry changes it."""
+    """The state machine of a simulated replica."""
 
     history: list[Entry] = attrs.Factory(list)
     registers: dict[int, int] = attrs.Factory(dict)
-    """The number of the last command that wrote to each register, by key."""
+    """The number of the last command that wrote each register, by key."""
     places: dict[int, int] = attrs.Factory(dict)
-    """The commands that have taken effect: the place of each, by its number."""
+    """The position at which each command took effect, by command number."""
     effects: int = 0
     """How many times a command has taken effect."""
     sessions: SessionTable = attrs.Factory(lambda: SessionTable(()))
 
     @classmethod
     def replayed(cls, history: Iterable[Entry]) -> SimulatedMachine:
-        """Make a machine that was given these entries."""
+        """Return a state machine that has applied `history`."""
         machine = cls()
         for entry in history:
             machine.apply(entry)
@@ -113,8 +106,7 @@ class SimulatedMachine:
 
     @classmethod
     def restored(cls, snapshot: Snapshot) -> SimulatedMachine:
-        # NB: the table of sessions keeps and changes the records that it is made of, so it gets
-        # copies.
+        # NB: the session table keeps and mutates its records, so give it copies.
         records: Iterator[Any] = iter(
             [
                 [*one[:2], dict(one[2]), one[3]] if type(one) is list else one
@@ -132,7 +124,7 @@ class SimulatedMachine:
 
     @property
     def index(self) -> Index:
-        """The index of the last entry that the machine was given."""
+        """The index of the last applied entry."""
         return len(self.history)
 
     def apply(self, entry: Entry) -> Result:
@@ -152,19 +144,17 @@ class SimulatedMachine:
         return self.effects, None
 
     def snapshot(self, at: EntryId, configuration: Configuration) -> Snapshot:
-        """Make a snapshot of the present state."""
+        """Return a snapshot of the current state."""
         records = (*self.sessions.records(), dict(self.registers), dict(self.places), self.effects)
         return Snapshot(at, configuration, tuple(self.history), records)
 
 
 @attrs.define(eq=False)
 class LogWindow:
-    """A log that begins behind the entry `start`: the log on a disk, the log that a replica has
-    handed out, or the one that a storage should have. It also knows which configuration is in force
-    at each index.
+    """A log that starts after the entry `start`, with the configuration in effect at each index.
 
-    It is written separately from the log of the core, and more simply, so that a mistake there is
-    not repeated here.
+    It models a log on disk, a log that a replica has submitted, or the expected log of a storage.
+    It is deliberately independent of the core's log, so that they cannot share a bug.
     """
 
     start: EntryId = NOTHING
@@ -172,9 +162,9 @@ class LogWindow:
     configurations: list[tuple[Index, Configuration]] = attrs.field(
         factory=lambda: [(0, Configuration(()))]
     )
-    """The configuration in force at `start`, then those of the entries, each with its index."""
+    """The configuration in effect at `start`, then each later one, with their indexes."""
     time: Millis = 0
-    """The time of the last entry that was written, or of a snapshot that was installed."""
+    """The time of the last written entry or installed snapshot."""
 
     def copy(self) -> LogWindow:
         return LogWindow(self.start, list(self.entries), list(self.configurations), self.time)
@@ -188,7 +178,7 @@ class LogWindow:
         return self.entries[-1].id if self.entries else self.start
 
     def term_at(self, index: Index) -> Term:
-        """The term of the entry at `index`, or of `start`; 0: neither is at `index`."""
+        """Return the term of the entry at `index`, which may be `start`, or 0 if there is none."""
         place = index - self.start.index
         if place == 0:
             return self.start.term
@@ -199,14 +189,12 @@ class LogWindow:
         return self.entries[place - 1] if 0 < place <= len(self.entries) else None
 
     def behind(self, index: Index, last: Index) -> Sequence[Entry]:
-        """The entries in ``(index, last]``, as far as the log has them."""
+        """Return the entries in ``(index, last]`` that the log has."""
         first = self.start.index
         return self.entries[max(index - first, 0) : max(last - first, 0)]
 
     def holds(self, entry: Entry) -> bool:
-        """Whether the log has the entry. An entry from before `start` counts as well: it was cut
-        off, and is in a snapshot.
-        """
+        """Whether the log contains the entry. Compacted entries count as contained."""
         return entry.index < self.start.index or self.term_at(entry.index) == entry.term
 
     def configuration_at(self, index: Index) -> Configuration:
@@ -225,10 +213,10 @@ class LogWindow:
         return Outline(self.start, runs, self.last_index, self.configurations, self.time)
 
     def write(self, entries: Sequence[Entry]) -> None:
-        """Put `entries` at their indexes. They replace all entries from the first one's index on.
+        """Write `entries`, replacing everything from their first index on.
 
         Raises:
-            InvariantError: the entries begin before the log, or would leave a hole.
+            InvariantError: the entries start before the log, or would leave a gap.
         """
         if not entries:
             return
@@ -248,18 +236,18 @@ class LogWindow:
                 self.configurations.append((entry.index, decode_configuration(entry.payload)))
 
     def compact(self, start: EntryId) -> None:
-        """Cut off the entries up to and including `start`. Does nothing if they are cut off
-        already.
+        """Discard the entries up to and including `start`, unless they are already compacted.
 
         Raises:
-            InvariantError: the log does not hold `start`.
+            InvariantError: the log does not contain `start`.
         """
         count = start.index - self.start.index
         if count <= 0:
             return
         if self.term_at(start.index) != start.term:
             raise InvariantError(
-                f"a log from {self.start} to {self.last} is cut at {start}, which it does not hold"
+                f"a log from {self.start} to {self.last} is compacted to {start}, which it does"
+                " not hold"
             )
         self.configurations = [
             (start.index, self.configuration_at(start.index)),
@@ -269,9 +257,7 @@ class LogWindow:
         self.start = start
 
     def install(self, at: EntryId, configuration: Configuration, time: Millis = 0) -> None:
-        """Let the log begin behind a snapshot. The entries after the snapshot stay if the log holds
-        the last entry in the snapshot.
-        """
+        """Install a snapshot. Later entries are kept if the log contains its last entry."""
         self.time = max(self.time, time)
         if at.index >= self.start.index and self.term_at(at.index) == at.term:
             self.compact(at)
@@ -288,11 +274,11 @@ _NOBODY_YET = Configuration(())
 
 
 class Write(NamedTuple):
-    """One write of one group on its way to the disk."""
+    """One pending write of one group."""
 
     group: GroupId
     sequence: int
-    """0: no group waits for this write."""
+    """0 if the group expects no notification."""
     hard_state: HardState | None = None
     entries: Sequence[Entry] = ()
     install: InstallSnapshot | None = None
@@ -302,7 +288,7 @@ class Write(NamedTuple):
 
 @attrs.define(eq=False)
 class GroupDisk:
-    """What one replica has on its node's disk, and so what a crash leaves of it."""
+    """The durable state of one replica: what survives a crash."""
 
     hard_state: HardState = HardState()
     log: LogWindow = attrs.field(factory=LogWindow)
@@ -312,19 +298,19 @@ class GroupDisk:
     files: dict[EntryId, Snapshot] = attrs.field(factory=dict)
     """All snapshots on the disk, whether the log refers to them or not."""
     machine: list[Entry] = attrs.field(factory=list)
-    """The entries in the state that a durable machine has stored by itself."""
+    """The entries covered by the stored state of a durable state machine."""
     me: Member = NOBODY
     first: Configuration = _NOBODY_YET
-    """The group's first configuration. It has no members if this replica joined later."""
+    """The group's initial configuration. Empty if this replica joined later."""
     awaits_number: bool = False
-    """The replica joined, and does not know its number yet. The number will be higher than the one
-    in `me`.
+    """Whether the replica joined and has not yet learned its number, which will exceed that in
+    `me`.
     """
     numbers: set[EntryId] = attrs.field(factory=set)
-    """All numbers that the replica has ever had. What it promised under any of them is kept here.
+    """Every replica number that this data has had. Acknowledgements under any of them still hold.
     """
     number: int = 0
-    """Tells this data from that of earlier replicas on the same node, which is gone as a whole."""
+    """Distinguishes this data from that of earlier, removed replicas on the same node."""
 
     def __attrs_post_init__(self) -> None:
         self.numbers.add(self.me.replica)
@@ -333,7 +319,7 @@ class GroupDisk:
         """Make one write durable.
 
         Raises:
-            InvariantError: the write does not fit what is on the disk.
+            InvariantError: the write is inconsistent with the disk's contents.
         """
         if write.hard_state is not None:
             self.hard_state = write.hard_state
@@ -350,7 +336,8 @@ class GroupDisk:
     def _compact(self, compaction: Compaction) -> None:
         if compaction.start.index > compaction.snapshot.index:
             raise InvariantError(
-                f"the log is cut at {compaction.start}, behind the snapshot {compaction.snapshot}"
+                f"the log is compacted to {compaction.start}, past the snapshot"
+                f" {compaction.snapshot}"
             )
         self._refer_to(compaction.snapshot)
         self.log.compact(compaction.start)
@@ -366,8 +353,8 @@ class GroupDisk:
         self.snapshot = at
 
     def read(self, load: LoadEntries) -> tuple[Entry, ...]:
-        """Read the entries from ``load.first`` on: as many as the limits of `load` allow, but at
-        least one. Return () if the log begins later.
+        """Read entries within the limits of `load`, but at least one. Return () if ``load.first``
+        has been compacted.
         """
         if load.first <= self.log.start.index:
             return ()
@@ -381,8 +368,8 @@ class GroupDisk:
         return tuple(taken)
 
     def recover(self, in_memory: int) -> Durable:
-        """Return what a replica finds when it starts. It gets the last `in_memory` entries
-        themselves, and of the others only the outline.
+        """Return the state that a replica recovers: the log's outline and its last `in_memory`
+        entries.
         """
         log = self.log
         return Durable(
@@ -396,7 +383,7 @@ class GroupDisk:
 
 
 class Scheduler(Protocol):
-    """Keeps virtual time, and calls functions at a later time."""
+    """A virtual clock with timers."""
 
     @property
     def now(self) -> Millis: ...
@@ -415,31 +402,30 @@ class NodeDisk:
         synced: Callable[[Write, GroupDisk], None],
         told: Callable[[dict[GroupId, int]], None],
     ) -> None:
-        """
-        Args:
-            synced: called for each write at the moment at which the write is durable.
-            told: called once per batch with each group's newest durable sequence.
+        """Args:
+        synced: called for each write when it becomes durable.
+        told: called once per batch, with the last durable sequence number of each group.
         """
         self._scheduler = scheduler
         self._random = generator
         self._synced, self._told = synced, told
         self.groups: dict[GroupId, GroupDisk] = {}
         self.barred: dict[GroupId, EntryId] = {}
-        """The highest replica number that was removed here, for each group. No number up to this
-        one is used again.
+        """For each group, the highest replica number removed from this node. Numbers up to it are
+        never reused.
         """
         self._created = 0
         self.sync_ms: tuple[Millis, Millis] = (1, 3)
-        """The shortest and the longest time that one sync takes."""
+        """The range of a sync's duration."""
         self.is_full = False
         self.is_stopped = False
-        """True while the process is paused: no new batch is begun."""
+        """True while the process is paused, so that no new batch starts."""
         self._queue: list[Write] = []
         self._batch: list[Write] = []
         self._begun: Millis = 0
-        """When the present batch was begun, plus 1; 0: the disk is idle."""
+        """The start time of the current batch plus 1, or 0 if the disk is idle."""
         self._life = 0
-        """Rises with each crash, so that a sync of an earlier life has no effect."""
+        """Incremented by each crash, to invalidate syncs that were in flight."""
 
     def group(self, group: GroupId) -> GroupDisk:
         return self.groups.setdefault(group, GroupDisk())
@@ -452,14 +438,11 @@ class NodeDisk:
         *,
         awaits_number: bool = False,
     ) -> GroupDisk:
-        """Make the data of a new replica. The data of an older replica of the group is removed, and
-        its unfinished writes with it.
-        """
+        """Create a replica, removing any earlier replica of the group and its pending writes."""
         self.remove(group)
         self._created += 1
         log = LogWindow(configurations=[(0, configuration)])
-        # The members may have replica numbers now. All of them were there when the group began, so
-        # the first configuration has no numbers.
+        # `configuration` may carry replica numbers, but an initial configuration has none.
         first = attrs.evolve(configuration, replicas={})
         disk = GroupDisk(
             log=log, me=me, first=first, awaits_number=awaits_number, number=self._created
@@ -468,7 +451,7 @@ class NodeDisk:
         return disk
 
     def remove(self, group: GroupId) -> None:
-        """Remove all that a replica has here, except for its number, which is kept in `barred`."""
+        """Remove a replica's data, and record its number in `barred`."""
         removed = self.groups.pop(group, None)
         if removed is not None:
             self.barred[group] = max(self.barred.get(group, NOTHING), removed.me.replica)
@@ -480,7 +463,7 @@ class NodeDisk:
         self.begin()
 
     def begin(self) -> None:
-        """Begin a batch of all that is queued, unless the disk is busy, full or stopped."""
+        """Start a batch of all queued writes, unless the disk is busy, full or stopped."""
         if self._begun or not self._queue or self.is_full or self.is_stopped:
             return
         self._batch, self._queue = self._queue, []
@@ -495,8 +478,8 @@ class NodeDisk:
             return
         self._begun = 0
         if self.is_full:
-            # The disk became full during the batch. The writes stay, in front of those that came
-            # later, and are tried again when there is space.
+            # The disk filled up during the batch. Requeue its writes ahead of newer ones, to be
+            # retried when there is space.
             self._queue, self._batch = self._batch + self._queue, []
             return
         batch, self._batch = self._batch, []
@@ -515,13 +498,11 @@ class NodeDisk:
         self._synced(write, disk)
 
     def sync_age(self) -> Millis:
-        """For how long the present batch has been under way; 0: the disk is idle."""
+        """Return how long the current batch has been in flight, or 0 if the disk is idle."""
         return self._scheduler.now + 1 - self._begun if self._begun else 0
 
     def crash(self) -> None:
-        """Lose what was not synced: the queue, and the batch in flight except for some prefix of
-        each group's writes.
-        """
+        """Lose the queue, and all but a random prefix of each group's writes in flight."""
         kept = {
             group: self._random.choice((0, 0, 1, len(self._batch)))
             for group in sorted({write.group for write in self._batch})

@@ -1,17 +1,16 @@
-"""What goes wrong in a simulation, and the operator who changes members while it does.
+"""The simulator's faults, and an operator who changes the membership during them.
 
-**Faults.** Each function makes one thing go wrong, and makes sure that it ends. `FAULTS` has them
-by name. The schedule says which fault comes when, and for how long; the generator `draw`, which is
-the fault's own, draws the rest.
+**Faults.** Each function injects one fault and schedules its end. `FAULTS` maps names to functions.
+The schedule sets a fault's time and duration, and the fault's own generator `draw` decides the
+rest.
 
-**The operator.** It changes who is in a group while the group works, hands leadership over, and
-starts and removes replicas along the way:
+**The operator** changes the membership, transfers leadership, and creates and removes replicas:
 
-- The replica of a new member joins with nothing, before the change is asked for or some time after.
-- A removed replica goes on until it is told. When it is added again, it comes back with all its
-  data.
-- Or a removed replica is removed for good, but never before its removal is committed. A replica
-  that is added on that node later begins with nothing, and cannot have the old number.
+- A new member's replica starts empty, before or after the change is requested.
+- A removed member keeps running until it learns of its removal. If it is added again, it still has
+  its data.
+- Alternatively its data is deleted, but only after the removal is committed. A later replica on
+  that node starts empty, with a new replica number.
 """
 
 from __future__ import annotations
@@ -50,31 +49,27 @@ if TYPE_CHECKING:
     from ._replica import SimulatedReplica
     from ._simulator import Simulator
 
-_MOMENTS = ("now", "now", "taken", "written", "sent", "synced")
-"""The moments at which a node can crash. All but ``now`` are points in its next turn with a
-write.
-"""
-STRANGER: NodeId = 99
-"""A node that belongs to no group."""
+_CRASH_POINTS = ("now", "now", "taken", "written", "sent", "synced")
+"""The points at which a node can crash. All but ``now`` lie in its next step that writes."""
+NON_MEMBER: NodeId = 99
+"""A node that is not a member of any group."""
 _BEFORE_ALL = EntryId(-1, 0)
 """Lower than all replica numbers."""
 
 
 def crash(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Kill a node, now or at a chosen moment of its next turn with a write. It comes back after
-    `lasts`.
-    """
-    _crash_node(sim, draw.choice(sim.all_nodes), draw.choice(_MOMENTS), lasts)
+    """Crash a node, now or during its next step that writes, and restart it after `lasts`."""
+    _crash_node(sim, draw.choice(sim.all_nodes), draw.choice(_CRASH_POINTS), lasts)
 
 
 def crash_leader(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Kill a node that leads a group, if there is one, in the same way."""
+    """Like `crash`, but prefer a node that leads a group."""
     leaders = [
         node
         for node in sim.all_nodes
         if any(replica.raft.role is Role.LEADER for replica in node.replicas.values())
     ]
-    _crash_node(sim, draw.choice(leaders or sim.all_nodes), draw.choice(_MOMENTS), lasts)
+    _crash_node(sim, draw.choice(leaders or sim.all_nodes), draw.choice(_CRASH_POINTS), lasts)
 
 
 def _crash_node(sim: Simulator, node: SimulatedNode, moment: str, lasts: Millis) -> None:
@@ -87,9 +82,7 @@ def _crash_node(sim: Simulator, node: SimulatedNode, moment: str, lasts: Millis)
 
 
 def churn(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Kill every leader soon after its election, again and again. Each node comes back within 600
-    ms.
-    """
+    """Repeatedly crash every leader soon after its election. Each restarts within 600 ms."""
     every, until = draw.randint(10, 120), sim.now + 3 * lasts
 
     def kill_leaders() -> None:
@@ -105,14 +98,14 @@ def churn(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
 
 def crash_all(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Cut the power of all nodes at once. They come back one after the other."""
+    """Cut the power of all nodes at once, and restart them at different times."""
     for node in sim.all_nodes:
         node.crash()
         sim.while_faulty(min(lasts, 1500) + draw.randint(0, 500), node.start)
 
 
 def crash_in_recovery(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Kill a node, and kill it again right after each of its next starts."""
+    """Crash a node, and crash it again shortly after each of its next few starts."""
     node = draw.choice(sim.all_nodes)
     node.crash()
     at = min(lasts, 500)
@@ -125,7 +118,7 @@ def crash_in_recovery(sim: Simulator, draw: random.Random, lasts: Millis) -> Non
 
 
 def pause(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Stop a process (SIGSTOP) and let it go on later."""
+    """Pause a process, like SIGSTOP, and resume it later."""
     node = draw.choice(sim.all_nodes)
     node.pause()
     sim.while_faulty(lasts, node.resume)
@@ -139,14 +132,14 @@ def _cut(sim: Simulator, links: list[tuple[NodeId, NodeId]], lasts: Millis) -> N
 
 
 def cut(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Cut two nodes from each other, both ways."""
+    """Partition two nodes from each other."""
     if len(sim.node_ids) > 1:
         one, other = draw.sample(sim.node_ids, 2)
         _cut(sim, [(one, other), (other, one)], lasts)
 
 
 def one_way_cut(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Lose what one node sends to another, but not the answers."""
+    """Drop packets from one node to another, in one direction only."""
     if len(sim.node_ids) > 1:
         one, other = draw.sample(sim.node_ids, 2)
         _cut(sim, [(one, other)], lasts)
@@ -157,24 +150,24 @@ def _others(sim: Simulator, node: NodeId) -> list[NodeId]:
 
 
 def isolate(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Cut a node from all others, both ways."""
+    """Partition a node from all others."""
     _cut_off(sim, draw.choice(sim.node_ids), lasts)
 
 
 def deaf(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Lose everything that is sent to a node. What the node sends arrives."""
+    """Drop all packets to a node, but not from it."""
     node = draw.choice(sim.node_ids)
     _cut(sim, [(other, node) for other in _others(sim, node)], lasts)
 
 
 def mute(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Lose everything that a node sends. What is sent to the node arrives."""
+    """Drop all packets from a node, but not to it."""
     node = draw.choice(sim.node_ids)
     _cut(sim, [(node, other) for other in _others(sim, node)], lasts)
 
 
 def partition(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Cut the cluster into two parts, at random."""
+    """Partition the cluster into two random parts."""
     side = {node for node in sim.node_ids if draw.random() < 0.5}
     _cut(
         sim,
@@ -184,7 +177,7 @@ def partition(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
 
 def bridge(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Cut the cluster into two parts, with one node that is connected to both."""
+    """Partition the cluster into two parts, with one node connected to both."""
     middle = draw.choice(sim.node_ids)
     side = {node for node in sim.node_ids if draw.random() < 0.5}
     pairs = [(a, b) for a in sim.node_ids for b in sim.node_ids if middle not in (a, b)]
@@ -192,7 +185,7 @@ def bridge(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
 
 def storm(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """All links lose, repeat and reorder many packets."""
+    """Make all links drop, duplicate and reorder many packets."""
     before = sim.network.weather
     delay, loss = (1, draw.choice((20, 200))), draw.choice((100, 300, 600))
     duplicate = draw.choice((100, 400))
@@ -201,7 +194,7 @@ def storm(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
 
 def slow_link(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """One link has a long delay, up to most of an election timeout."""
+    """Delay one link by up to about an election timeout."""
     if len(sim.node_ids) > 1:
         one, other = draw.sample(sim.node_ids, 2)
         low = draw.randint(50, 800)
@@ -210,7 +203,7 @@ def slow_link(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
 
 def late_answers(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """All answers to a leader come late, while clients go on to read from it."""
+    """Delay all packets to a leader while clients keep reading from it."""
     group = draw.choice(sorted(sim.configurations))
     leader = sim.leader(group)
     if leader is None:
@@ -228,30 +221,28 @@ def late_answers(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
 
 def slow_disk(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """A node's syncs take up to 900 ms."""
+    """Make a node's syncs take up to 900 ms."""
     node = draw.choice(sim.all_nodes)
     node.disk.sync_ms = (draw.randint(1, 100), draw.randint(100, 900))
     sim.while_faulty(lasts, sim.mend_disk, node)
 
 
 def stuck_disk(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """A node's next syncs take seconds: the process works, but its disk does not."""
+    """Stall a node's syncs while its process keeps running."""
     node = draw.choice(sim.all_nodes)
     node.disk.sync_ms = (lasts, lasts)
     sim.while_faulty(min(lasts, 1000), sim.mend_disk, node)
 
 
 def full_disk(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """A node's disk is full for a while."""
+    """Fill a node's disk temporarily."""
     node = draw.choice(sim.all_nodes)
     node.set_space(False)
     sim.while_faulty(lasts, node.set_space, True)
 
 
 def absence(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """A node is down or cut off for so long that the others' logs begin behind the end of its
-    own.
-    """
+    """Keep a node down or partitioned until the others have compacted the entries that it needs."""
     node = draw.choice(sim.all_nodes)
     lasts = min(lasts + 3000, 8000)
     if draw.random() < 0.5:
@@ -261,8 +252,8 @@ def absence(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
 
 def fork(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Cut a leader off together with commands, and maybe a change of members, that only it has. It
-    crashes, and comes back to a group that has gone on without these entries.
+    """Partition a leader, and give it commands and possibly a membership change. It then crashes,
+    and rejoins a group that has moved on without those entries.
     """
     group = draw.choice(sorted(sim.configurations))
     leader = sim.leader(group)
@@ -281,9 +272,7 @@ def fork(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
 
 def seesaw(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Leadership goes back and forth, faster than the disks deliver the entries that they were
-    asked for.
-    """
+    """Move leadership back and forth faster than the disks return requested entries."""
     fork(sim, draw, 200)
     for node in sim.all_nodes:
         node.answer_ms = (1, draw.choice((5, 3000)))
@@ -309,9 +298,7 @@ def _cut_off(sim: Simulator, node: NodeId, lasts: Millis) -> None:
 
 
 def slow_reads(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """A node's disk takes up to seconds to read the entries that it was asked for, or to hand them
-    over.
-    """
+    """Delay a node's disk reads, or their completions, by up to three seconds."""
     node = draw.choice(sim.all_nodes)
     node.read_ms = (1, draw.choice((5, 500, 3000)))
     node.answer_ms = (1, draw.choice((500, 3000)))
@@ -319,7 +306,7 @@ def slow_reads(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
 
 def slow_apply(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """A node's state machine is slow, or hangs for seconds."""
+    """Make a node's state machine slow, or hang it for seconds."""
     node = draw.choice(sim.all_nodes)
     most = draw.randint(5, 400)
     node.apply_ms = (1, most if most < 250 else 10 * most)
@@ -327,17 +314,15 @@ def slow_apply(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
 
 def replay(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Old packets arrive once more."""
+    """Deliver old packets again."""
     count = sim.network.replay(draw.choice((5, 50, 200)), lasts)
     sim.note("replay", f"{count} packets")
 
 
 def revenants(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Again and again, messages arrive once more that nodes sent before they were removed for good.
-    The nodes may have been added again since.
-    """
+    """Repeatedly deliver old responses from deleted replicas, whose nodes may be members again."""
 
-    def is_of_former_life(packet: object) -> bool:
+    def is_from_deleted_replica(packet: object) -> bool:
         if not isinstance(packet, tuple) or not isinstance(
             packet[1], AppendEntriesReply | RequestVoteReply | HeartbeatReply
         ):
@@ -349,15 +334,15 @@ def revenants(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
 
     def repeat() -> None:
         if sim.now < until:
-            sim.network.replay(10, 100, is_of_former_life)
+            sim.network.replay(10, 100, is_from_deleted_replica)
             sim.while_faulty(draw.randint(20, 200), repeat)
 
     repeat()
 
 
 def ghosts(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
-    """Deliver forged messages that must not count: from former replicas of members, to former
-    replicas, and from a node that belongs to no group.
+    """Deliver forged messages that must be ignored: from or to earlier replicas of members, and
+    from a non-member.
     """
     for group, configuration in sim.configurations.items():
         for node in sim.all_nodes:
@@ -365,16 +350,16 @@ def ghosts(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
             if replica is None:
                 continue
             term, last = replica.raft.term, replica.log.last_index
-            genesis = replica.me.genesis  # otherwise no other check would be reached
+            genesis = replica.me.genesis  # or the genesis check would reject them first
             for other in configuration.members():
                 if other != node.id and configuration.member(other).replica.index:
                     source = Member(other, genesis=genesis)
                     for message in _forged(source, replica.me, term, last + draw.randint(0, 3)):
                         sim.deliver_forged(group, message, draw.randint(0, lasts))
-            for former in _former_lives(sim, replica):
+            for former in _deleted_replicas(sim, replica):
                 for message in _forged(former, replica.me, term, last - draw.randint(0, 2)):
                     sim.deliver_forged(group, message, draw.randint(0, lasts))
-            for message in _forged(Member(STRANGER, genesis=genesis), replica.me, term, last)[:3]:
+            for message in _forged(Member(NON_MEMBER, genesis=genesis), replica.me, term, last)[:3]:
                 sim.deliver_forged(group, message, draw.randint(0, lasts))
             if replica.me.replica.index:
                 source = configuration.member(draw.choice(configuration.members()))
@@ -383,9 +368,9 @@ def ghosts(sim: Simulator, draw: random.Random, lasts: Millis) -> None:
                     sim.deliver_forged(group, message, draw.randint(0, lasts))
 
 
-def _former_lives(sim: Simulator, replica: SimulatedReplica) -> list[Member]:
-    """Return the former replicas of nodes that were removed for good and are members again. Only
-    those are returned of which this replica knows for sure.
+def _deleted_replicas(sim: Simulator, replica: SimulatedReplica) -> list[Member]:
+    """Return deleted replicas whose nodes are members again, by this replica's committed
+    configuration.
     """
     configuration, group = replica.log.configurations[-1][1], replica.group
     if configuration.index > replica.raft.commit_index:
@@ -412,7 +397,7 @@ def _forged(source: Member, target: Member, term: int, match: int) -> list[Messa
         RequestVote(source, target, term + 7, EntryId(term + 7, match + 100)),
         AppendEntries(source, target, term + 1, EntryId(term, match), match + 1, (entry,)),
         InstallSnapshot(
-            source, target, term + 1, EntryId(term + 1, match + 5), Configuration({STRANGER})
+            source, target, term + 1, EntryId(term + 1, match + 5), Configuration({NON_MEMBER})
         ),
     ]
 
@@ -428,32 +413,30 @@ FAULTS: dict[str, Callable[[Simulator, random.Random, Millis], None]] = {
 
 
 _START_MS = (0, 600)
-"""The shortest and the longest time until the replica of a new member is started."""
+"""The range of the delay before a new member's replica starts."""
 _AT_ONCE = 0.2
-"""How often two changes are asked for at once."""
+"""The probability that two changes are requested at once."""
 _EXPECTS = 0.3
-"""How often a change names the configuration that it expects. Half of these configurations are
-wrong.
-"""
+"""The probability that a change names an expected configuration. Half of those are outdated."""
 _REMOVES = 0.4
-"""How often, at each change, the replicas that are no longer members are removed for good."""
+"""The probability, per change, that the data of former members is deleted."""
 
 
 @attrs.frozen(eq=False)
 class Changing:
-    """A change that was asked for. The core answers to this object."""
+    """A requested membership change. The core reports its result to this object."""
 
     operator: Operator
     group: GroupId
     target: Target
     is_stale: bool = False
-    """Whether the change expects a configuration that is not in force."""
+    """Whether the change expects an outdated configuration, and so must be rejected."""
 
     def accepted(self) -> None:
         self.operator.simulator.counts["changes"] += 1
 
     def reached(self, configuration: Configuration, at: EntryId) -> None:
-        """The target is in a leader's log."""
+        """Handle the leader appending the target configuration."""
         if (
             Target.of(configuration) != self.target
             or configuration.is_joint
@@ -461,13 +444,13 @@ class Changing:
         ):
             raise PropertyViolation(
                 "requests",
-                f"a change to {self.target} is said to be reached by {configuration} at {at}",
+                f"a change to {self.target} was reported as reached by {configuration} at {at}",
             )
         self._check_expect()
         self.operator.start_members(self.group, configuration)
 
     def succeed(self, _index: object) -> None:
-        """There was nothing to change."""
+        """Handle a change whose target was already in effect."""
         self._check_expect()
 
     def _check_expect(self) -> None:
@@ -483,17 +466,17 @@ class Changing:
 
 @attrs.frozen(eq=False)
 class _Transferring:
-    """A transfer of leadership that was asked for."""
+    """A requested leadership transfer."""
 
     leader: SimulatedReplica
 
     def succeed(self, _nothing: None) -> None:
         if (
             self.leader.raft.role is Role.LEADER
-            and self.leader.raft.term == self.leader.led_before_turn
+            and self.leader.raft.term == self.leader.led_before_step
         ):
             raise PropertyViolation(
-                "requests", f"{self.leader.who} says that it has handed over, and leads"
+                "requests", f"{self.leader.who} reported a completed transfer, but still leads"
             )
         self.leader.node.simulator.counts["transfers"] += 1
 
@@ -502,15 +485,17 @@ class _Transferring:
 
 
 class Operator:
-    """Asks for changes, one at a time or two at once. The leader decides what can be done."""
+    """Requests random membership changes and transfers, valid or not. The leader must validate
+    them.
+    """
 
     def __init__(self, simulator: Simulator) -> None:
         self.simulator = simulator
 
-    # --- what it asks for -------------------------------------------------------------------------
+    # --- requests ---------------------------------------------------------------------------------
 
     def change(self, group: GroupId, draw: random.Random) -> None:
-        """Ask the leader, if there is one, for other members."""
+        """Request a random membership change from the leader, if there is one."""
         if draw.random() < _REMOVES:
             self._remove_gone(group)
         leader = self.simulator.leader(group)
@@ -525,7 +510,7 @@ class Operator:
             self.ask(leader, target, expect)
 
     def ask(self, leader: SimulatedReplica, target: Target, expect: int | None = None) -> None:
-        """Ask this replica for other members, and start the replicas of the new ones."""
+        """Request a membership change from `leader`, and start the new members' replicas."""
         configuration = leader.log.configurations[-1][1]
         group, is_stale = leader.group, expect is not None and expect < configuration.index
         self.simulator.note(
@@ -540,8 +525,8 @@ class Operator:
         leader.request(ChangeMembers(Changing(self, group, target, is_stale), target, expect))
 
     def transfer(self, group: GroupId, draw: random.Random) -> None:
-        """Ask the leader, if there is one, to hand over: to a node of its choice, or to any one
-        node, which need not be a voter or a member.
+        """Request a leadership transfer, either to the leader's choice or to a random node, which
+        need not be a voter or even a member.
         """
         leader = self.simulator.leader(group)
         if leader is not None:
@@ -565,7 +550,7 @@ class Operator:
         coming = draw.sample(
             [*sorted(learners), *outside], draw.randint(0, min(2, len(learners) + len(outside)))
         )
-        # The voters that go may include the leader.
+        # The removed voters may include the leader.
         going = draw.sample(
             sorted(voters), draw.randint(0, min(2, len(voters) + len(coming) - 1, len(voters)))
         )
@@ -587,15 +572,13 @@ class Operator:
                 self.simulator.call_in(delay, self.simulator.nodes[node_id].join, group)
 
     def _remove_gone(self, group: GroupId) -> None:
-        """Remove the replicas that are no longer members, with all their data."""
+        """Delete the replicas that are no longer members."""
         for node in self.simulator.all_nodes:
             if (group, node.id) in self.simulator.disks and self._is_gone(group, node.id):
                 node.leave(group)
 
     def _is_gone(self, group: GroupId, node_id: NodeId) -> bool:
-        """Return whether a node's removal is committed, and no later entry adds the node again,
-        committed or not.
-        """
+        """Return whether a node's removal is committed, and no entry in any log adds it again."""
         agreement = self.simulator.checkers.agreement
         committed = agreement.logs[group].last_index
         if node_id in agreement.logs[group].configurations[-1][1].replicas:
@@ -612,7 +595,7 @@ class Operator:
         )
 
     def _configurations(self, group: GroupId) -> Iterator[tuple[int, Configuration]]:
-        """Yield all configurations that are in any log, each with its index."""
+        """Yield every configuration in any log, with its index."""
         for (of, _), disk in self.simulator.disks.items():
             if of == group:
                 yield from disk.log.configurations
@@ -620,8 +603,8 @@ class Operator:
             yield from replica.log.configurations
 
     def retire(self, group: GroupId) -> None:
-        """Remove the replicas that are no longer members and cannot learn that: all voters that
-        they know are gone.
+        """Delete former members that cannot learn of their removal, because all voters that they
+        know have left too.
         """
         leader = self.simulator.leader(group)
         if leader is None:

@@ -1,12 +1,10 @@
-"""Bugs that are planted on purpose, to prove that the simulator finds them. A simulator that never
-found a bug would prove nothing.
+"""Deliberate bugs, which show that the simulator can find real ones.
 
-Each plant breaks one rule. It replaces one function or attribute of the library while `planted`
-lasts. Most plants change only the events that go into a core or the `Ready` that comes out, so they
-do not depend on how the core is written. The few that must reach inside name what they replace.
+Each `Plant` breaks one rule by patching one function or attribute while `planted` is active. Most
+only alter a core's input events or its `Ready` output, so they do not depend on its internals.
 
-`CLIENT_PLANTS` breaks what clients and operators rely on: changes of members, reads, leases,
-sessions and answers. `PLANTS` breaks the rules of the protocol, and has all bugs by name.
+`CLIENT_PLANTS` break membership changes, reads, leases, sessions and results. `PLANTS` adds bugs in
+the basic protocol, and is the complete list.
 """
 
 from __future__ import annotations
@@ -54,10 +52,10 @@ Function: TypeAlias = Callable[..., Any]
 
 
 class Place(NamedTuple):
-    """Where a bug is planted, and how."""
+    """What to patch to inject a bug."""
 
     owner: Any
-    """The class or module that is changed."""
+    """The class or module to patch."""
     attribute: str
     wrap: Callable[[Any], Any]
     """Called with the original; returns its replacement."""
@@ -65,21 +63,21 @@ class Place(NamedTuple):
 
 @attrs.frozen
 class Plant:
-    """A bug that can be planted."""
+    """A bug that can be injected."""
 
     why: str
-    """What goes wrong by it."""
+    """The failure that the bug causes."""
     within: int
-    """The simulator finds the bug within this many seeds, counted from 0. 0: hardly any seed shows
-    the bug, so a directed scenario shows it.
+    """The simulator finds the bug within this many seeds, starting at 0. If this is 0, the bug is
+    too rare for random schedules and has a scripted test.
     """
     place: Place
     operations: int = 20
-    """Client operations of such a seed."""
+    """The number of client operations per seed."""
 
 
 def on_step(change: Callable[[Raft, Any], Event | None]) -> Place:
-    """Replace each event by another one, or by none, before it is stepped."""
+    """Replace or drop each event before the core sees it."""
 
     def wrap(original: Function) -> Function:
         def step(self: Raft, event: Event, now: Millis) -> None:
@@ -93,7 +91,7 @@ def on_step(change: Callable[[Raft, Any], Event | None]) -> Place:
 
 
 def on_ready(change: Callable[[Raft, Ready], None]) -> Place:
-    """Change each `Ready` after it was taken."""
+    """Modify each `Ready` that the core returns."""
 
     def wrap(original: Function) -> Function:
         def take_ready(self: Raft, sequence: int) -> Ready:
@@ -107,7 +105,7 @@ def on_ready(change: Callable[[Raft, Ready], None]) -> Place:
 
 
 def instead(function: Function) -> Callable[[Function], Function]:
-    """Replace a function by this one."""
+    """Return a wrapper that replaces the original with `function`."""
     return lambda _original: function
 
 
@@ -139,7 +137,7 @@ def _count_own_timeout(raft: Raft, event: Event) -> Event:
 
 
 def _promise_anew(original: Function) -> Function:
-    """Keep the promises of earlier starts for as long as the new settings say."""
+    """Honour earlier lease promises only for as long as the new settings imply."""
 
     def init(self: Raft, *place: object, now: Millis, **others: Any) -> None:
         is_bound = others["config"].lease_reads
@@ -150,9 +148,7 @@ def _promise_anew(original: Function) -> Function:
 
 
 def _count_learners(configuration: Configuration, values: dict[NodeId, Index]) -> Index:
-    """Count all members alike, learners too, until there are as many as a majority of the
-    voters.
-    """
+    """Count learners towards the quorum as if they were voters."""
     found = sorted((values.get(node_id, 0) for node_id in configuration.members()), reverse=True)
     return found[len(configuration.voters) // 2]
 
@@ -169,7 +165,7 @@ def _ignore_pending(original: Function) -> Function:
 
 
 def _count_former(raft: Raft, event: Event) -> Event:
-    """Let an acknowledgement count for the node, even if a former replica of it has sent it."""
+    """Accept an acknowledgement from an earlier replica on the same node."""
     if (
         isinstance(event, AppendEntriesReply)
         and event.source.node_id in raft.configuration.replicas
@@ -178,7 +174,7 @@ def _count_former(raft: Raft, event: Event) -> Event:
     return event
 
 
-def _forget_answers(original: Function) -> Function:
+def _forget_results(original: Function) -> Function:
     def restored(self: SessionTable, records: Iterator[Any]) -> SessionTable:
         table: SessionTable = original(self, records)
         for session in table._sessions.values():
@@ -203,49 +199,49 @@ def _answer_all_that_wait(original: Function) -> Function:
 
 CLIENT_PLANTS: dict[str, Plant] = {
     "read-before-own-term-commits": Plant(
-        "a new leader does not know yet what was acknowledged before (scenario RD-2)",
+        "a new leader serves a read before it knows the commit index (scenario RD-2)",
         50,
         Place(_reads, "_has_begun", agree),
     ),
     "read-before-it-is-applied": Plant(
-        "the index is right, and the machine is not there yet (scenario RD-5)",
+        "a read is served before its read index is applied (scenario RD-5)",
         50,
         Place(SimulatedApplier, "when_applied", instead(lambda _applier, _index, call: call())),
     ),
     "read-round-reused": Plant(
-        "answers to an older round confirm who may be replaced by now",
+        "responses to an old read round confirm a deposed leader",
         20,
         Place(_reads, "begin_round", _reuse_round),
     ),
     "learner-counted": Plant(
-        "what learners hold counts as committed (paper 6)",
+        "learners count towards the commit quorum (paper 6)",
         50,
         Place(_replication, "joint_index", instead(_count_learners)),
     ),
     "configuration-not-rolled-back": Plant(
-        "a replica goes by members whose entry was replaced (dissertation 4.1)",
+        "a replica uses a configuration whose entry was replaced (dissertation 4.1)",
         200,
         Place(Outline, "_roll_back", instead(lambda *_args: None)),
     ),
     "second-change-while-one-is-pending": Plant(
-        "two configurations whose quorums need not meet (scenario MB-3)",
+        "two configurations whose quorums need not intersect (scenario MB-3)",
         50,
         Place(_membership, "_check_ready", _ignore_pending),
     ),
     "former-replica-acknowledges": Plant(
-        "what a node held before it was wiped and added again counts for what it holds now",
+        "an acknowledgement from a deleted replica counts for its successor",
         300,
         on_step(_count_former),
         operations=30,
     ),
     "lease-from-acknowledgement": Plant(
-        "a lease outlives the promises that it counts on",
+        "a lease outlives the followers' promises",
         100,
         Place(_reads, "_confirm", _lease_from_answer),
         operations=40,
     ),
     "lease-from-own-timeout": Plant(
-        "a leader counts with its own timeout, and a follower has promised less",
+        "a leader uses its own timeout for the lease, although a follower promised less",
         40,
         on_step(_count_own_timeout),
         operations=70,
@@ -257,12 +253,12 @@ CLIENT_PLANTS: dict[str, Plant] = {
         operations=70,
     ),
     "duplicate-after-snapshot": Plant(
-        "a command that comes again behind a snapshot takes effect again",
+        "a command that is retried after a snapshot takes effect twice",
         100,
-        Place(SessionTable, "restored", _forget_answers),
+        Place(SessionTable, "restored", _forget_results),
     ),
     "waiters-by-index-only": Plant(
-        "who waits for an entry is told that another one in its place is done",
+        "a caller gets the result of the entry that replaced its own",
         50,
         Place(Proposals, "answer", _answer_all_that_wait),
     ),
@@ -270,7 +266,7 @@ CLIENT_PLANTS: dict[str, Plant] = {
 
 
 def _on_start(change: Callable[[Durable], Durable]) -> Place:
-    """Change what a replica finds on its disk."""
+    """Modify the state that a replica recovers."""
 
     def wrap(original: Function) -> Function:
         def init(
@@ -339,7 +335,7 @@ def _drop_hard_state(_raft: Raft, ready: Ready) -> None:
 
 
 def _shorten_history(raft: Raft, event: Event) -> Event:
-    """Let an older snapshot look newer than what is known to be committed."""
+    """Make an outdated snapshot appear to be ahead of the commit index."""
     if isinstance(event, InstallSnapshot) and event.term >= raft.term:
         raft.log.commit_index = min(raft.log.commit_index, event.at.index - 1)
     return event
@@ -351,9 +347,7 @@ def _cut_to_applied(raft: Raft, ready: Ready) -> None:
 
 
 def _cut_to_commit(raft: Raft, ready: Ready) -> None:
-    """Cut the log up to the commit index. A leader may commit entries that are on the disks of
-    others before they are on its own.
-    """
+    """Compact up to the commit index, which on a leader can be ahead of its own disk."""
     if ready.compaction is not None:
         ready.compaction = _cut_at(raft, ready.compaction, raft.commit_index)
 
@@ -387,7 +381,7 @@ def _evict_everything(log: Log, _bytes_max: int) -> None:
 
 
 def _commit_by_counting(replica: Any, state: Any, now: Millis) -> None:
-    """Leave out the term in the commit rule."""
+    """Omit the term check from the commit rule."""
     index = joint_index(replica.configuration, state.match)
     if index > replica.log.commit_index:
         replica.log.commit_to(index)
@@ -410,28 +404,28 @@ PLANTS: dict[str, Plant] = {
         Place(_replication, "advance_commit", instead(_commit_by_counting)),
     ),
     "driver-sends-before-sync": Plant(
-        "the driver holds back nothing that promises durability (scenario CM-5)",
+        "the driver sends messages that must wait for a sync (scenario CM-5)",
         20,
         Place(WriteGate, "hold", instead(lambda _gate, messages: messages)),
     ),
     "ack-before-sync": Plant(
-        "a follower acknowledges what a crash takes back (scenario CM-5)",
+        "a follower acknowledges entries that a crash loses (scenario CM-5)",
         5,
         _send_at_once(AppendEntriesReply),
     ),
     "vote-before-sync": Plant(
-        "a crash takes back a vote that was granted (scenario EL-1)",
+        "a crash loses a granted vote (scenario EL-1)",
         5,
         _send_at_once(RequestVoteReply),
     ),
     "campaign-before-sync": Plant(
-        "a crash takes back a candidate's own vote (scenario EL-10)", 5, _send_at_once(RequestVote)
+        "a crash loses a candidate's own vote (scenario EL-10)", 5, _send_at_once(RequestVote)
     ),
     "vote-forgotten-at-restart": Plant(
         "a replica votes twice in a term (scenario EL-1)", 200, _on_start(_forget_vote)
     ),
     "entry-forgotten-at-restart": Plant(
-        "a committed entry is on a majority no more", 20, _on_start(_lose_last_entry)
+        "a committed entry is no longer on a majority", 20, _on_start(_lose_last_entry)
     ),
     "time-forgotten-at-restart": Plant(
         "the time of entries goes back when a leader's clock is behind", 20, _on_start(_forget_time)
@@ -443,30 +437,32 @@ PLANTS: dict[str, Plant] = {
         "an entry counts as durable when an earlier write is", 20, on_step(_complete_everything)
     ),
     "attachment-kept": Plant(
-        "followers stick to an ex-leader whose node lives", 200, on_step(_ignore_detach)
+        "followers stay attached to a former leader whose node is live",
+        200,
+        on_step(_ignore_detach),
     ),
     "voters-not-watched": Plant(
-        "a group whose majority was away does not hear of its return, and has no leader for ever",
+        "a group does not notice that its majority is back, and never elects a leader",
         200,
         Place(Raft, "watched", _watch_leader_only),
     ),
     "replica-numbers-ignored": Plant(
-        "acknowledgements of a former life count for an empty one",
+        "acknowledgements from a deleted replica count for its empty successor",
         50,
         Place(Replica, "is_superseded", instead(lambda *_args: False)),
     ),
     "snapshot-with-newest-configuration": Plant(
-        "a replica that installs it goes by members that are not committed, or not yet",
+        "a replica that installs the snapshot uses an uncommitted configuration",
         100,
         Place(Raft, "configuration_at", instead(lambda raft, _index: raft.configuration)),
     ),
     "older-snapshot-installed": Plant(
-        "a late snapshot takes back what was committed (scenario SN-2)",
+        "a late snapshot rolls back committed entries (scenario SN-2)",
         50,
         on_step(_shorten_history),
     ),
     "stale-load-used": Plant(
-        "entries that have been replaced are sent as if they were the log's",
+        "a leader sends entries that were replaced while it read them",
         0,
         Place(Log, "agrees", agree),
     ),
@@ -474,23 +470,28 @@ PLANTS: dict[str, Plant] = {
         "a restart finds neither the entries nor a snapshot of them", 5, on_ready(_cut_to_applied)
     ),
     "log-cut-behind-what-is-persisted": Plant(
-        "the disk is told to cut what it does not have yet", 5, on_ready(_cut_to_commit)
+        "the disk is asked to compact entries that it does not have yet",
+        5,
+        on_ready(_cut_to_commit),
     ),
     "memory-trimmed-too-far": Plant(
-        "what is not durable leaves memory, and cannot be read back",
+        "entries are evicted from memory before they are durable",
         50,
         Place(Log, "evict", instead(_evict_everything)),
     ),
     "install-acknowledged-before-sync": Plant(
-        "a follower counts for what a crash takes back", 50, on_ready(_confirm_install_at_once)
+        "a follower acknowledges a snapshot that a crash loses",
+        50,
+        on_ready(_confirm_install_at_once),
     ),
     "machine-restored-before-install-is-durable": Plant(
-        "a crash leaves a machine that is ahead of its log",
+        "a crash leaves a state machine that is ahead of its log",
         50,
         Place(Applying, "has_restore", _restore_at_once),
     ),
     "tail-kept-at-install": Plant(
-        "what follows a snapshot in another history comes back at the next start (scenario SN-1)",
+        "conflicting entries after an installed snapshot reappear at the next start (scenario"
+        " SN-1)",
         100,
         Place(LogWindow, "install", _keep_tail),
         operations=60,
@@ -502,10 +503,10 @@ PLANTS: dict[str, Plant] = {
 
 @contextmanager
 def planted(name: str) -> Iterator[None]:
-    """Plant a bug while the context lasts.
+    """Inject the named bug for the duration of the block.
 
     Raises:
-        KeyError: there is no such bug; `PLANTS` names all of them.
+        KeyError: `name` is not in `PLANTS`.
     """
     owner, attribute, wrap = PLANTS[name].place
     is_own = attribute in vars(owner)

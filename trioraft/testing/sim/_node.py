@@ -1,14 +1,12 @@
-"""One simulated node: process, clock, disk and pulse links, around the replicas that it hosts.
+"""A simulated node: its process, clock, disk and node heartbeats, and the replicas that it hosts.
 
-The pulse is the real one: the `PulseLink` that the manager uses. The rest does what the manager
-does. The node reads from the links, once in each interval, which peers are live. It sends
-`PeerDown` and `PeerUp` to the groups that watch a peer, and makes messages of the lines of a pulse
-that are new.
+Node heartbeats use the production link class; the rest imitates the manager. Once per interval, the
+node checks which peers are live, and sends `PeerDown` and `PeerUp` to the groups that watch them.
+It also turns new per-group lines in a heartbeat into messages.
 
-A *crash* ends everything at once. The disk keeps what was synced, and some of what was in flight.
-
-A *pause* (SIGSTOP) keeps the process. Its clock goes on and arrivals queue up. After the pause, all
-of them are handled in one turn.
+A *crash* ends the process immediately. The disk keeps what was synced, and part of what was in
+flight. A *pause* is like SIGSTOP: the clock keeps running and input queues up, to be handled in one
+step on resume.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from ...core import (
 )
 from ...manager._peers import PulseLink, PulseMessage, line_as_message, message_as_line
 from ...wire import Pulse, PulseKind
-from ._applier import IndexAsked, IndexTold, Stream, StreamEnd
+from ._applier import ReadIndexRequest, ReadIndexResponse, Stream, StreamEnd
 from ._disk import GroupDisk, NodeDisk, Write
 from ._replica import SimulatedReplica
 
@@ -42,27 +40,24 @@ if TYPE_CHECKING:
     from ._clients import Attempt, Reading, SessionAttempt
     from ._simulator import Simulator
 
-_Said: TypeAlias = Message | Stream | StreamEnd | IndexAsked | IndexTold
-Packet: TypeAlias = "Pulse | tuple[GroupId, _Said]"
-"""What the network carries: a pulse, or something for one group. That is a message, a snapshot or
-its end, or a question for a read index or its answer.
-"""
+_GroupPacket: TypeAlias = Message | Stream | StreamEnd | ReadIndexRequest | ReadIndexResponse
+Packet: TypeAlias = "Pulse | tuple[GroupId, _GroupPacket]"
+"""A node heartbeat, or a group's message, snapshot stream or read index exchange."""
 
-_CLOCKS_DIFFER: Millis = 3_600_000
-"""How far apart the wall clocks of two nodes may be."""
-_CLOCK_SET = 0.02
-"""The chance that the wall clock of a running node is set, once in each interval."""
+_CLOCK_SKEW_MAX: Millis = 3_600_000
+"""The maximum difference between two nodes' wall clocks."""
+_CLOCK_JUMP_CHANCE = 0.02
+"""The probability, per heartbeat interval, that a node's wall clock jumps."""
 
 
 class SimulatedNode:
-    """A node, over all its lives. A life goes from a start of the process to its crash."""
+    """A node across all its incarnations. `life` is the number of the current one."""
 
     def __init__(
         self, simulator: Simulator, node_id: NodeId, peers: tuple[NodeId, ...], *, clock_rate: int
     ) -> None:
-        """
-        Args:
-            clock_rate: how fast the node's clock runs, per thousand.
+        """Args:
+        clock_rate: the rate of the node's clock, per thousand.
         """
         self.simulator = simulator
         self.id = node_id
@@ -71,8 +66,8 @@ class SimulatedNode:
         self._clock_start: Millis = 0
         self.timing, self.config = simulator.schedule.timing, simulator.schedule.config
         self.bound_until: Millis = 0
-        """Until when promises of earlier lives hold, by the node's clock."""
-        self._promised: Millis = 0  # on the disk: the longest promise that any life may have given
+        """The local time until which lease promises of earlier incarnations hold."""
+        self._promised: Millis = 0  # durable: the longest lease promise ever given
         self.wall_clock = WallClock()
         self.random = random.Random(simulator.random.getrandbits(64))
         self.disk = NodeDisk(simulator, simulator.random, synced=self._synced, told=self._told)
@@ -80,15 +75,15 @@ class SimulatedNode:
         self.is_up = False
         self.is_paused = False
         self.armed: str | None = None
-        """The moment of a turn at which the node will crash: ``taken``, ``written``, ``sent`` or
+        """The point in a step at which the node will crash: ``taken``, ``written``, ``sent`` or
         ``synced``.
         """
         self.on_armed_crash: Callable[[], None] = lambda: None
         self.apply_ms: tuple[Millis, Millis] = (0, 0)
         self.read_ms: tuple[Millis, Millis] = simulator.schedule.read_ms
-        """The shortest and the longest time until the disk reads entries that a core wants."""
+        """The range of the delay before the disk reads requested entries."""
         self.answer_ms: tuple[Millis, Millis] = simulator.schedule.read_ms
-        """The shortest and the longest time from the reading until the core gets the entries."""
+        """The range of the further delay before the core receives them."""
         self.replicas: dict[GroupId, SimulatedReplica] = {}
         self.liveness: dict[NodeId, Millis] = {}
         self._live: set[NodeId] = set()
@@ -100,9 +95,7 @@ class SimulatedNode:
     # --- time -------------------------------------------------------------------------------------
 
     def local_now(self) -> Millis:
-        """Read the node's clock. It runs at a rate of its own, also while the process is paused or
-        down.
-        """
+        """Read the node's monotonic clock. It has its own rate, and also runs during pauses."""
         return self._clock_start + self.simulator.now * self._clock_rate // 1000
 
     def simulated_time(self, local: Millis) -> Millis:
@@ -110,28 +103,28 @@ class SimulatedNode:
         return -((self._clock_start - local) * 1000 // self._clock_rate)
 
     def _set_wall_clock(self) -> None:
-        """Set the clock that the times of entries come from, ahead or back."""
-        self.wall_clock.offset = self.simulator.wall_clocks.randint(0, _CLOCKS_DIFFER)
+        """Step the wall clock, from which entry times are taken, forwards or backwards."""
+        self.wall_clock.offset = self.simulator.wall_clocks.randint(0, _CLOCK_SKEW_MAX)
 
     def _tick(self, life: int) -> None:
         if life != self.life or not self.is_up:
             return
         self.simulator.call_in(self.simulator.schedule.timing.heartbeat_interval, self._tick, life)
         if not self.is_paused:
-            if self.simulator.wall_clocks.random() < _CLOCK_SET:
+            if self.simulator.wall_clocks.random() < _CLOCK_JUMP_CHANCE:
                 self._set_wall_clock()
             self._watch_liveness()
             self._send_pulses()
 
-    # --- lives ------------------------------------------------------------------------------------
+    # --- start, crash and pause -------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin a life with what is on the disk. Does nothing if the node is up."""
+        """Start a new incarnation from the disk. Does nothing if the node is up."""
         if self.is_up:
             return
         self.life += 1
         self.is_up = True
-        # After a restart, a node's clock may begin at any value.
+        # A monotonic clock may have any value after a restart.
         self._clock_start = self.simulator.random.randint(0, 1_000_000)
         self._set_wall_clock()
         self._draw_settings()
@@ -139,7 +132,7 @@ class SimulatedNode:
         if self.config.lease_reads:
             self._promised = max(self._promised, self.timing.election_timeout)
         timing = self.timing
-        self.simulator.note("start", f"n{self.id} life {self.life}", timing.election_timeout)
+        self.simulator.note("start", f"n{self.id} incarnation {self.life}", timing.election_timeout)
         self._links = {peer: PulseLink(self.life, timing) for peer in self._peers}
         self.liveness = {self.id: NEVER, **dict.fromkeys(self._peers, 0)}
         self._live = {self.id}
@@ -151,7 +144,7 @@ class SimulatedNode:
         )
 
     def _draw_settings(self) -> None:
-        """Begin a life with other settings than the last one, if the schedule says so."""
+        """Draw this incarnation's settings, if the schedule varies them."""
         schedule, draw = self.simulator.schedule, self.simulator.random
         if schedule.election_timeouts:
             self.timing = attrs.evolve(
@@ -167,9 +160,7 @@ class SimulatedNode:
             self.replicas[group].put(DiskSpace(False))
 
     def join(self, group: GroupId) -> None:
-        """Start a replica of the group here, if there is none. It begins with nothing, and learns
-        everything from the leader.
-        """
+        """Create an empty replica of the group on this node, unless one exists."""
         if group in self.disk.groups:
             return
         me = Member(self.id, self.disk.barred.get(group, NOTHING))
@@ -181,9 +172,7 @@ class SimulatedNode:
             self._open(group)
 
     def leave(self, group: GroupId) -> None:
-        """Remove the replica of a group from this node, with all its data. Its number is never used
-        again.
-        """
+        """Delete this node's replica of a group. Its replica number is never reused."""
         if group in self.disk.groups:
             self.simulator.note("leave", f"n{self.id}/g{group}")
         self.replicas.pop(group, None)
@@ -193,10 +182,10 @@ class SimulatedNode:
         self.disk.remove(group)
 
     def crash(self) -> None:
-        """End this life at once."""
+        """End this incarnation immediately."""
         if not self.is_up:
             return
-        self.simulator.note("crash", f"n{self.id} life {self.life}")
+        self.simulator.note("crash", f"n{self.id} incarnation {self.life}")
         self.is_up = self.is_paused = False
         self.replicas = {}
         self._parked = []
@@ -209,15 +198,13 @@ class SimulatedNode:
         return self.armed == moment
 
     def pause(self) -> None:
-        """Pause the process. The node's clock goes on."""
+        """Pause the process. The node's clock keeps running."""
         if self.is_up and not self.is_paused:
             self.simulator.note("pause", f"n{self.id}")
             self.is_paused = self.disk.is_stopped = True
 
     def resume(self) -> None:
-        """End a pause. Everything that arrived meanwhile is handled now. The seed draws whether the
-        node checks before or after that which peers are live.
-        """
+        """Resume, and handle the queued input. Liveness is checked first or last, at random."""
         if not self.is_paused:
             return
         self.simulator.note("resume", f"n{self.id}")
@@ -268,7 +255,7 @@ class SimulatedNode:
                 self.replicas[group].put(Persisted(sequence))
 
     def set_space(self, available: bool) -> None:
-        """Fill the disk, or make space on it."""
+        """Fill the disk, or free space on it."""
         if self.disk.is_full is not available:
             return
         self.simulator.note("space" if available else "full", f"n{self.id}")
@@ -288,13 +275,13 @@ class SimulatedNode:
 
     # --- messages ---------------------------------------------------------------------------------
 
-    def send(self, group: GroupId, target: NodeId, message: _Said) -> None:
+    def send(self, group: GroupId, target: NodeId, message: _GroupPacket) -> None:
         sent = self.simulator.network.send(self.id, target, (group, message))
         self.simulator.group_messages += 1
         self.simulator.note("sends" if sent else "LOST", f"g{group}", message)
         if not sent and self.simulator.random.random() < 0.3:
-            # The real transport notices only some losses (a broken connection, a full queue), and
-            # only after a while.
+            # The real transport detects only some losses (a broken connection, a full queue), and
+            # only after a delay.
             self.simulator.call_in(
                 self.simulator.random.randint(1, 500), self._unreachable, self.life, target
             )
@@ -308,7 +295,7 @@ class SimulatedNode:
             replica.put(event)
 
     def arrive(self, source: NodeId, packet: Packet) -> None:
-        """Take a packet that arrives at this node."""
+        """Handle an incoming packet."""
         if not self.is_up:
             return
         if self.is_paused:
@@ -328,15 +315,15 @@ class SimulatedNode:
                 replica.snapshots.receive(message)
             elif isinstance(message, StreamEnd):
                 replica.snapshots.ended(message)
-            elif isinstance(message, IndexAsked):
+            elif isinstance(message, ReadIndexRequest):
                 replica.reader.asked(message)
-            elif isinstance(message, IndexTold):
+            elif isinstance(message, ReadIndexResponse):
                 replica.reader.told(message)
             else:
                 replica.put(message)
 
     def propose(self, group: GroupId, attempt: Attempt | SessionAttempt) -> None:
-        """Take a client's command."""
+        """Handle a client's command."""
         self.when_running(self._propose, group, attempt)
 
     def _propose(self, group: GroupId, attempt: Attempt | SessionAttempt) -> None:
@@ -347,7 +334,7 @@ class SimulatedNode:
             replica.request(Propose(attempt, attempt.payload, attempt.kind))
 
     def read(self, group: GroupId, reading: Reading) -> None:
-        """Take a client's read."""
+        """Handle a client's read."""
         self.when_running(self._read, group, reading)
 
     def _read(self, group: GroupId, reading: Reading) -> None:
@@ -357,10 +344,10 @@ class SimulatedNode:
         else:
             replica.reader.read(reading)
 
-    # --- the pulse --------------------------------------------------------------------------------
+    # --- node heartbeats --------------------------------------------------------------------------
 
     def put_line(self, group: GroupId, message: PulseMessage) -> None:
-        """Put the message as a line on the next pulse to its target."""
+        """Queue a message as a line of the next node heartbeat to its target."""
         self.simulator.note("line", f"g{group}", message)
         self._links[message.target.node_id].put(message_as_line(GroupKey(group), message))
 
@@ -373,16 +360,15 @@ class SimulatedNode:
 
     def _receive_pulse(self, source: NodeId, pulse: Pulse) -> None:
         link, now = self._links[source], self.local_now()
-        # NB: this comes before the pulse moves `live_until`. The old value may have passed without
-        # notice, and a core may have compared it with the time already. Then the core must be told
-        # that the peer is live again.
+        # NB: check before the heartbeat extends `live_until`. A core may already have seen the old
+        # value expire, and must then be notified that the peer is live again.
         self._watch_peer(source, now)
         news = link.receive(pulse, now)
         self.liveness[source] = link.live_until
         self._watch_peer(source, now)
         for line in news:
             message = line_as_message(line, source, self.id)
-            self.simulator.note("hears", line.group, message)
+            self.simulator.note("receives", line.group, message)
             replica = self.replicas.get(line.group.group_id)
             if replica is not None:
                 replica.put(message)
@@ -393,7 +379,7 @@ class SimulatedNode:
 
     def _watch_liveness(self) -> None:
         now = self.local_now()
-        # A node whose own disk hangs is not live for its own groups either: they cannot lead.
+        # A node whose disk hangs counts as down for its own groups too, so that they step down.
         is_sick = self.disk.sync_age() >= self.timing.election_timeout
         self.liveness[self.id] = min(now, self.liveness[self.id]) if is_sick else NEVER
         self._watch_peer(self.id, now)
@@ -415,8 +401,8 @@ class SimulatedNode:
                 replica.put(event)
 
     def _return_of(self, peer: NodeId) -> PeerUp:
-        """Make the event that says that a node is live again. It tells whether that is still the
-        same process. A new process has forgotten what was only in the memory of the old one.
+        """Return the event for a peer that is live again. It reports whether the peer restarted,
+        and so lost its volatile state.
         """
         if peer == self.id:
             return PeerUp(peer, restarted=False)

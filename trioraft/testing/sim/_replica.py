@@ -1,11 +1,8 @@
-"""One simulated replica in one life: a core that runs by the turns that the real driver uses
-(`group/_scheduler.py`), on a simulated disk and network.
+"""A simulated replica: a Raft core, stepped by the production code in `group/_scheduler.py`, on a
+simulated disk and network.
 
-`SimulatedReplica` is the `Ports` of its turns. It shows the checkers everything that leaves a turn,
-and it can end the process at any step of a turn.
-
-The parts of the class, in this order: events that come in, and the turn that takes them; what a
-turn carries out; what is checked after each turn.
+`SimulatedReplica` implements the `Ports` through which a step performs I/O. It shows all output to
+the checkers, and can crash the node at any point of a step.
 """
 
 from __future__ import annotations
@@ -57,11 +54,11 @@ if TYPE_CHECKING:
     from ._node import SimulatedNode
 
 _LATE_DEADLINES_MAX = 50
-"""How many times in a row a deadline may be in the past. A deadline that has passed must move when
-the core is told the time; otherwise the real driver would spin.
+"""How many consecutive steps may leave the deadline in the past. The core must move an expired
+deadline, or the real scheduler would spin.
 """
 _RERUNS_MAX = 1000
-"""How many turns in a row may leave something for another `Ready`."""
+"""How many consecutive steps may leave another `Ready` pending."""
 
 _COMPLETIONS = (
     Applied,
@@ -73,7 +70,7 @@ _COMPLETIONS = (
     SnapshotSent,
     SnapshotTaken,
 )
-"""Events that the real inbox hands over before messages and requests."""
+"""Events that the real inbox delivers before messages and requests."""
 
 
 def _comes_late(event: Event) -> bool:
@@ -85,11 +82,11 @@ def _comes_last(event: Event) -> bool:
 
 
 class _CrashError(Exception):
-    """The process has ended in the middle of a turn."""
+    """Unwinds a step in which the node crashed."""
 
 
 class SimulatedReplica:
-    """The replica of a group on a node, from a start of the process to its end."""
+    """One replica during one incarnation of its node."""
 
     def __init__(self, node: SimulatedNode, group: GroupId) -> None:
         simulator = node.simulator
@@ -102,26 +99,26 @@ class SimulatedReplica:
         in_memory = simulator.random.choice((0, 0, simulator.random.randint(0, 100)))
         self.raft = self._make_raft(in_memory)
         self.log = self.disk.log.copy()
-        """The log that the core has handed out: what is on the disk, or on its way there."""
+        """The log as submitted by the core, including writes that are not yet durable."""
         self.snapshots = SimulatedSnapshots(self)
         self.reader = SimulatedReader(self)
         self.unanswered: set[Any] = set()
-        """The tokens of requests that the core has not answered yet. Each gets one answer."""
+        """The tokens of unresolved requests. The core must resolve each exactly once."""
         self._inbox: list[Event] = []
-        self._turn = Stepper(self.raft, self)
-        self._turn_due = False
+        self._stepper = Stepper(self.raft, self)
+        self._step_due = False
         self._wake_at: Millis = NEVER
         self._late_deadlines = 0
         self._reruns = 0
         self._last_write = 0
         self._commit: Index = 0
         self._led: Term = 0
-        self.led_before_turn: Term | None = None
-        """The term that the replica led when this turn began; None: it did not lead."""
+        self.led_before_step: Term | None = None
+        """The term that the replica led at the start of this step, or None."""
         self.watched = self.raft.watched()
         self._watched_for = self.log.configurations[-1]
         self._in_force: tuple[Index, Configuration] = self.log.configurations[-1]
-        self._in_force_before_turn = self._in_force[1]
+        self._in_force_before_step = self._in_force[1]
         self._watch_deadline()
 
     def _make_raft(self, in_memory: int) -> Raft:
@@ -147,12 +144,12 @@ class SimulatedReplica:
 
     @property
     def me(self) -> Member:
-        """The member that this replica is, as far as it knows."""
+        """This replica's identity, as currently known to its core."""
         return self.raft.me
 
     @property
     def is_level(self) -> bool:
-        """Whether everything in the log is committed, applied and on the disk."""
+        """Whether the whole log is committed and applied, and therefore durable."""
         return self.raft.commit_index == self.applier.index == self.log.last_index
 
     @property
@@ -163,15 +160,15 @@ class SimulatedReplica:
             and self.node.replicas.get(self.group) is self
         )
 
-    # --- inwards ----------------------------------------------------------------------------------
+    # --- input ------------------------------------------------------------------------------------
 
     def put(self, event: Event) -> None:
-        """Queue an event, and have a turn follow."""
+        """Queue an event, and schedule a step."""
         self._inbox.append(event)
-        self.schedule_turn()
+        self.schedule_step()
 
     def request(self, event: Propose | ChangeMembers | TransferLeadership) -> None:
-        """Queue a request, which the core must answer."""
+        """Queue a request that the core must resolve."""
         self.unanswered.add(event.token)
         self.put(event)
 
@@ -183,57 +180,56 @@ class SimulatedReplica:
         self.put(Read([question]))
 
     def tell_commits(self) -> None:
-        """Put on the next pulse what members have to be told."""
+        """Queue commit index updates for the next node heartbeat."""
         if self.raft.has_commit_to_tell:
             for message in self.raft.tell_commits(self.node.local_now()):
                 for check in self.node.simulator.checkers.sends:
                     check(self.who, message, self.disk)
                 self.node.put_line(self.group, message)
 
-    def schedule_turn(self) -> None:
-        if not self._turn_due and not self.node.is_paused:
-            self._turn_due = True
-            self.node.simulator.call_in(0, self._do_turn)
+    def schedule_step(self) -> None:
+        if not self._step_due and not self.node.is_paused:
+            self._step_due = True
+            self.node.simulator.call_in(0, self._run_step)
 
     def resume(self) -> None:
-        """Go on after a pause of the process. One turn takes all events that have queued up, with a
-        late `now`.
-        """
-        self._turn_due = False
+        """Resume after a pause. A single step handles all queued events."""
+        self._step_due = False
         if self.raft.deadline <= self.node.local_now():
             self._inbox.append(TimePassed())
         if self._inbox:
-            self.schedule_turn()
+            self.schedule_step()
         self._watch_deadline()
 
-    def _do_turn(self) -> None:
+    def _run_step(self) -> None:
         if not self.is_alive or self.node.is_paused:
             return
-        self._turn_due = False
+        self._step_due = False
         now = self.node.local_now()
         inbox, self._inbox = self._inbox, []
         if len(inbox) > 1:
             if self.node.simulator.schedule.completions_first:
                 inbox.sort(key=_comes_late)
             inbox.sort(key=_comes_last)
-        self.led_before_turn = self.raft.term if self.raft.role is Role.LEADER else None
-        self._in_force_before_turn = self._in_force[1]
+        self.led_before_step = self.raft.term if self.raft.role is Role.LEADER else None
+        self._in_force_before_step = self._in_force[1]
         schedule, draw = self.node.simulator.schedule, self.node.simulator.random
         if schedule.trim_chance and draw.random() * 1000 < schedule.trim_chance:
             inbox.append(TrimMemory(draw.choice((0, 500, 5000))))
         if self.node.simulator.ways.random() * 1000 >= schedule.short_way:
             self.raft.is_steady = False
         try:
-            if has_ready := len(inbox) == 1 and self._turn.take(inbox[0], now):  # type: ignore[arg-type]  # any event
+            if has_ready := len(inbox) == 1 and self._stepper.take(inbox[0], now):  # type: ignore[arg-type]  # any event
                 pass
             else:
-                # NB: commands cannot begin a leadership, and the short way takes them together.
+                # NB: commands cannot win an election, so they can be stepped as one batch, which
+                # the fast path needs.
                 are_commands = {*map(type, inbox)} == {Propose}
                 for events in [inbox] if are_commands else [[event] for event in inbox]:
-                    self._turn.step(events, now)
+                    self._stepper.step(events, now)
                     self._watch_election()
                 has_ready = self.raft.has_ready or self.raft.is_steady
-                self._turn.finish()
+                self._stepper.finish()
         except _CrashError:
             return
         except InvariantError as error:
@@ -245,7 +241,7 @@ class SimulatedReplica:
             self._watch_deadline()
             if has_ready:
                 self._watch_log()
-                self._watch_rest()
+                self._watch_pending_ready()
 
     def _watch_election(self) -> None:
         raft, simulator = self.raft, self.node.simulator
@@ -264,10 +260,10 @@ class SimulatedReplica:
         self._watched_for = self.log.configurations[-1]
         self.watched = self.raft.watched()
 
-    # --- what a turn carries out (`Ports`) --------------------------------------------------------
+    # --- output (`Ports`) -------------------------------------------------------------------------
 
     def _crash_at(self, moment: str) -> None:
-        """End the process in the middle of the turn, if the node is armed for this moment."""
+        """Crash the node, if it is set to crash at this point of the step."""
         if self.node.crashes_at(moment):
             self.node.crash()
             raise _CrashError
@@ -278,7 +274,7 @@ class SimulatedReplica:
     def accepted(self, token: Any, at: EntryId) -> None:
         self._settle(token)
         token.accepted()
-        # NB: the turn may have gone on, and have heard of a new leader that replaces this entry.
+        # NB: later in the same step, a new leader may already have replaced this entry.
         if isinstance(token, Changing) and self.raft.term_at(at.index) == at.term:
             token.reached(self.raft.configuration_at(at.index), at)
         else:
@@ -287,7 +283,7 @@ class SimulatedReplica:
     def answered(self, token: Any, value: Any) -> None:
         self._settle(token)
         if isinstance(token, Question):
-            in_force = (self._in_force_before_turn, self.raft.configuration)
+            in_force = (self._in_force_before_step, self.raft.configuration)
             for check in self.node.simulator.checkers.tells:
                 check(self.who, token, value, self._led, in_force)
         token.succeed(value)
@@ -298,7 +294,7 @@ class SimulatedReplica:
 
     def _settle(self, token: Any) -> None:
         if token not in self.unanswered:
-            raise PropertyViolation("requests", f"{self.who} answers {token} twice")
+            raise PropertyViolation("requests", f"{self.who} resolved {token} twice")
         self.unanswered.remove(token)
 
     def write(
@@ -369,7 +365,7 @@ class SimulatedReplica:
         self.node.simulator.note("hands over", self.who, relief)
 
     def mismatched(self, mismatch: Mismatch) -> None:
-        self.node.simulator.note("takes nothing from", self.who, mismatch)
+        self.node.simulator.note("ignores", self.who, mismatch)
 
     def role_changed(self, change: RoleChange) -> None:
         self._watch_members()
@@ -391,9 +387,7 @@ class SimulatedReplica:
         return entries
 
     def _load(self, load: LoadEntries) -> None:
-        """Read the entries from the disk. The core gets them some time later, and the log may have
-        changed by then.
-        """
+        """Read entries from disk. They reach the core later, when the log may have changed."""
         if not self.is_alive:
             return
         entries, simulator = self._read(load), self.node.simulator
@@ -407,14 +401,13 @@ class SimulatedReplica:
         if self.is_alive:
             self.node.when_running(self.put, event)
 
-    # --- what is watched after each turn ----------------------------------------------------------
+    # --- checks after each step -------------------------------------------------------------------
 
     def _watch_commit(self) -> None:
         commit, log = self.raft.commit_index, self.log
         if commit != self._commit:
             self._commit = commit
-            # In one turn, a leader may commit entries under one configuration and append the next
-            # configuration.
+            # Within one step, a leader may commit under one configuration and append the next.
             at, before = self._in_force
             in_force = (
                 before,
@@ -426,24 +419,22 @@ class SimulatedReplica:
                     commit,
                     log,
                     self.raft.term,
-                    self.led_before_turn == self.raft.term,
+                    self.led_before_step == self.raft.term,
                     in_force,
                 )
         self._in_force = log.configurations[-1]
 
-    def _watch_rest(self) -> None:
-        """Have another turn follow if this one has left something for the next `Ready`. That must
-        come to an end.
-        """
+    def _watch_pending_ready(self) -> None:
+        """Schedule another step if a `Ready` is still pending, and check that this terminates."""
         if not self.raft.has_ready:
             self._reruns = 0
             return
         self._reruns += 1
         if self._reruns > _RERUNS_MAX:
             raise PropertyViolation(
-                "progress", f"{self.who}: there is always another Ready, turn after turn"
+                "progress", f"{self.who}: every step leaves another Ready pending"
             )
-        self.schedule_turn()
+        self.schedule_step()
 
     def _watch_deadline(self) -> None:
         deadline = self.raft.deadline
@@ -456,7 +447,7 @@ class SimulatedReplica:
             if self._late_deadlines > _LATE_DEADLINES_MAX:
                 raise PropertyViolation(
                     "deadline-moves",
-                    f"{self.who}: the deadline stays in the past through many turns",
+                    f"{self.who}: the deadline stays in the past through many steps",
                 )
             at = self.node.simulator.now + 1
         else:

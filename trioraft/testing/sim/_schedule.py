@@ -1,16 +1,12 @@
-"""What a seed does, and what came of it.
+"""The input and the output of a simulation, and the simulated network.
 
-**The schedule** is everything that a seed draws before the run: the cluster, its network, its
-faults and the load of its clients. A schedule is a value. Within one version, the same seed always
-draws the same schedule. `Schedule.calm` makes an undisturbed one for directed scenarios.
+A `Schedule` is an immutable description of a run: the cluster, the network conditions, the faults
+and the client load. Within one version of trioraft, a seed always yields the same schedule.
+`Schedule.calm` creates a fault-free one for scripted tests.
 
-**The trace** has the events of a run. Events are stored cheaply, and rendered only when the trace
-is read. A message reads ``n1@2 -> n2 AppendEntries 5@1 [6@2]``: the sender and its term, the
-receiver, the message and its content.
-
-The parts, in this order: `Weather` and `SimulatedNetwork` (the links between the simulated nodes),
-the weights of the faults, `Schedule` and the functions that draw its parts, `Trace`, and the
-`Statistics` of whole runs.
+A `Trace` stores the events of a run, and formats them only when it is read. The line ``n1@2 -> n2
+AppendEntries 5@1 [6@2]`` shows the sender and its term, the receiver, and the message. `Statistics`
+summarizes a run.
 """
 
 from __future__ import annotations
@@ -53,30 +49,26 @@ from ._disk import Scheduler
 
 @attrs.frozen(kw_only=True)
 class Weather:
-    """How a link treats what is sent over it. Chances are per thousand."""
+    """The network conditions on a link. Probabilities are per thousand."""
 
     delay: tuple[Millis, Millis] = (1, 5)
-    """The shortest and the longest delay, in milliseconds."""
+    """The range of the delay, in milliseconds."""
     loss: int = 0
     duplicate: int = 0
-    """Chance of one more copy. It is drawn again after each copy, so a message may come three times
-    or more.
-    """
+    """The probability of an extra copy. It applies again after each copy."""
     straggle: int = 0
-    """Chance of being very late: up to 20 times the longest delay."""
+    """The probability of an extra delay of up to 20 times the maximum."""
 
 
 CALM = Weather()
 HISTORY_KEPT = 1500
-"""Packets that are remembered, so that they can be sent once more much later."""
+"""How many past packets are kept for `SimulatedNetwork.replay`."""
 
 
 class SimulatedNetwork:
-    """Carries packets of any kind between nodes, with delay, loss, duplication, reordering and cuts
-    drawn from the seed.
+    """Carries packets between nodes, with random delay, loss, duplication and partitions.
 
-    It delivers worse than the transport does: it keeps no order, and a packet may come twice, or
-    very late. The core must withstand that.
+    Unlike the real transport, it also reorders and duplicates packets. The core must tolerate that.
     """
 
     def __init__(
@@ -95,15 +87,15 @@ class SimulatedNetwork:
         self.weather = CALM
         self.link_weather: dict[tuple[NodeId, NodeId], Weather] = {}
         self.drops: Callable[[NodeId, NodeId, Any], bool] | None = None
-        """For directed scenarios: returns for each packet, by source and target, whether it is
-        lost.
+        """For scripted tests: called with source, target and packet, and returns whether to drop
+        it.
         """
         self._cuts: Counter[tuple[NodeId, NodeId]] = Counter()
         self._history: deque[tuple[NodeId, NodeId, object]] = deque(maxlen=HISTORY_KEPT)
         self.sent = 0
 
     def send(self, source: NodeId, target: NodeId, packet: object) -> bool:
-        """Send a packet. Return whether at least one copy is on its way."""
+        """Send a packet. Return False if it was dropped."""
         self.sent += 1
         self._history.append((source, target, packet))
         link = (source, target)
@@ -120,17 +112,14 @@ class SimulatedNetwork:
 
     def _dispatch(self, weather: Weather, source: NodeId, target: NodeId, packet: object) -> None:
         low, high = weather.delay
-        # NB: `randint` would cost three times as much, and no other draw of a simulation is made as
-        # often.
+        # NB: this is the simulator's most frequent draw, and `randint` costs three times as much.
         delay = low + int(self._random.random() * (high - low + 1))
         if weather.straggle and self._random.random() * 1000 < weather.straggle:
             delay += int(self._random.random() * 20 * high)
         self._scheduler.call_in(delay, self._deliver, source, target, packet)
 
     def cut(self, source: NodeId, target: NodeId) -> None:
-        """Lose everything from `source` to `target`, until the link is mended as often as it was
-        cut.
-        """
+        """Drop all packets from `source` to `target`. Each call must be undone by one `mend`."""
         self._cuts[source, target] += 1
 
     def mend(self, source: NodeId, target: NodeId) -> None:
@@ -141,9 +130,7 @@ class SimulatedNetwork:
         return self._cuts.get((source, target), 0) > 0
 
     def heal(self) -> None:
-        """Mend all links and let the weather be calm from now on. Packets on their way stay on
-        their way.
-        """
+        """End all partitions and restore calm conditions. Packets in flight are unaffected."""
         self._cuts.clear()
         self.link_weather.clear()
         self.weather = CALM
@@ -152,8 +139,8 @@ class SimulatedNetwork:
     def replay(
         self, count: int, delay_max: Millis, wanted: Callable[[object], bool] = lambda _packet: True
     ) -> int:
-        """Send up to `count` old packets once more, from any source and however old. Only packets
-        that `wanted` accepts are sent. Return how many were sent.
+        """Resend up to `count` random past packets that `wanted` accepts. Return how many were
+        sent.
         """
         old = [sent for sent in self._history if wanted(sent[2])]
         count = min(count, len(old))
@@ -194,28 +181,26 @@ FAULT_WEIGHTS: dict[str, int] = {
     "late_answers": 3,
     "revenants": 3,
 }
-"""How often each fault is drawn, relative to the others. The functions of `_faults` carry them
-out.
-"""
+"""The relative frequency of each fault. The faults are implemented in `_faults`."""
 
 VOTERS = (3, 3, 3, 3, 3, 3, 5, 5, 5, 1, 2, 4, 7)
 LEARNERS = (0, 0, 0, 0, 0, 0, 1, 1, 2)
 TIMEOUTS: tuple[Millis, ...] = (1000, 3000)
-"""The election timeouts of nodes with different settings."""
+"""The election timeouts to choose from when nodes have different settings."""
 
 
 class Fault(NamedTuple):
-    """One thing that goes wrong."""
+    """One scheduled fault."""
 
     at: Millis
     kind: str
     lasts: Millis
     seed: int
-    """Draws the details: which nodes, and how bad."""
+    """The seed for the details, such as the affected nodes and the severity."""
 
 
 class Load(NamedTuple):
-    """Some commands and reads at once."""
+    """A burst of commands and reads."""
 
     at: Millis
     group: GroupId
@@ -225,7 +210,7 @@ class Load(NamedTuple):
 
 
 class Change(NamedTuple):
-    """An operator asks for other members, or for another leader."""
+    """A scheduled membership change or leadership transfer."""
 
     at: Millis
     group: GroupId
@@ -234,24 +219,24 @@ class Change(NamedTuple):
 
 @attrs.frozen(kw_only=True)
 class Schedule:
-    """Everything that a simulation does, drawn before it runs."""
+    """The description of a simulation, fixed before it runs."""
 
     seed: int
     voters: int = 3
     learners: int = 0
     spares: int = 0
-    """Nodes that belong to no group at first."""
+    """The number of nodes that are initially not members of any group."""
     groups: int = 1
     timing: Timing = attrs.field(factory=Timing)
     config: GroupConfig = attrs.field(factory=GroupConfig)
     election_timeouts: tuple[Millis, ...] = ()
-    """If there are any, the settings of the nodes differ: at each start a node draws one of these
-    for itself, and whether it promises leases. `timing` has the longest.
+    """If not empty, nodes have different settings. At each start, a node draws one of these
+    timeouts, and whether it supports leases. `timing` has the longest timeout.
     """
     clock_rates: tuple[int, ...] = ()
-    """The speed of each node's clock, per thousand. Missing values are 1000."""
+    """The rate of each node's clock, per thousand. Missing values are 1000."""
     weather: Weather = CALM
-    """The weather while faults last."""
+    """The network conditions during the fault phase."""
     sync_ms: tuple[Millis, Millis] = (1, 3)
     duration: Millis = 20_000
     """Faults and load end at this time."""
@@ -259,52 +244,52 @@ class Schedule:
     loads: tuple[Load, ...] = ()
     changes: tuple[Change, ...] = ()
     changes_voters: bool = False
-    """Whether changes add and remove voters too, or learners only."""
+    """Whether membership changes affect voters as well as learners."""
     transfers: tuple[Change, ...] = ()
     session_chance: int = 0
-    """Per thousand: the chance that a command belongs to a session."""
+    """The probability, per thousand, that a command is sent in a session."""
     has_durable_machine: bool = False
-    """Whether machines store their state by themselves."""
+    """Whether state machines store their own state."""
     snapshot_chance: int = 0
-    """Per thousand: the chance that a snapshot is taken after an entry was applied, due or not."""
+    """The probability, per thousand, of an early snapshot after entries are applied."""
     snapshot_ms: tuple[Millis, Millis] = (1, 20)
-    """The shortest and the longest time that writing a snapshot takes."""
+    """The range of the time to write a snapshot."""
     read_ms: tuple[Millis, Millis] = (0, 2)
-    """The shortest and the longest time until the disk reads entries. The same range is drawn again
-    for the time until they are handed over.
-    """
+    """The range of the delay before a disk read, and again before its result reaches the core."""
     trim_chance: int = 0
-    """Per thousand turns: the chance that the node's memory for logs is full."""
+    """The probability, per thousand steps, that the node's log cache is full."""
     left_dead: tuple[NodeId, ...] = ()
-    """Nodes that stay down in the liveness phase: a minority of the voters."""
+    """A minority of voters that stays down in the liveness phase."""
     left_full: tuple[NodeId, ...] = ()
-    """Nodes whose disks are full until a leader has taken a command: a minority of the voters."""
+    """A minority of voters whose disks stay full until the final command is acknowledged."""
     completions_first: bool = False
-    """Whether a turn handles completions before messages, as the real inbox does. Otherwise events
-    are handled in the order of arrival.
+    """Whether a step handles completions before messages, like the real inbox, rather than in order
+    of arrival.
     """
     short_way: int = 1000
-    """Per thousand turns: how often the core may take its short way (`core/_fast_path.py`)."""
+    """The probability, per thousand steps, that the core may use its fast path
+    (`core/_fast_path.py`).
+    """
     has_former_lives: bool = False
-    """Whether nodes have been members before under other replica numbers, and messages of that time
-    still arrive.
+    """Whether some nodes were members before, under other replica numbers whose messages still
+    arrive.
     """
 
     @classmethod
     def calm(cls, seed: int, **changes: object) -> Schedule:
-        """Make a schedule in which nothing happens by itself."""
+        """Return a schedule without faults or load, with the given fields changed."""
         return cls(seed=seed, **changes)  # type: ignore[arg-type]  # the fields above, by name
 
     @classmethod
     def draw(
         cls, seed: int, *, operations: int = 210, faults: int = 10, duration: Millis = 20_000
     ) -> Schedule:
-        """Draw a schedule from a seed.
+        """Generate a schedule from a seed.
 
         Args:
-            operations: the least number of client operations.
-            faults: the least number of faults.
-            duration: for how long both go on, in simulated milliseconds.
+            operations: the minimum number of client operations.
+            faults: the minimum number of faults.
+            duration: how long faults and load last, in simulated milliseconds.
         """
         draw = random.Random(seed)
         voters = draw.choice(VOTERS)
@@ -312,14 +297,14 @@ class Schedule:
         groups = 2 if voters <= 3 and draw.random() < 0.2 else 1
         heartbeat = draw.choice((100, 200, 200))
         has_former_lives = draw.random() < 0.3
-        # NB: with former lives, the replica numbers are higher than the positions that the log has
-        # reached. Members that are added then would get lower numbers.
+        # NB: `has_former_lives` uses replica numbers beyond the end of the log. Members added later
+        # would get lower numbers, so it excludes membership changes.
         is_changing = not has_former_lives and voters <= 5 and draw.random() < 0.7
         changes_voters = is_changing and draw.random() < 0.7
         has_durable_machine = draw.random() < 0.4
         spares = draw.choice((1, 1, 2)) if is_changing else 0
         config = _draw_limits(draw)
-        # Which nodes may stay dead depends on who the voters are at the end.
+        # No node can stay down if the final voters are unknown.
         left_dead = () if changes_voters else _draw_dead(draw, voters)
         schedule = cls(
             seed=seed,
@@ -346,7 +331,7 @@ class Schedule:
             left_dead=left_dead,
             transfers=_draw_changes(draw, draw.randint(0, 4), groups, duration),
             has_durable_machine=has_durable_machine,
-            # The state that such a machine stores by itself has no table of sessions.
+            # The stored state of a durable state machine does not include the session table.
             session_chance=0 if has_durable_machine else draw.choice((0, 300, 700)),
             snapshot_chance=draw.choice((0, 10, 50)),
             snapshot_ms=draw.choice(((1, 20), (1, 20), (20, 800))),
@@ -360,8 +345,8 @@ class Schedule:
         if draw.random() < 0.6:
             return schedule
         longest = attrs.evolve(schedule.timing, election_timeout=max(TIMEOUTS))
-        # NB: nodes with a short timeout win most elections. So that others lead as well, leadership
-        # is moved more often.
+        # NB: nodes with a short timeout win most elections. Extra transfers let the others lead
+        # too.
         return attrs.evolve(
             schedule,
             timing=longest,
@@ -371,11 +356,10 @@ class Schedule:
 
 
 def _draw_limits(draw: random.Random) -> GroupConfig:
-    """Draw the configuration of the groups.
+    """Generate the group configuration.
 
-    Half of all schedules have limits so narrow that windows fill up, appends are split and
-    proposals meet a full log. Most schedules cut their logs all the time, and keep few entries in
-    memory.
+    Half of all schedules have limits so tight that windows fill up, appends are split and proposals
+    are rejected. Most compact their logs often, and keep few entries in memory.
     """
     config = GroupConfig(
         snapshot_entries=draw.choice((4, 10, 25, 60)),
@@ -384,7 +368,7 @@ def _draw_limits(draw: random.Random) -> GroupConfig:
         log_memory_bytes_max=draw.choice((1, 1, 1500, 8 << 20)),
         promotion_lag_max=draw.choice((0, 3, 50, 4096)),
         lease_reads=draw.random() < 0.4,
-        # More than the clocks differ: their rates are drawn below.
+        # This must exceed the difference between the clock rates in `Schedule.draw`.
         lease_drift_percent=draw.choice((3, 10)),
         sessions_max=draw.choice((1, 2, 4096)),
     )
@@ -430,7 +414,7 @@ def _draw_faults(draw: random.Random, count: int, duration: Millis) -> tuple[Fau
 def _draw_loads(
     draw: random.Random, operations: int, groups: int, duration: Millis, levels: Sequence[str]
 ) -> tuple[Load, ...]:
-    """Draw bursts of one to ten commands, with some reads, at random times."""
+    """Generate bursts of one to ten commands and a few reads, at random times."""
     loads: list[Load] = []
     size_max = draw.choice((12, 60, 300))
     while operations > 0:
@@ -466,7 +450,7 @@ def _entries(entries: tuple[Entry, ...]) -> str:
 
 
 def render_message(message: Message) -> str:
-    """Write a message on one line, as it stands in traces and in golden scripts."""
+    """Format a message on one line, for traces and golden scripts."""
     head = f"{message.source}@{message.term} -> {message.target} {type(message).__name__}"
     return f"{head} {_details(message)}".rstrip()
 
@@ -499,7 +483,7 @@ def _details(message: Message) -> str:
 
 def _render_part(part: object) -> str:
     if hasattr(part, "source") and hasattr(part, "target") and hasattr(part, "term"):
-        return render_message(part)  # type: ignore[arg-type]  # every class with these three is a message
+        return render_message(part)  # type: ignore[arg-type]  # only messages have all three
     if isinstance(part, tuple) and part and isinstance(part[0], Entry):
         return _entries(part)
     return "none" if part == NOTHING else str(part)
@@ -509,14 +493,13 @@ class Trace:
     """The last events of a simulation, or all of them."""
 
     def __init__(self, keep: int | None = 120) -> None:
-        """
-        Args:
-            keep: how many events are kept; None: all.
+        """Args:
+        keep: how many of the latest events to keep, or None for all.
         """
         self._events: deque[tuple[Millis, str, tuple[object, ...]]] = deque(maxlen=keep)
 
     def add(self, now: Millis, what: str, *parts: object) -> None:
-        """Add an event. Its parts must not change after this call."""
+        """Add an event. Its parts are formatted later, so they must not be mutated."""
         self._events.append((now, what, parts))
 
     def __iter__(self) -> Iterator[str]:
@@ -534,7 +517,7 @@ class Trace:
 
 @attrs.define
 class Statistics:
-    """What one run did."""
+    """The statistics of one run."""
 
     seed: int
     faults: int = 0
@@ -545,29 +528,27 @@ class Statistics:
     messages: int = 0
     lives: int = 0
     changes: int = 0
-    """Changes of membership that a leader has accepted."""
+    """Membership changes that a leader accepted."""
     transfers: int = 0
-    """Transfers of leadership that succeeded."""
+    """Successful leadership transfers."""
     reads: int = 0
-    """Reads answered."""
+    """Completed reads."""
     leases: int = 0
-    """Reads that were answered by a lease."""
+    """Reads served under a lease."""
     loads: int = 0
-    """Times that entries were read back from a disk."""
+    """Reads of entries from disk."""
     snapshots: int = 0
     """Snapshots taken."""
     streams: int = 0
-    """Snapshots whose sending has begun."""
+    """Snapshot transfers started."""
     installs: int = 0
-    """Snapshots that replaced a log."""
+    """Snapshots installed."""
     restarts: int = 0
-    """Starts of a replica that began with a snapshot."""
+    """Replica starts from a snapshot."""
 
 
 def describe(runs: Sequence[Statistics]) -> str:
-    """Return a line about many runs: medians, means of what only some runs have, and the least
-    values.
-    """
+    """Summarize runs in one line: medians, means for rare events, and minimums."""
 
     def median(values: Iterable[float]) -> float:
         return statistics.median(values)
@@ -580,12 +561,12 @@ def describe(runs: Sequence[Statistics]) -> str:
         f" {median(r.elections for r in runs):g}, snapshots {median(r.snapshots for r in runs):g}"
         f" (sent {median(r.streams for r in runs):g}, installed"
         f" {median(r.installs for r in runs):g}, restarts from one"
-        f" {median(r.restarts for r in runs):g}), loads {median(r.loads for r in runs):g}, members"
-        f" changed {mean(r.changes for r in runs):.1f}, leaders handed over"
-        f" {mean(r.transfers for r in runs):.1f}, reads {median(r.reads for r in runs):g} (by a"
-        f" lease {mean(r.leases for r in runs):.1f}), simulated seconds"
+        f" {median(r.restarts for r in runs):g}), loads {median(r.loads for r in runs):g},"
+        f" membership changes {mean(r.changes for r in runs):.1f}, leadership transfers"
+        f" {mean(r.transfers for r in runs):.1f}, reads {median(r.reads for r in runs):g} (lease"
+        f" reads {mean(r.leases for r in runs):.1f}), simulated seconds"
         f" {median(r.simulated_ms for r in runs) / 1000:.1f}, messages"
-        f" {median(r.messages for r in runs):g}; least: faults {min(r.faults for r in runs)},"
+        f" {median(r.messages for r in runs):g}; minimums: faults {min(r.faults for r in runs)},"
         f" operations {min(r.operations for r in runs)}, seconds"
         f" {min(r.simulated_ms for r in runs) / 1000:.1f}"
     )

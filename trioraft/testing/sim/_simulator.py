@@ -1,19 +1,17 @@
-"""A whole cluster of cores in virtual time: nodes, network, disks, clients, faults and checkers,
-all from one seed.
+"""`Simulator`: runs a cluster of Raft cores in virtual time, as determined by one seed.
 
-How a run goes:
+A run has three phases:
 
-1. *Faults*: for `schedule.duration` milliseconds clients send commands, while the faults of the
-   schedule come and go. Logs are cut all the time, and snapshots move. In some schedules members
-   come and go too.
-2. *Liveness*: all faults end, and all nodes but `left_dead` come back. Within 10 election timeouts
-   each group has a leader. Then one more command is sent, and all live replicas end with equal logs
-   and with everything committed and applied.
-3. *Quietness*: the idle groups have no deadline and send no message. Only the pulses of the nodes
-   go on.
+1. *Faults*: for `schedule.duration` milliseconds, clients send commands while faults come and go.
+   Logs are compacted often, snapshots are transferred, and some schedules change the membership.
+2. *Liveness*: all faults end, and all nodes except `left_dead` restart. Each group must elect a
+   leader within 10 election timeouts and commit one more command. All live replicas must then
+   converge on the same fully applied log.
+3. *Quiescence*: idle groups must have no timers and send no messages. Only node heartbeats
+   continue.
 
-Checkers watch all of it. Nothing here reads a clock or depends on the order of hashes, and all
-randomness comes from the schedule. So the same seed always gives the same run.
+Checkers observe every phase. Nothing reads a real clock or depends on hash order, so a seed always
+produces the same run.
 """
 
 from __future__ import annotations
@@ -33,27 +31,27 @@ from ._checkers import World
 from ._client_checkers import Checkers
 from ._clients import Clients, Operation, Reading
 from ._disk import GroupDisk
-from ._faults import FAULTS, STRANGER, Operator
+from ._faults import FAULTS, NON_MEMBER, Operator
 from ._node import SimulatedNode
 from ._replica import SimulatedReplica
 from ._schedule import Change, Fault, Load, Schedule, SimulatedNetwork, Statistics, Trace, Weather
 
 LEADER_WITHIN = 10
-"""Election timeouts until a group has a leader, once faults are over (promise P5)."""
+"""Election timeouts allowed for electing a leader after the last fault (guarantee P5)."""
 COMMAND_WITHIN = 10
-"""Election timeouts from a leader to an acknowledged command."""
+"""Election timeouts allowed for acknowledging a command after that."""
 CONVERGED_WITHIN = 10
-"""Election timeouts from there to equal logs on all live replicas."""
+"""Election timeouts allowed for all live replicas to converge after that."""
 QUIET_WITHIN = 5
-"""Election timeouts from equal logs to silence."""
+"""Election timeouts allowed for becoming quiescent after that."""
 FINAL_PAYLOAD = 8
 CALM_READ_MS: tuple[Millis, Millis] = (0, 2)
 STRAGGLERS_MS: Millis = 500
-"""What is still on its way when faults end arrives within this time, or never."""
+"""Packets in flight when the faults end arrive within this time, or are dropped."""
 
 
 class Simulator:
-    """One cluster. `run` does all that its schedule says. Directed scenarios use its parts."""
+    """One simulated cluster. `run` executes its schedule; scripted tests use the other methods."""
 
     def __init__(self, schedule: Schedule, *, trace: Trace | None = None) -> None:
         self.schedule = schedule
@@ -61,16 +59,16 @@ class Simulator:
         self.trace = Trace() if trace is None else trace
         self.random = random.Random(schedule.seed ^ 0x5EED)
         self.ways = random.Random(schedule.seed)
-        """Decides which way the cores take. Nothing else draws from it, because the two ways must
-        come to the same.
+        """Chooses between the fast and the slow path. It is a separate generator, so that the
+        choice does not affect the rest of the run.
         """
         self.wall_clocks = random.Random(schedule.seed)
-        """Sets the wall clocks of the nodes, on which nothing else depends."""
+        """Sets the nodes' wall clocks, without affecting the rest of the run."""
         self.group_messages = 0
-        """How many messages groups have sent, without pulses."""
+        """The number of messages sent by groups, excluding node heartbeats."""
         self.stream_count = 0
         self.counts: Counter[str] = Counter()
-        """How often each thing has happened, by the names of the fields of `Statistics`."""
+        """Event counts, keyed by the field names of `Statistics`."""
         self._heap: list[tuple[Millis, int, Callable[..., None], tuple[Any, ...]]] = []
         self._count = 0
         self._faults_done = 0
@@ -89,7 +87,7 @@ class Simulator:
         self.node_ids = list(ids)
         self.all_nodes = list(self.nodes.values())
         self.disks: dict[tuple[GroupId, NodeId], GroupDisk] = {}
-        """What each replica has on its node's disk."""
+        """The durable state of each replica."""
         for group, configuration in self.configurations.items():
             for member in map(configuration.member, configuration.members()):
                 self.disks[group, member.node_id] = self.nodes[member.node_id].disk.create(
@@ -112,12 +110,12 @@ class Simulator:
         heapq.heappush(self._heap, (at, self._count, call, args))
 
     def call_in(self, delay: Millis, call: Callable[..., Any], *args: object) -> None:
-        """Call `call` after `delay` milliseconds. Calls for the same moment keep their order."""
+        """Call `call` after `delay` milliseconds. Calls due at the same time run in FIFO order."""
         self._count += 1
         heapq.heappush(self._heap, (self.now + delay, self._count, call, args))
 
     def run_for(self, span: Millis) -> None:
-        """Let `span` milliseconds pass."""
+        """Advance the simulation by `span` milliseconds."""
         heap, end = self._heap, self.now + span
         pop = heapq.heappop
         while heap and heap[0][0] <= end:
@@ -126,9 +124,7 @@ class Simulator:
         self.now = end
 
     def run_until(self, claim: Callable[[], bool], *, within: Millis, every: Millis = 20) -> bool:
-        """Let time pass until `claim` holds, for at most `within` milliseconds. Return whether it
-        held.
-        """
+        """Advance until `claim` holds, for at most `within` milliseconds. Return its value."""
         end = self.now + within
         while not claim():
             if self.now >= end:
@@ -143,11 +139,10 @@ class Simulator:
     # --- the whole run ----------------------------------------------------------------------------
 
     def run(self) -> Statistics:
-        """Do everything that the schedule says.
+        """Execute the whole schedule.
 
         Raises:
-            PropertyViolation: a property does not hold. The exception has the seed and the last
-                events.
+            PropertyViolation: a property was violated. It carries the seed and the last events.
         """
         try:
             self.start()
@@ -189,7 +184,7 @@ class Simulator:
         for load in self.schedule.loads:
             self.call_at(load.at, self._issue, load)
         for fault in self.schedule.faults:
-            self.call_at(fault.at, self._inflict, fault)
+            self.call_at(fault.at, self._inject, fault)
         for change in self.schedule.changes:
             self.call_at(change.at, self._change, self.operator.change, change)
         for transfer in self.schedule.transfers:
@@ -208,38 +203,38 @@ class Simulator:
     def _change(self, call: Callable[[GroupId, random.Random], None], change: Change) -> None:
         call(change.group + 1, random.Random(change.seed))
 
-    def _inflict(self, fault: Fault) -> None:
+    def _inject(self, fault: Fault) -> None:
         self._faults_done += 1
         self.note("FAULT", fault.kind, f"for {fault.lasts} ms")
         FAULTS[fault.kind](self, random.Random(fault.seed), fault.lasts)
 
-    # --- liveness and quietness -------------------------------------------------------------------
+    # --- liveness and quiescence ------------------------------------------------------------------
 
     def settle(self, *, left_dead: tuple[NodeId, ...] | None = None) -> None:
-        """End all faults. Demand a leader, equal logs and silence, and then compare every answer
-        with the log.
-        """
+        """End all faults, require liveness and quiescence, then check all client results."""
         self.mend(self.schedule.left_dead if left_dead is None else left_dead)
         for node_id in self.schedule.left_full:
             self.nodes[node_id].set_space(False)
         timeout = self.schedule.timing.election_timeout
-        self._demand("liveness", "has a leader", self._has_leader, LEADER_WITHIN * timeout)
-        self._demand("liveness", "takes a command", self._final_command, COMMAND_WITHIN * timeout)
+        self._require("liveness", "has a leader", self._has_leader, LEADER_WITHIN * timeout)
+        self._require(
+            "liveness", "commits a command", self._final_command, COMMAND_WITHIN * timeout
+        )
         for node in self.all_nodes:
             node.set_space(True)
-        self._demand("liveness", "has equal logs", self._has_converged, CONVERGED_WITHIN * timeout)
-        self._demand("liveness", "answers reads", self._final_reads, COMMAND_WITHIN * timeout)
+        self._require("liveness", "has equal logs", self._has_converged, CONVERGED_WITHIN * timeout)
+        self._require("liveness", "serves reads", self._final_reads, COMMAND_WITHIN * timeout)
         self.clients.are_gone = True
         for group in self.configurations:
             self.operator.retire(group)
-        self._demand("quietness", "has no deadline left", self._is_quiet, QUIET_WITHIN * timeout)
-        self._demand_silence(2 * timeout)
+        self._require("quietness", "has no deadline left", self._is_quiet, QUIET_WITHIN * timeout)
+        self._require_quiescence(2 * timeout)
         self._check_all_answered()
         self.clients.are_gone = False
         self.clients.check(self.checkers.agreement.committed)
 
     def mend(self, left_dead: tuple[NodeId, ...] = ()) -> None:
-        """End all faults and start all nodes, except those that stay dead."""
+        """End all faults, and start all nodes except `left_dead`."""
         self._fault_epoch += 1
         self.note("MEND", f"left dead: {left_dead}" if left_dead else "all")
         last_straggler = self.now + STRAGGLERS_MS
@@ -260,7 +255,7 @@ class Simulator:
             else:
                 node.start()
 
-    def _demand(
+    def _require(
         self, name: str, what: str, claim: Callable[[GroupId], bool], within: Millis
     ) -> None:
         end = self.now + within
@@ -268,31 +263,32 @@ class Simulator:
             if not self.run_until(partial(claim, group), within=end - self.now):
                 raise PropertyViolation(
                     name,
-                    f"it is not so that group {group} {what} within {within} ms:"
+                    f"expected that group {group} {what} within {within} ms:"
                     f" {self.describe(group)}",
                 )
 
-    def _demand_silence(self, span: Millis) -> None:
-        """Demand that idle groups send no message and have no deadline for `span` milliseconds.
-        They get two tries, because messages that arrive late must still be answered.
+    def _require_quiescence(self, span: Millis) -> None:
+        """Require that groups send no messages and have no timers for `span` milliseconds.
+
+        There are two attempts, because late messages still trigger responses.
         """
-        said = 0
+        sent = 0
         for _ in range(2):
             before = self.group_messages
             self.run_for(span)
-            said = self.group_messages - before
-            if not said and all(map(self._is_quiet, self.configurations)):
+            sent = self.group_messages - before
+            if not sent and all(map(self._is_quiet, self.configurations)):
                 return
         groups = "; ".join(map(self.describe, self.configurations))
         raise PropertyViolation(
-            "quietness", f"idle groups have said {said} messages within {span} ms: {groups}"
+            "quietness", f"idle groups sent {sent} messages within {span} ms: {groups}"
         )
 
     def live_replicas(self, group: GroupId) -> list[SimulatedReplica]:
         return [node.replicas[group] for node in self.all_nodes if group in node.replicas]
 
     def leader(self, group: GroupId = 1) -> SimulatedReplica | None:
-        """The live leader of the highest term; None: there is no live leader."""
+        """Return the live leader with the highest term, or None."""
         leaders = [
             replica for replica in self.live_replicas(group) if replica.raft.role is Role.LEADER
         ]
@@ -302,7 +298,7 @@ class Simulator:
         leader = self.leader(group)
         if leader is None:
             return False
-        # A replica that was removed may have come to a higher term before.
+        # Ignore removed replicas, which may have reached a higher term.
         members = leader.log.configurations[-1][1].replicas
         return all(
             replica.raft.term <= leader.raft.term
@@ -311,8 +307,8 @@ class Simulator:
         )
 
     def _final_command(self, group: GroupId) -> bool:
-        """Whether one more command is acknowledged. It is sent again when it fails, and when it has
-        no answer after an election timeout.
+        """Whether a final command was acknowledged. Resend it on failure or after an election
+        timeout.
         """
         issued_at, operation = self._final.get(group, (0, None))
         if operation is not None and operation.fate == "acknowledged":
@@ -329,7 +325,7 @@ class Simulator:
         if leader is None:
             return False
         configuration = leader.log.configurations[-1][1]
-        # The leader that took the change may have crashed before it told the new members.
+        # The leader that accepted a change may have crashed before the new members were started.
         self.operator.start_members(group, configuration)
         nodes = [
             self.nodes[node_id] for node_id in configuration.members() if self.nodes[node_id].is_up
@@ -341,9 +337,7 @@ class Simulator:
         )
 
     def _final_reads(self, group: GroupId) -> bool:
-        """Whether one more read of each level is answered. A read is sent again when it has no
-        answer after an election timeout.
-        """
+        """Whether a final read of each level has completed. Resend it after an election timeout."""
         for level in LEVELS if self.schedule.config.lease_reads else LEVELS[:2]:
             asked_at, reading = self._final_read.get((group, level), (0, None))
             if reading is None or (
@@ -363,15 +357,14 @@ class Simulator:
                 if replica.unanswered:
                     raise PropertyViolation(
                         "requests",
-                        f"{replica.who} has left {len(replica.unanswered)} requests without an"
-                        " answer",
+                        f"{replica.who} has left {len(replica.unanswered)} requests unresolved",
                     )
 
     def _is_quiet(self, group: GroupId) -> bool:
         return all(replica.raft.deadline >= NEVER for replica in self.live_replicas(group))
 
     def describe(self, group: GroupId) -> str:
-        """Return the state of each replica of a group, as text."""
+        """Describe the state of each replica of a group."""
         parts = []
         for node in self.all_nodes:
             if not node.is_up:
@@ -390,26 +383,26 @@ class Simulator:
             )
         return "; ".join(parts)
 
-    # --- for directed scenarios -------------------------------------------------------------------
+    # --- for scripted tests -----------------------------------------------------------------------
 
     def campaign(self, node: NodeId, group: GroupId = 1) -> None:
-        """Have a replica campaign now."""
+        """Make a replica start an election."""
         self.nodes[node].replicas[group].put(Campaign())
 
     def isolate(self, node: NodeId) -> None:
-        """Cut the links between a node and all others, in both directions, until `mend`."""
+        """Partition a node from all others until `mend`."""
         for other in self.node_ids:
             if other != node:
                 self.network.cut(node, other)
                 self.network.cut(other, node)
 
-    # --- what faults use --------------------------------------------------------------------------
+    # --- for faults -------------------------------------------------------------------------------
 
     def _deliver(self, source: NodeId, target: NodeId, packet: Any) -> None:
         self.nodes[target].arrive(source, packet)
 
     def while_faulty(self, delay: Millis, call: Callable[..., Any], *args: object) -> None:
-        """Call `call` after `delay` milliseconds, unless `mend` ends all faults before."""
+        """Call `call` after `delay` milliseconds, unless `mend` is called first."""
         self.call_in(delay, self._call_if_faulty, self._fault_epoch, call, args)
 
     def _call_if_faulty(
@@ -419,9 +412,9 @@ class Simulator:
             call(*args)
 
     def deliver_forged(self, group: GroupId, message: Message, delay: Millis) -> None:
-        """Deliver a forged message, which no replica has sent."""
+        """Deliver a message that no replica sent."""
         self.note("forged", f"g{group}", message)
-        self.call_in(delay, self._deliver, STRANGER, message.target.node_id, (group, message))
+        self.call_in(delay, self._deliver, NON_MEMBER, message.target.node_id, (group, message))
 
     def set_weather(self, weather: Weather) -> None:
         self.network.weather = weather

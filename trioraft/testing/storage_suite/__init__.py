@@ -1,22 +1,22 @@
-"""The conformance suite of the storage contract, for any storage.
+"""The conformance suite for implementations of `MultiRaftStorage`.
 
-Subclass `StorageSuite` and implement two methods: how a storage is made, and what a power cut
-leaves of it. Then let pytest with pytest-trio collect the class::
+Subclass `StorageSuite`, and implement one method that creates a storage and one that simulates a
+power cut. pytest with pytest-trio then collects the class::
 
-    class TestMine(StorageSuite):
+    class TestMyStorage(StorageSuite):
         async def make_storage(self):
-            return MineStorage()
+            return MyStorage()
 
         async def cut_power(self, storage):
-            return storage.what_is_left()
+            return storage.synced_copy()
 
-Set ``trio_mode = true`` in the configuration of pytest, or ``pytestmark = pytest.mark.trio`` in the
-class. The tests take no argument but their instance, so other runners can run them too:
-`StorageSuite.names` lists them.
+Set ``trio_mode = true`` in the pytest configuration, or ``pytestmark = pytest.mark.trio`` in the
+class. The tests use no fixtures, so other runners can run them too; `StorageSuite.names` lists
+them.
 
-The tests are in `_log_tests` (one log, and snapshots), `_group_tests` (the node's groups, and
-replicas that come back), `_history_tests` (random histories with power cuts) and `_disk_tests`
-(storages that work on a simulated disk). `_parts` has what they share.
+The tests are in `_log_tests` (logs and snapshots), `_group_tests` (groups, peers, rejoining
+replicas), `_history_tests` (random histories with power cuts) and `_disk_tests` (disk faults).
+`_parts` has their helpers.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from ._log_tests import LogTests, SnapshotTests
 
 
 class StorageSuite(LogTests, GroupTests, JoinTests, SnapshotTests, HistoryTests, DiskTests):
-    """Everything that the contract of `MultiRaftStorage` promises, as tests.
+    """Tests of the `MultiRaftStorage` contract.
 
-    A subclass must implement `make_storage` and `cut_power`. It may implement `open_second`,
-    `storage_on` and `is_spare`, if the storage has what they name.
+    A subclass must implement `make_storage` and `cut_power`. `open_second`, `storage_on` and
+    `is_spare` are optional, and enable further tests.
     """

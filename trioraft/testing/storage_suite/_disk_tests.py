@@ -1,5 +1,7 @@
-"""Tests of a storage that does its file work on a `Disk`. The suite gives it a simulated disk,
-which loses power, fills up, fails and rots at any step.
+"""Tests for storages that do their file I/O through a `Disk`.
+
+They run on a simulated disk that can lose power, fill up, fail syncs and corrupt data at any
+operation.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from ._parts import (
     ONE,
     TWO,
     Found,
-    StoragePlace,
+    StorageSuiteBase,
     entries,
     entry,
     find,
@@ -43,60 +45,61 @@ from ._parts import (
 KEEPS: tuple[Keep, ...] = ("none", "all", "random")
 RANDOM_CUTS = 4
 
-on_disk = needs(implements("storage_on"), "the storage does not work on a Disk")
+on_disk = needs(implements("storage_on"), "the suite does not implement storage_on")
 
 
 @attrs.frozen
 class Moment:
-    """A copy of the disk before one of its operations, and what a start may find on it."""
+    """A copy of the disk before one operation, and the states that may be recovered from it."""
 
     disk: SimulatedDisk
     step: str
     expectations: list[Expectation]
 
 
-class DiskTests(StoragePlace):
-    """Power cuts at every file operation, full disks, failing syncs, rot."""
+class DiskTests(StorageSuiteBase):
+    """Power cuts at every file operation, full disks, failing syncs and corruption."""
 
     cuts_every_way: bool = False
-    """What survives a power cut. True: at each file operation nothing, everything, each single
-    unsynced change, and `RANDOM_CUTS` random subsets, one after the other. False: some of these.
+    """Whether to try every power cut variant at each file operation, rather than a sample. In the
+    variants, the unsynced changes that survive are none, all, each single one, and `RANDOM_CUTS`
+    random subsets.
     """
     cuts_made: int = 0
 
-    # -- power -------------------------------------------------------------------------------------
+    # -- power cuts --------------------------------------------------------------------------------
 
     @on_disk
     async def test_a_power_cut_at_every_file_operation(self) -> None:
-        """Cut the power at each step of a random history. The next start finds all that was
-        confirmed, and nothing that was never written. The start after it finds the same again.
+        """Cut the power at each operation of a random history. Recovery yields all confirmed writes
+        and nothing that was not written, and a second recovery yields the same.
         """
         for seed in self.seeds:
             rng = random.Random(f"disk {seed}")
-            moments = await self._note_moments(rng, steps=30)
+            moments = await self._record_moments(rng, steps=30)
             for number, moment in enumerate(moments):
-                for keep in self._ways(moment.disk, [KEEPS[(number + seed) % 3]]):
+                for keep in self._variants(moment.disk, [KEEPS[(number + seed) % 3]]):
                     where = f"of seed {seed}"
-                    await self._check_moment(moment, keep, where, goes_on=number % 5 == 0)
+                    await self._check_moment(moment, keep, where, keeps_writing=number % 5 == 0)
 
     @on_disk
     async def test_a_power_cut_at_every_file_operation_of_a_return(self) -> None:
-        """A replica is removed, and comes back to its group. At any moment there is the first
-        replica, or the second one, or neither.
+        """Remove a replica and rejoin its group. Recovery yields the old replica, the new one, or
+        neither, but never a mixture.
         """
         for seed in self.seeds:
             rng = random.Random(f"return {seed}")
-            moments = await self._note_moments(rng, steps=10, returns=2)
+            moments = await self._record_moments(rng, steps=10, returns=2)
             for moment in moments:
-                for keep in self._ways(moment.disk, KEEPS):
-                    await self._check_moment(moment, keep, f"of seed {seed}", goes_on=False)
+                for keep in self._variants(moment.disk, KEEPS):
+                    await self._check_moment(moment, keep, f"of seed {seed}", keeps_writing=False)
 
     @on_disk
     async def test_power_cuts_at_every_file_operation_of_a_start(self) -> None:
-        """A start that was cut off at any of its steps leaves all that the next start needs."""
+        """A power cut during recovery does not affect the next recovery."""
         for seed in self.seeds:
             rng = random.Random(f"start {seed}")
-            moments = await self._note_moments(rng, steps=25)
+            moments = await self._record_moments(rng, steps=25)
             for moment in rng.sample(moments[len(moments) // 4 :], 3):
                 disk = fork(moment.disk, rng)
                 disk.crash(rng.choice(KEEPS))
@@ -104,7 +107,7 @@ class DiskTests(StoragePlace):
 
     @on_disk
     async def test_a_drive_that_lies_about_syncs_is_noticed(self) -> None:
-        """Proof that these tests can fail."""
+        """Shows that the power cut tests can fail."""
         disk = SimulatedDisk(random.Random(1), dead_calls="raise")
         storage = self.mounted(disk)
         async with serving(storage):
@@ -114,20 +117,20 @@ class DiskTests(StoragePlace):
             disk.crash("none")
         disk.lying = False
         async with serving(storage := self.mounted(disk)):
-            same((await find(storage, ONE)).ids, [], "what such a drive keeps")
+            same((await find(storage, ONE)).ids, [], "the entries on a drive that ignores syncs")
 
-    def _ways(self, disk: SimulatedDisk, some: Sequence[Keep]) -> Sequence[Keep]:
-        """Return what is to survive the power cuts of a disk: `some`, unless all ways are tried."""
+    def _variants(self, disk: SimulatedDisk, some: Sequence[Keep]) -> Sequence[Keep]:
+        """Return the power cut variants to try: all with `cuts_every_way`, otherwise `some`."""
         if not self.cuts_every_way:
             return some
         count = fork(disk, random.Random(0)).crash("none")
         return ["none", "all", *range(count), *["random"] * RANDOM_CUTS]
 
-    async def _note_moments(
+    async def _record_moments(
         self, rng: random.Random, *, steps: int, returns: int = 0
     ) -> list[Moment]:
-        """Run a random history up to an orderly end. Return a `Moment` for each file operation,
-        and one for the end.
+        """Run a random history and shut down cleanly. Return a `Moment` for each file operation,
+        and one for the final state.
         """
         disk = SimulatedDisk(random.Random(rng.random()), dead_calls="raise")
         moments = list[Moment]()
@@ -137,7 +140,7 @@ class DiskTests(StoragePlace):
             twin = fork(disk, random.Random(len(moments)))
             moments.append(Moment(twin, step, history.expectations()))
 
-        async def note(call: DiskCall) -> None:  # a hook of the disk
+        async def note(call: DiskCall) -> None:  # a disk hook
             add(f"before operation {call.number}: {call.verb} {call.path}")
             await trio.lowlevel.checkpoint()
 
@@ -153,11 +156,13 @@ class DiskTests(StoragePlace):
         disk.hook = None
         add("after the end")
         holds(
-            len(moments) > 40, f"only {len(moments)} file operations: the storage works elsewhere"
+            len(moments) > 40, f"only {len(moments)} file operations: the storage bypasses the disk"
         )
         return moments
 
-    async def _check_moment(self, moment: Moment, keep: Keep, where: str, *, goes_on: bool) -> None:
+    async def _check_moment(
+        self, moment: Moment, keep: Keep, where: str, *, keeps_writing: bool
+    ) -> None:
         where = f"{moment.step}, keeping {keep}, {where}"
         self.cuts_made += 1
         disk = fork(moment.disk, random.Random(f"{moment.step}{keep}{self.cuts_made}"))
@@ -166,12 +171,11 @@ class DiskTests(StoragePlace):
             for expectation in moment.expectations:
                 await expectation.check(storage, where)
             first = await find_all(storage)
-            # NB: the storage is still at work here. What a start does in the background must be as
-            # safe as the rest.
+            # NB: the storage is still running, so this also tests background work after recovery.
             disk.crash("none")
         async with serving(storage := self.mounted(disk)):
-            same(await find_all(storage), first, f"what the second start finds, {where}")
-            if not goes_on:
+            same(await find_all(storage), first, f"the state after a second recovery, {where}")
+            if not keeps_writing:
                 return
             group = await start_group(storage, GroupKey(77))
             await group.write_and_wait(*entries(group.key, 1, 4), state=HardState(1, 1))
@@ -179,35 +183,35 @@ class DiskTests(StoragePlace):
         async with serving(storage := self.mounted(disk)):
             after = await find_all(storage)
             same(len(after.pop(77).log), 3, f"the entries of a new group, {where}")
-            same(after, first, f"what the third start finds, {where}")
+            same(after, first, f"the state after a third recovery, {where}")
 
     async def _check_starts(self, disk: SimulatedDisk, where: str) -> None:
         copies: list[SimulatedDisk] = []
 
-        async def copy(call: DiskCall) -> None:  # a hook of the disk
+        async def copy(call: DiskCall) -> None:  # a disk hook
             copies.append(fork(disk, random.Random(call.number)))
             await trio.lowlevel.checkpoint()
 
         disk.hook = copy
         async with serving(storage := self.mounted(disk)):
             expected = await find_all(storage)
-        holds(len(copies) > 4, f"a start of {len(copies)} file operations, {where}")
+        holds(len(copies) > 4, f"recovery made only {len(copies)} file operations, {where}")
         for number, copied in enumerate(copies):
-            for keep in self._ways(copied, [KEEPS[number % 3]]):
+            for keep in self._variants(copied, [KEEPS[number % 3]]):
                 self.cuts_made += 1
                 twin = fork(copied, random.Random(self.cuts_made))
                 twin.crash(keep)
                 async with serving(storage := self.mounted(twin)):
-                    cut = f"after a start cut off at operation {number}, keeping {keep}, {where}"
+                    cut = (
+                        f"after a power cut at recovery operation {number}, keeping {keep}, {where}"
+                    )
                     same(await find_all(storage), expected, cut)
 
-    # -- trouble -----------------------------------------------------------------------------------
+    # -- disk errors -------------------------------------------------------------------------------
 
     @on_disk
     async def test_a_full_disk_keeps_what_waits(self) -> None:
-        """While the disk is full, no write is confirmed and none is lost. The writes go on when
-        there is space.
-        """
+        """On a full disk, writes are neither confirmed nor lost, and resume later."""
         disk = SimulatedDisk(random.Random(2), dead_calls="raise")
         storage = self.mounted(disk)
         async with serving(storage):
@@ -240,16 +244,14 @@ class DiskTests(StoragePlace):
                     await writer.append(b"x" * 10_000)
                     await writer.commit()
                 finally:
-                    await writer.discard()  # noqa: ASYNC102  # it does its work when cancelled, too
+                    await writer.discard()  # noqa: ASYNC102  # works even when cancelled
             disk.capacity = None
             await group.save_snapshot(EntryId(1, 3), b"at last")
             same(await group.load_snapshot(EntryId(1, 3)), b"at last", "the snapshot")
 
     @on_disk
     async def test_a_failed_sync_is_the_end(self) -> None:
-        """ST-5: no write of a failed sync is confirmed, then or later. What was confirmed before is
-        there at the next start.
-        """
+        """ST-5: the writes of a failed sync are never confirmed, and earlier ones are recovered."""
         disk = SimulatedDisk(random.Random(4), dead_calls="raise")
         storage = self.mounted(disk)
         async with serving(storage):
@@ -258,7 +260,7 @@ class DiskTests(StoragePlace):
             disk.failing_syncs = 1
             group.write(*entries(ONE, 4, 8), state=HardState(2, 1))
             await group.listener.wait_heard(2)
-            same([error.kind for error in group.listener.failures], ["io"], "what was heard")
+            same([error.kind for error in group.listener.failures], ["io"], "the reported failures")
             group.write(*entries(ONE, 8, 9))
             await trio.testing.wait_all_tasks_blocked()
             shows(group.listener, confirmed=1)
@@ -288,12 +290,12 @@ class DiskTests(StoragePlace):
                     await trio.lowlevel.checkpoint()
                 disk.kill()
 
-    # -- rot ---------------------------------------------------------------------------------------
+    # -- corruption --------------------------------------------------------------------------------
 
     @on_disk
     async def test_rot_is_refused_or_harmless(self) -> None:
-        """Flip bytes of each file, one at a time. The start finds all of the data, or raises an
-        error that names path and offset. It never finds less data.
+        """Corrupt one byte at a time. Recovery yields all data, or raises an error with the path
+        and offset. It never loses data silently.
         """
         disk = await self._disk_in_use()
         async with serving(storage := self.mounted(disk)):
@@ -323,19 +325,19 @@ class DiskTests(StoragePlace):
                 )
         holds(refusals, "no flipped byte was noticed")
 
-    # -- what vanishes -----------------------------------------------------------------------------
+    # -- missing data ------------------------------------------------------------------------------
 
     @on_disk
     async def test_what_vanishes_is_missed(self) -> None:
-        """Remove each file and each directory, one at a time, after a power cut and after an
-        orderly end. The start finds all of the data, or refuses. It never finds less data.
+        """Delete one file or directory at a time, after a power cut and after a clean shutdown.
+        Recovery yields all data or raises. It never loses data silently.
         """
-        for is_orderly in (False, True):
-            disk = await self._disk_in_use(is_orderly=is_orderly)
+        for is_clean in (False, True):
+            disk = await self._disk_in_use(is_clean=is_clean)
             async with serving(storage := self.mounted(fork(disk, random.Random(1)))):
                 whole = await find_all(storage)
             files = [path for path in files_of(disk) if not path.endswith(".snap")]
-            # The directory of the node is in none: without it, the node is another one.
+            # Keep the node's top directory. Without it, this would be a new node.
             directories = {
                 directory for path in files if "/" in (directory := posixpath.dirname(path))
             }
@@ -343,15 +345,15 @@ class DiskTests(StoragePlace):
                 if not self.is_spare(path):
                     twin = fork(disk, random.Random(1))
                     twin.delete(path)
-                    where = f"without {path}, orderly end: {is_orderly}"
+                    where = f"without {path}, clean shutdown: {is_clean}"
                     await self._is_refused_or_whole(twin, whole, where, may_be_unknown=True)
 
     @on_disk
     async def test_what_is_cut_off_after_an_orderly_end_is_missed(self) -> None:
-        """Cut off or zero the last bytes of each file. A crash leaves the same behind, but the last
-        process has said that its end was orderly.
+        """Truncate or zero the end of each file. This looks like a torn write, but after a clean
+        shutdown it must be treated as corruption.
         """
-        disk = await self._disk_in_use(is_orderly=True)
+        disk = await self._disk_in_use(is_clean=True)
         async with serving(storage := self.mounted(fork(disk, random.Random(1)))):
             whole = await find_all(storage)
         for path in files_of(disk):
@@ -365,8 +367,8 @@ class DiskTests(StoragePlace):
                             twin, whole, f"without the last {size} bytes of {path}"
                         )
 
-    async def _disk_in_use(self, *, is_orderly: bool = False) -> SimulatedDisk:
-        """Return the disk of a node with two groups, after a power cut or an orderly end."""
+    async def _disk_in_use(self, *, is_clean: bool = False) -> SimulatedDisk:
+        """Return the disk of a node with two groups, after a power cut or a clean shutdown."""
         disk = SimulatedDisk(random.Random(6), dead_calls="raise")
         async with serving(storage := self.mounted(disk)):
             one, two = await start_group(storage, ONE), await start_group(storage, TWO)
@@ -379,7 +381,7 @@ class DiskTests(StoragePlace):
             await one.save_snapshot(EntryId(1, 10))
             one.log.compact(Compaction(EntryId(1, 10), EntryId(1, 5), 10))
             await one.write_and_wait(state=HardState(31, 3))
-            if not is_orderly:
+            if not is_clean:
                 disk.crash("none")
         return disk
 
@@ -391,9 +393,10 @@ class DiskTests(StoragePlace):
         *,
         may_be_unknown: bool = False,
     ) -> bool:
-        """
+        """Check that recovery raises or yields all of `whole`. Return whether it raised.
+
         Args:
-            may_be_unknown: a group need not be known. If it is not, it must not be made anew.
+            may_be_unknown: allow a group to be missing, provided that it cannot be re-created.
         """
         storage = self.mounted(disk)
         try:
@@ -403,7 +406,7 @@ class DiskTests(StoragePlace):
         else:
             if may_be_unknown:
                 for group_id in whole.keys() - storage.recovered.keys():
-                    with refused(CorruptLogError, f"making group {group_id} anew {where}"):
+                    with refused(CorruptLogError, f"re-creating group {group_id} {where}"):
                         await storage.create_group(record(GroupKey(group_id)))
                 whole = {each: whole[each] for each in whole if each in storage.recovered}
             return await self._groups_are_refused_or_whole(storage, whole, where)
@@ -421,7 +424,7 @@ class DiskTests(StoragePlace):
             except CorruptLogError as error:
                 holds(
                     error.path in str(error) and str(error.offset) in str(error),
-                    f"an error that does not say where: {error}, {where}",
+                    f"the error lacks path or offset: {error}, {where}",
                 )
                 refused_ = True
             else:
@@ -432,8 +435,8 @@ class DiskTests(StoragePlace):
 
 
 def fork(disk: SimulatedDisk, rng: random.Random) -> SimulatedDisk:
-    """Return a second disk in the same state. Calls to a dead disk raise an error there. A dead
-    disk that does not answer would be waited for, like one that hangs.
+    """Return a copy of a disk. After a crash, calls to the copy raise rather than hang, so that
+    closing a storage does not wait for them.
     """
     twin = disk.fork(rng)
     twin.dead_calls = "raise"

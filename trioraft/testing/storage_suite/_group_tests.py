@@ -1,10 +1,9 @@
-"""Tests of a node's storage as a whole: its identity, its groups, the peers that it remembers, and
-how it ends.
+"""Storage tests for a whole node: its identity, groups and peers, and shutdown.
 
-`JoinTests` are about replica numbers, and about a replica that comes back to a group which was
-removed from its node. Such a group has two lives on one node, under one key. What was promised in
-the first life must not be forgotten, so its numbers are barred. What was written in the first life
-must not be found in the second.
+`JoinTests` cover replica numbers, and a node that rejoins a group after its replica was removed.
+The old and the new replica have the same group key. The new one has forgotten the old one's votes
+and acknowledgements, so the old replica numbers are barred from reuse. It must not inherit any of
+the old one's data.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from ._parts import (
     TWO,
     Found,
     Listener,
-    StoragePlace,
+    StorageSuiteBase,
     called,
     entries,
     entry,
@@ -49,10 +48,10 @@ from ._parts import (
 SECOND_ONE = GroupKey(1, 2)
 
 
-class GroupTests(StoragePlace):
-    """Identity, groups, peers, and the end of a process."""
+class GroupTests(StorageSuiteBase):
+    """Identity, groups, peers and shutdown."""
 
-    # -- who it is ---------------------------------------------------------------------------------
+    # -- identity ----------------------------------------------------------------------------------
 
     async def test_a_new_storage_reports_nothing(self) -> None:
         async with self._life() as storage:
@@ -75,9 +74,7 @@ class GroupTests(StoragePlace):
         same(len(bytes.fromhex(starts[0].store_id)), 16, "the bytes of a store id")
 
     async def test_a_closed_storage_can_be_opened_again(self) -> None:
-        """A program whose node could not start, as its port was taken, tries again with the same
-        object.
-        """
+        """An application may retry with the same object, for example after its port was in use."""
         storage = await self.make_storage()
         await storage.open(NODE_ID, CLUSTER_ID)
         await storage.aclose()
@@ -102,9 +99,9 @@ class GroupTests(StoragePlace):
         async with serving(storage):
             same((await find(storage, ONE)).record, record(ONE), "the owner's group")
 
-    @needs(implements("open_second"), "two processes cannot meet in such a storage")
+    @needs(implements("open_second"), "the suite does not implement open_second")
     async def test_two_processes_at_once(self) -> None:
-        """ST-16: the second process is refused, and works once the first has ended."""
+        """ST-16: a second process is rejected while the first has the storage open."""
         async with self._life() as storage:
             second = await self.open_second(storage)
             group = await start_group(storage, ONE)
@@ -158,7 +155,7 @@ class GroupTests(StoragePlace):
 
     async def test_an_unknown_group_has_no_log(self) -> None:
         async with self._life() as storage:
-            with refused(GroupNotFoundError, "the log of no group"):
+            with refused(GroupNotFoundError, "the log of an unknown group"):
                 storage.get_log_storage(1)
 
     async def test_a_log_is_one_object(self) -> None:
@@ -180,7 +177,7 @@ class GroupTests(StoragePlace):
                 same(await find(storage, ONE), Found(None, ONE), "the group")
                 with refused(GroupNotFoundError, "the log of a removed group"):
                     storage.get_log_storage(1)
-                with refused(GroupExistsError, "making a group that was removed"):
+                with refused(GroupExistsError, "creating a group that was removed"):
                     await storage.create_group(record(ONE))
 
     async def test_a_new_incarnation_inherits_nothing(self) -> None:
@@ -222,7 +219,7 @@ class GroupTests(StoragePlace):
         async with self._life() as storage:
             same(dict(storage.peers), {peer.node_id: peer for peer in peers}, "the peers")
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- shutdown ----------------------------------------------------------------------------------
 
     async def test_a_closed_storage_takes_no_writes(self) -> None:
         storage = await self.make_storage()
@@ -237,7 +234,7 @@ class GroupTests(StoragePlace):
             await storage.create_group(record(TWO))
         late = Listener()
         storage.get_log_storage(1).attach(late)
-        same(len(late.failures), 1, "the failures that a late listener hears of")
+        same(len(late.failures), 1, "the failures reported to a late listener")
         shows(storage, has_room=False)
         same(storage.sync_age(), math.inf, "the age of the oldest write")
         await storage.aclose()
@@ -246,8 +243,8 @@ class GroupTests(StoragePlace):
             same((await find(storage, ONE)).ids, ["1@1", "2@1"], "the log")
 
     async def test_an_end_in_the_middle_of_writes(self) -> None:
-        """The next start finds the state after some write: the last confirmed one or a later one.
-        Writes are never reordered and never found in part.
+        """Recovery yields the state after the last confirmed write or a later one. Writes are never
+        reordered or partially recovered.
         """
         storage = await self.make_storage()
         for round_ in range(1, 9):
@@ -313,9 +310,7 @@ class GroupTests(StoragePlace):
             shows(await find(storage, ONE), last=EntryId(1, 8), hard_state=HardState(1, 2))
 
     async def test_cancelling_whoever_waits(self) -> None:
-        """Each call that waits is cancelled after a few steps. When it is made again, it does what
-        it should.
-        """
+        """Cancel each async method after a few scheduler steps. Repeating the call must work."""
         key = GroupKey(9)
         async with self._life() as storage:
             one = await start_group(storage, ONE)
@@ -344,9 +339,7 @@ async def read_first(group: Any) -> None:
 
 
 async def cancelled_after(steps: int, call: Callable[..., Awaitable[Any]], *arguments: Any) -> None:
-    """Begin a call, and cancel it some steps of the event loop later, unless it has ended by
-    then.
-    """
+    """Start a call, and cancel it after `steps` steps of the event loop."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(call, *arguments)
         for _ in range(steps):
@@ -355,15 +348,18 @@ async def cancelled_after(steps: int, call: Callable[..., Awaitable[Any]], *argu
 
 
 async def inherits_nothing(
-    place: StoragePlace, made: GroupRecord, before: Member | None = None, me: Member | None = None
+    place: StorageSuiteBase,
+    made: GroupRecord,
+    before: Member | None = None,
+    me: Member | None = None,
 ) -> None:
-    """Let a replica work, remove it, and make another one in its place. Check that this one has no
-    entry, no vote and no snapshot of the first one, also behind the entries that it writes itself.
+    """Write to a replica, remove it, and create another in its place. Check that the new one has
+    none of the old one's entries, votes or snapshots, even after it has written entries itself.
 
     Args:
         made: the record of the second replica.
-        before: the number that the first one learns.
-        me: the number that the second one learns.
+        before: the replica number that the first one learns.
+        me: the replica number that the second one learns.
     """
     snapshot = EntryId(1, 4)
     async with place._life() as storage:
@@ -375,7 +371,7 @@ async def inherits_nothing(
         first.log.compact(Compaction(snapshot, EntryId(1, 2), 4))
         await storage.remove_group(ONE)
         second = await start_group(storage, made.key, made)
-        with refused(StorageError, "the first one's snapshot", kind="missing"):
+        with refused(StorageError, "the old snapshot", kind="missing"):
             await second.log.snapshots.open(snapshot)
     async with place._life() as storage:
         found = await find(storage, made.key)
@@ -383,21 +379,21 @@ async def inherits_nothing(
             found = found._replace(tombstone=None)
         same(found, fresh(made), "the second replica")
         second = hold(storage, made.key)
-        with refused(StorageError, "the first one's snapshot, at the next start", kind="missing"):
+        with refused(StorageError, "the old snapshot, at the next start", kind="missing"):
             await second.log.snapshots.open(snapshot)
         await second.write_and_wait(
             *entries(made.key, 1, 4, payload=b"second"), state=HardState(1, 3), me=me
         )
     async with place._life() as storage:
         found = await find(storage, made.key)
-        same({each.payload for each, _ in found.log}, {b"second"}, "what the entries hold")
+        same({each.payload for each, _ in found.log}, {b"second"}, "the payloads")
         shows(found, ids=["1@1", "2@1", "3@1"], hard_state=HardState(1, 3), start=NOTHING)
-        with refused(StorageError, "the first one's snapshot, later on", kind="missing"):
+        with refused(StorageError, "the old snapshot, later on", kind="missing"):
             await hold(storage, made.key).log.snapshots.open(snapshot)
 
 
-class JoinTests(StoragePlace):
-    """Replica numbers that only rise, and two lives of one key."""
+class JoinTests(StorageSuiteBase):
+    """Replica numbers, and successive replicas with the same group key."""
 
     # -- replica numbers ---------------------------------------------------------------------------
 
@@ -408,7 +404,7 @@ class JoinTests(StoragePlace):
                 same(await find(storage, ONE), fresh(joining(ONE)), "the group")
 
     async def test_a_number_is_learned_with_what_follows_from_it(self) -> None:
-        """One write has both, so that no promise is kept under a number that is forgotten."""
+        """The number and the state that depends on it are written atomically."""
         async with self._group(ONE, joining(ONE)) as group:
             await group.write_and_wait(
                 *entries(ONE, 1, 3, term=4), state=HardState(4, 2), me=called(3, 9)
@@ -438,18 +434,18 @@ class JoinTests(StoragePlace):
                 with refused(InvariantError, f"the number of {me}"):
                     group.write(me=me)
             last = group.write(me=called(2, 6))
-            with refused(InvariantError, "a number that is on its way"):
+            with refused(InvariantError, "a number that is being written"):
                 group.write(me=called(2, 6))
             await group.listener.wait_confirmed(last)
         async with self._life() as storage:
             with refused(InvariantError, "the number of an earlier process"):
                 hold(storage, ONE).write(me=called(2, 6))
 
-    # -- what is barred ----------------------------------------------------------------------------
+    # -- barred numbers ----------------------------------------------------------------------------
 
     async def test_a_tombstone_bars_the_newest_number(self) -> None:
-        """A number that is still on its way to the disk is barred too: the replica may have sent
-        messages under it.
+        """A number that is not yet durable is barred too, because the replica may already have used
+        it in messages.
         """
         async with self._life() as storage:
             one = await start_group(storage, ONE)
@@ -479,12 +475,12 @@ class JoinTests(StoragePlace):
             for asked, expected in steps:
                 await storage.remove_group(ONE, asked)
                 found = storage.recovered[1].barred
-                same(found, EntryId(*expected), f"the barred number, asked for {asked}")
+                same(found, EntryId(*expected), f"the barred number after barring {asked}")
             await storage.remove_group(TWO, EntryId(7, 7))
         async with self._life() as storage:
             same(await find(storage, ONE), Found(None, ONE, barred=EVERY_NUMBER), "a group")
             stranger = Found(None, TWO, barred=EntryId(7, 7))
-            same(await find(storage, TWO), stranger, "a group that never was here")
+            same(await find(storage, TWO), stranger, "a group that never existed here")
 
     async def test_who_may_come_back(self) -> None:
         async with self._life() as storage:
@@ -496,9 +492,9 @@ class JoinTests(StoragePlace):
             await storage.remove_group(TWO, EVERY_NUMBER)
         async with self._life() as storage:
             for key in (ONE, TWO):
-                with refused(GroupExistsError, "a beginning where a tombstone is"):
+                with refused(GroupExistsError, "bootstrapping over a tombstone"):
                     await storage.create_group(record(key))
-                with refused(GroupExistsError, "a member with a number where a tombstone is"):
+                with refused(GroupExistsError, "a numbered member over a tombstone"):
                     await storage.create_group(numbered(joining(key), called(4, 6)))
                 with refused(GroupExistsError, "a replica that bars less than the tombstone"):
                     await storage.create_group(joining(key, EntryId(4, 4)))
@@ -509,10 +505,10 @@ class JoinTests(StoragePlace):
         async with self._life() as storage:
             shows(await find(storage, ONE), record=joining(ONE, EntryId(4, 5)))
             shows(await find(storage, GroupKey(2, 2)), record=joining(GroupKey(2, 2)))
-            await storage.remove_group(ONE)  # which never learned its own number
+            await storage.remove_group(ONE)  # before it learned its own number
             shows(storage.recovered[1], barred=EntryId(4, 5))
 
-    # -- two lives ---------------------------------------------------------------------------------
+    # -- successive replicas -----------------------------------------------------------------------
 
     async def test_a_second_life_inherits_nothing(self) -> None:
         number = EntryId(1, 5)
@@ -529,38 +525,38 @@ class JoinTests(StoragePlace):
             await storage.remove_group(ONE)
             heard = list(first.listener.heard)
             second = await start_group(storage, ONE, joining(ONE, EntryId(1, 5)))
-            holds(second.log is not first.log, "a second life needs a log object of its own")
+            holds(second.log is not first.log, "a new replica needs a new log object")
             await second.write_and_wait(*entries(ONE, 1, 9, payload=b"second"), me=called(1, 6))
             await second.save_snapshot(EntryId(1, 3), b"second")
-            with refused(InvariantError, "a write of the first life"):
+            with refused(InvariantError, "a write of the removed replica"):
                 first.write(*entries(ONE, 9, 10))
-            with refused(InvariantError, "a compaction of the first life"):
+            with refused(InvariantError, "a compaction of the removed replica"):
                 first.log.compact(Compaction(EntryId(1, 3), EntryId(1, 3), 3))
-            with refused(InvariantError, "a listener of the first life"):
+            with refused(InvariantError, "a listener of the removed replica"):
                 first.log.attach(first.listener)
-            with refused(StorageError, "a read of the first life"):
+            with refused(StorageError, "a read of the removed replica"):
                 await first.log.read(LoadEntries(None, 1, 8, 1 << 20))
-            with refused(StorageError, "a snapshot of the first life"):
+            with refused(StorageError, "a snapshot of the removed replica"):
                 await late.commit()
             await late.discard()
-            with refused(StorageError, "the second life's snapshot, for the first"):
+            with refused(StorageError, "reading the new snapshot through the old log"):
                 await first.log.snapshots.open(EntryId(1, 3))
             try:
                 await first.log.snapshots.remove(EntryId(1, 3))
             except StorageError:
-                pass  # refused or ignored
+                pass  # rejecting and ignoring are both fine
             await second.write_and_wait(*entries(ONE, 9, 12, payload=b"second"))
-            same(first.listener.heard, heard, "what the first life's listener has heard")
-            same(await second.load_snapshot(EntryId(1, 3)), b"second", "the second life's snapshot")
+            same(first.listener.heard, heard, "notifications to the removed replica")
+            same(await second.load_snapshot(EntryId(1, 3)), b"second", "the new replica's snapshot")
         async with self._life() as storage:
             found = await find(storage, ONE)
-            same([each.payload for each, _ in found.log], [b"second"] * 11, "what the entries hold")
+            same([each.payload for each, _ in found.log], [b"second"] * 11, "the payloads")
             shows(found, record=numbered(joining(ONE), called(1, 6)))
             data = await hold(storage, ONE).load_snapshot(EntryId(1, 3))
-            same(data, b"second", "the second life's snapshot")
+            same(data, b"second", "the new replica's snapshot")
 
     async def test_many_lives_of_one_key(self) -> None:
-        """Each life is removed in the process in which it began, or in the next one. Some never
+        """Each replica is removed by the process that created it, or by the next one. Some never
         learn their number.
         """
         barred = NOTHING
@@ -568,7 +564,7 @@ class JoinTests(StoragePlace):
             async with self._life() as storage:
                 group = await start_group(storage, ONE, joining(ONE, barred))
                 found = await find(storage, ONE)
-                same(found.log, (), f"the entries at the beginning of life {life}")
+                same(found.log, (), f"the initial entries of replica {life}")
                 if life % 3:
                     barred = EntryId(life, 1 + life)
                     await group.write_and_wait(
@@ -579,10 +575,10 @@ class JoinTests(StoragePlace):
             async with self._life() as storage:
                 await storage.remove_group(ONE)
                 left = Found(None, ONE, barred=barred)
-                same(await find(storage, ONE), left, f"what is left of life {life}")
+                same(await find(storage, ONE), left, f"the tombstone of replica {life}")
                 with refused(GroupNotFoundError, "the log of a removed group"):
                     storage.get_log_storage(1)
                 if life % 4 < 2:
-                    # The same process begins the next life and removes it.
+                    # Create and remove the next replica within one process.
                     await storage.create_group(joining(ONE, barred))
                     await storage.remove_group(ONE)

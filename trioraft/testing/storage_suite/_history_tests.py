@@ -1,16 +1,14 @@
-"""Random histories: writes, truncations, compactions, installs and removals, with power cuts at
-random points. What each start finds is compared with a plain model.
+"""Model-based storage tests: random writes, truncations, compactions, installs and removals, with
+power cuts at random points.
 
-- `LogModel` is what a storage should hold of one group. After a power cut, a storage may have any
-  state from the last confirmed write on, but only a whole one. Entries that a compaction cut off
-  may be there again; entries that an install replaced may not.
-- `GroupHistory` has all states of one group so far, and `Expectation` the states that a start may
-  find.
-- The functions after them carry out random steps, on the storage and on the model alike. The steps
-  are those that a replica could make, and a storage may rely on that: each term has one log, that
-  of its leader, so an index and a term name an entry and all before it; a committed entry is never
-  replaced; no entry is written before its term.
-- `NodeHistory` does this for all groups of a node, and `HistoryTests` runs it.
+- `LogModel` is the expected state of one group. After a power cut, a storage may recover the state
+  after any write from the last confirmed one on. Compacted entries may reappear, but entries that
+  an installed snapshot replaced may not.
+- `GroupHistory` holds a group's successive states, and `Expectation` those that recovery may yield.
+- The step functions apply random operations to both the storage and the model. They obey Raft's
+  rules, on which a storage may rely: an index and a term identify an entry and all entries before
+  it, a committed entry is never replaced, and no entry is written before its term.
+- `NodeHistory` drives all groups of a node, and `HistoryTests` runs it.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from ..sim._disk import LogWindow
 from ._parts import (
     Found,
     HeldGroup,
-    StoragePlace,
+    StorageSuiteBase,
     called,
     configuration_entry,
     entries,
@@ -56,7 +54,7 @@ from ._parts import (
 
 @attrs.frozen(kw_only=True)
 class LogModel:
-    """One group after some writes."""
+    """The state of one group after some writes."""
 
     record: GroupRecord
     """The group's record, with the newest replica number."""
@@ -66,13 +64,9 @@ class LogModel:
             lambda self: LogWindow(configurations=[(0, self.record.configuration)]), takes_self=True
         )
     )
-    """All entries behind the newest snapshot that was installed, including those that were cut off
-    since.
-    """
+    """All entries after the last installed snapshot, including compacted ones."""
     cuts: tuple[tuple[EntryId, EntryId], ...] = ((NOTHING, NOTHING),)
-    """Each start of the log with its newest snapshot, ever since that install. The last pair is the
-    present one.
-    """
+    """The (log start, snapshot) pair after each compaction since that install, oldest first."""
     commit: Index = 0
 
     @property
@@ -127,30 +121,29 @@ class LogModel:
         )
 
     def differences(self, found: Found) -> Iterator[str]:
-        """Yield how the group that a start has found differs from this state."""
+        """Yield the differences between a recovered group and this state."""
         if found.record != self.record:
             yield f"the record is {found.record} instead of {self.record}"
         if found.hard_state != self.hard_state:
             yield f"{found.hard_state} instead of {self.hard_state}"
         if (found.start, found.snapshot) not in self.cuts:
             yield (
-                f"the log begins behind {found.start}, the snapshot is {found.snapshot}; possible"
-                f" are {list(map(_pair, self.cuts))}"
+                f"the log starts after {found.start} with snapshot {found.snapshot}; expected one"
+                f" of {list(map(_pair, self.cuts))}"
             )
             return
         if found.commit > self.commit:
-            yield f"commit {found.commit}, known was {self.commit}"
+            yield f"commit {found.commit}, expected at most {self.commit}"
         expected = self.log.behind(found.start.index, self.last.index)
         if found.log != tuple((each, each.record) for each in expected):
             yield f"the log is {found.ids} instead of {[str(each) for each in expected]}"
             return
         indexes = range(found.start.index, self.last.index + 1)
-        # Compared as bytes, because the index at which a configuration came into force is no part
-        # of its equality.
+        # Compare encodings, because equality ignores the index of a configuration.
         if [*map(encode_configuration, found.configurations)] != [
             encode_configuration(self.log.configuration_at(index)) for index in indexes
         ]:
-            yield "the configurations are others"
+            yield "the configurations differ"
 
 
 def _index(at: EntryId) -> Index:
@@ -163,22 +156,20 @@ def _pair(cut: tuple[EntryId, EntryId]) -> str:
 
 @attrs.define(eq=False)
 class Leader:
-    """The log of a term's leader, as far as it matters: an index and a term name an entry and all
-    before it (paper 5.3).
-    """
+    """The part of a leader's log needed to respect the Log Matching Property (paper 5.3)."""
 
     term: Term
     after: Index
-    """Behind this index, all entries are of the leader's own term."""
+    """All entries after this index belong to the leader's own term."""
     known: dict[Index, EntryId] = attrs.Factory(dict)
-    """The entries up to `after`, as far as they are asked for."""
+    """The ids of the entries up to `after`, where they are needed."""
 
     def id_at(self, index: Index) -> EntryId | None:
         return EntryId(self.term, index) if index > self.after else self.known.get(index)
 
     def matched(self, model: LogModel) -> Index | None:
-        """Return the index up to which a log equals the leader's. None: the log has committed
-        entries that the leader does not have, so there was no such leader.
+        """Return the index up to which a log matches the leader's. Return None if the leader lacks
+        committed entries, and so could not have been elected.
         """
         index = model.floor
         if self.id_at(index) != model.id_at(index):
@@ -190,26 +181,24 @@ class Leader:
 
 @attrs.define(eq=False)
 class GroupHistory:
-    """All states of one group so far, over several processes: from its beginning on this node until
-    it is removed.
-    """
+    """The successive states of one replica, across restarts, from its creation to its removal."""
 
     born: GroupRecord
     states: list[LogModel] = attrs.field(
         default=attrs.Factory(lambda self: [LogModel(record=self.born)], takes_self=True)
     )
     sequences: list[int] = attrs.Factory(lambda: [0])
-    """For each state, the number of the write that led to it. 0: the beginning, or a compaction,
-    which is not confirmed.
+    """The sequence number of the write that led to each state. It is 0 for the initial state and
+    for compactions, which are never confirmed.
     """
     exists: tuple[bool, ...] = (False,)
-    """Whether the group is there. Both values, while it is created or removed."""
+    """Whether the group exists. Both values are possible during creation and removal."""
     tombstone: GroupKey | None = None
-    """The tombstone that a start finds if the group is not there."""
+    """The tombstone to expect if the group does not exist."""
     barred: EntryId = NOTHING
     life: int = 1
-    """Counts the replicas of the same key on this node. Each has entries of its own, so that an
-    entry of one is never taken for that of another.
+    """Counts the replicas with this key on the node. It seeds their payloads, so that entries of
+    different replicas can be reported apart.
     """
     leaders: dict[Term, Leader] = attrs.Factory(dict)
 
@@ -222,7 +211,7 @@ class GroupHistory:
         return self.states[-1]
 
     def confirmed_states(self, group: HeldGroup | None) -> list[LogModel]:
-        """Return the states that a start may find: from the last confirmed one on."""
+        """Return the states that recovery may yield: the last confirmed one and all later ones."""
         confirmed = 0 if group is None else group.listener.confirmed
         known = [
             number for number, sequence in enumerate(self.sequences) if 0 < sequence <= confirmed
@@ -230,7 +219,7 @@ class GroupHistory:
         return self.states[known[-1] if known else 0 :]
 
     def settle(self, model: LogModel) -> None:
-        """A start has found this state, so there is no other one from here on."""
+        """Continue from the state that recovery yielded, and discard the alternatives."""
         self.states, self.sequences = [model], [0]
 
     def write(
@@ -252,7 +241,7 @@ class GroupHistory:
 
 @attrs.frozen
 class Expectation:
-    """What a start may find of one group at some moment."""
+    """The states of one group that are valid after a power cut at a given moment."""
 
     key: GroupKey
     exists: tuple[bool, ...]
@@ -261,17 +250,19 @@ class Expectation:
     states: list[LogModel]
 
     async def check(self, storage: MultiRaftStorage, where: str) -> LogModel | None:
-        """Compare with what this start has found. Return the state that the group is in; None: the
-        group is not there.
-        """
+        """Check the recovered group. Return the matching state, or None if it does not exist."""
         recovered = storage.recovered.get(self.key.group_id)
         if recovered is None or (recovered.record is None and recovered.failure is None):
             holds(False in self.exists, f"{self.key} is gone, {where}")
             left = (None, NOTHING) if recovered is None else (recovered.tombstone, recovered.barred)
-            same(left, (self.tombstone, self.barred), f"tombstone and bar of {self.key}, {where}")
+            same(
+                left,
+                (self.tombstone, self.barred),
+                f"tombstone and barred number of {self.key}, {where}",
+            )
             return None
         found = await find(storage, self.key)
-        holds(True in self.exists, f"{self.key} is there, {where}")
+        holds(True in self.exists, f"{self.key} should not exist, {where}")
         for state in self.states:
             if not list(state.differences(found)):
                 await self._check_snapshot(storage, found.snapshot, where)
@@ -279,7 +270,7 @@ class Expectation:
                 return attrs.evolve(state, cuts=state.cuts[: cut + 1])
         wrong = [f"({'; '.join(state.differences(found))})" for state in self.states]
         raise AssertionError(
-            f"{self.key} is in a state that it never had or that was overtaken, {where}:"
+            f"{self.key} recovered a state that never existed or is outdated, {where}:"
             f" {' and '.join(wrong)}"
         )
 
@@ -309,7 +300,7 @@ CONFIGURATIONS = tuple(
 
 
 async def random_step(rng: random.Random, history: GroupHistory, group: HeldGroup) -> None:
-    """Do one thing that a driver could do next."""
+    """Perform one random operation that a driver could perform next."""
     choice = rng.random()
     if choice < 0.6:
         write_something(rng, history, group)
@@ -322,8 +313,8 @@ async def random_step(rng: random.Random, history: GroupHistory, group: HeldGrou
 
 
 def write_something(rng: random.Random, history: GroupHistory, group: HeldGroup) -> None:
-    """Write a vote, or entries that a leader sends. These may be entries that the log has already,
-    entries that follow it, or entries that replace those that the leader does not have.
+    """Write a vote, or entries from a leader. The entries may duplicate, extend or replace those in
+    the log.
     """
     model = history.model
     term, vote = model.hard_state.term, model.hard_state.vote
@@ -345,7 +336,7 @@ def write_something(rng: random.Random, history: GroupHistory, group: HeldGroup)
 
 
 def next_number(rng: random.Random, model: LogModel) -> Member:
-    """Return the member that a leader names after the replica was removed and added again."""
+    """Return a higher replica number, as assigned when a member is removed and added again."""
     term, index = model.record.me.replica
     return (
         called(term + 1, rng.randint(1, 9))
@@ -355,9 +346,10 @@ def next_number(rng: random.Random, model: LogModel) -> Member:
 
 
 def leader_of(rng: random.Random, history: GroupHistory, term: Term) -> Leader:
-    """Return the leader of a term. If the history has none yet, make one up: its log branches off
-    at some index behind the committed entries. It may go on with entries of the term before, if
-    that term has no leader yet either.
+    """Return the leader of a term, inventing one if needed.
+
+    An invented leader's log branches off after the committed entries. It may continue with entries
+    of the previous term, if that term has no leader yet.
     """
     leader, model = history.leaders.get(term), history.model
     if leader is not None:
@@ -383,7 +375,7 @@ def sent_by(rng: random.Random, history: GroupHistory, term: Term, low: Index) -
 
 
 def the_entry(key: GroupKey, life: int, at: EntryId) -> Entry:
-    """Return the only entry that there can be at that index and term."""
+    """Return the entry at an index and term. It is a deterministic function of the arguments."""
     rng = random.Random(f"{key} {life} {at}")
     if rng.random() < 0.1:
         return configuration_entry(
@@ -393,9 +385,7 @@ def the_entry(key: GroupKey, life: int, at: EntryId) -> Entry:
 
 
 def matching_last(history: GroupHistory) -> Index:
-    """Return the index up to which a log may be committed. Entries that the present leader does not
-    have are never committed.
-    """
+    """Return the highest index that may be committed: the last that matches the current leader."""
     model = history.model
     leader = history.leaders.get(model.hard_state.term)
     matched = model.last.index if leader is None else leader.matched(model)
@@ -414,18 +404,15 @@ async def compact_something(rng: random.Random, history: GroupHistory, group: He
 
 
 async def install_something(rng: random.Random, history: GroupHistory, group: HeldGroup) -> None:
-    """Install a snapshot over a log that holds the snapshot's last entry, or has another entry at
-    that index, or ends before it.
-    """
+    """Install a snapshot whose last entry matches the log, conflicts with it, or lies beyond it."""
     model, index = history.model, history.model.floor + rng.randint(1, 4)
     if index <= matching_last(history) and rng.random() < 0.5:
         at, state, term = model.id_at(index), None, model.hard_state.term
         leader_of(rng, history, term)
         if history.leaders[term].id_at(index) != at:
-            return  # this leader was made up just now, and its log branches off before
+            return  # the newly invented leader's log branches off earlier
     else:
-        # Make up a leader of a new term. The entries before the snapshot in its log are never asked
-        # for.
+        # Invent a leader of a new term. Its entries before the snapshot are never needed.
         term = max([model.hard_state.term, *history.leaders]) + 1
         at, state = EntryId(term, index), HardState(term)
         history.leaders[term] = Leader(term, index - 1)
@@ -445,13 +432,14 @@ async def read_something(rng: random.Random, history: GroupHistory, group: HeldG
         where = f"entries {first} to {last} of {history.key}"
         same([*map(str, found)], [*map(str, expected)], where)
         records = [each.record for each in expected]
-        holds([each.record for each in found] == records, f"other records than written: {where}")
+        holds(
+            [each.record for each in found] == records,
+            f"records differ from those written: {where}",
+        )
 
 
 def stable_last(history: GroupHistory, group: HeldGroup) -> Index:
-    """Return the index up to which the log is confirmed and is not changed by a write on its
-    way.
-    """
+    """Return the index up to which the log is confirmed and unaffected by writes in flight."""
     states: list[LogModel] = history.confirmed_states(group)
     last = min(state.last.index for state in states)
     stable = max(state.start.index for state in states)
@@ -469,14 +457,14 @@ GROUPS = 3
 
 @attrs.define(eq=False)
 class NodeHistory:
-    """All groups of a node, and what is done to them."""
+    """A random history of all groups of a node."""
 
     rng: random.Random
     groups: dict[int, GroupHistory] = attrs.Factory(
         lambda: {number: GroupHistory(record(GroupKey(number))) for number in range(1, GROUPS + 1)}
     )
     held: dict[int, HeldGroup] = attrs.Factory(dict)
-    """The groups that exist, as the present process uses them."""
+    """The groups that exist in the current process."""
 
     def expectations(self) -> list[Expectation]:
         return [expect(history, self.held.get(number)) for number, history in self.groups.items()]
@@ -484,8 +472,12 @@ class NodeHistory:
     async def begin_life(
         self, storage: MultiRaftStorage, expectations: list[Expectation], where: str
     ) -> None:
-        """Check that a start has found what is expected, and go on from what it has found."""
-        same(set(storage.recovered) - set(self.groups), set(), f"groups that never were, {where}")
+        """Check the recovered state against `expectations`, and continue from it."""
+        same(
+            set(storage.recovered) - set(self.groups),
+            set(),
+            f"groups that were never created, {where}",
+        )
         self.held.clear()
         for number, expectation in zip(self.groups, expectations, strict=True):
             history = self.groups[number]
@@ -520,7 +512,7 @@ class NodeHistory:
         history.exists = (True,)
 
     async def return_to(self, storage: MultiRaftStorage, number: int) -> None:
-        """Remove a replica in the middle of its work, and let it come back to its group."""
+        """Remove a replica while it has writes in flight, and rejoin its group."""
         if number not in self.held:
             await self._make(storage, number)
         for _ in range(5):
@@ -546,8 +538,8 @@ class NodeHistory:
             )
 
 
-class HistoryTests(StoragePlace):
-    """What each start finds after a random history."""
+class HistoryTests(StorageSuiteBase):
+    """Recovery after random histories."""
 
     async def test_random_histories_with_power_cuts(self) -> None:
         for seed in self.seeds:
@@ -558,13 +550,13 @@ class HistoryTests(StoragePlace):
         history = NodeHistory(rng)
         expectations = history.expectations()
         for life in range(1, 6):
-            where = f"in life {life} of seed {seed}"
+            where = f"in process {life} of seed {seed}"
             async with serving(storage):
                 await history.begin_life(storage, expectations, where)
                 for _ in range(rng.randint(1, 60)):
                     await history.step(storage)
-                # Both lines run without a checkpoint in between: a write that is confirmed later
-                # must not count as confirmed now.
+                # There must be no checkpoint between these lines: a write that is confirmed later
+                # must not count as confirmed.
                 expectations = history.expectations()
                 storage = await self.cut_power(storage)
         async with serving(storage):
@@ -577,4 +569,4 @@ class HistoryTests(StoragePlace):
         async with serving(storage):
             after = await find_all(storage)
             same(len(after.pop(77).log), 3, f"the entries of a new group, seed {seed}")
-            same(after, before, f"what was there before, seed {seed}")
+            same(after, before, f"the existing groups, seed {seed}")

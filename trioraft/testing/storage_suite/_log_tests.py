@@ -1,7 +1,7 @@
-"""Tests of one group's log and of its snapshots.
+"""Storage tests for one group's log and snapshots.
 
-- `LogTests`: what was confirmed is there, in its order, and nothing else is.
-- `SnapshotTests`: a snapshot is a file of bytes that is there as a whole, or not at all.
+- `LogTests`: confirmed writes are recovered in order, and nothing else is.
+- `SnapshotTests`: a snapshot is a byte string that exists completely or not at all.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ._parts import (
     TWO,
     Found,
     HeldGroup,
-    StoragePlace,
+    StorageSuiteBase,
     configuration_entry,
     entries,
     entry,
@@ -41,13 +41,13 @@ FOUR = Configuration.bootstrap((1, 2, 3, 4))
 ALONE = Configuration.bootstrap((1,))
 
 
-class LogTests(StoragePlace):
-    """Writes, votes, reading back, compaction, installs."""
+class LogTests(StorageSuiteBase):
+    """Appends, votes, reads, compaction and snapshot installation."""
 
     # -- writes ------------------------------------------------------------------------------------
 
     async def test_what_is_confirmed_is_found(self) -> None:
-        """Entries of any size are found byte for byte, over several starts."""
+        """Entries of any size are recovered byte for byte, across several restarts."""
         written = [
             entry(ONE, 1, payload=b""),
             entry(ONE, 2, payload=bytes(3000)),
@@ -62,13 +62,13 @@ class LogTests(StoragePlace):
             found = await self._found()
             shows(found, ids=[str(each) for each in written], hard_state=HardState(3, 2))
             expected = tuple((each, each.record) for each in written)
-            holds(found.log == expected, "entries or records are other ones than were written")
+            holds(found.log == expected, "entries or records differ from those written")
             for each, sealed in found.log:
                 opened = open_record(sealed, 0, payload_bytes_max=1 << 20)
                 same(opened[:2], (ONE, each), "an opened record")
 
     async def test_each_confirmation_is_true(self) -> None:
-        """The power goes right after a confirmation."""
+        """The power is cut immediately after each confirmation."""
         for index in range(1, 8):
             async with self._group() as group:
                 await group.write_and_wait(entry(ONE, index, index), state=HardState(index, 1))
@@ -107,9 +107,7 @@ class LogTests(StoragePlace):
         same((await self._found()).ids, ["1@1", "2@1", "3@4", "4@4", "5@4"], "the log")
 
     async def test_what_was_truncated_never_comes_back(self) -> None:
-        """Truncated entries do not come back behind the new end either, once the log has grown to
-        where the old end was.
-        """
+        """Truncated entries do not reappear after the new end of the log when it grows again."""
         async with self._group() as group:
             await group.write_and_wait(*entries(ONE, 1, 10))
             await group.write_and_wait(*entries(ONE, 1, 2, term=2))
@@ -153,7 +151,7 @@ class LogTests(StoragePlace):
                 same(group.listener.heard, rising, "the confirmations, in order and once each")
             holds(
                 all(isinstance(number, int) and number % 3 for number in one.listener.heard),
-                "a group heard of another's writes",
+                "a group was notified of another group's writes",
             )
             holds(storage.sync_count >= 1, "nothing was synced")
             same(storage.sync_age(), 0.0, "the age of the oldest unfinished write")
@@ -183,8 +181,8 @@ class LogTests(StoragePlace):
         same(set(found[0]), {1, 2, 3}, "the groups")
 
     async def test_the_time_of_the_last_entry_is_found(self) -> None:
-        """The entries of a new leader go on from there, even if its clock is behind. After a
-        truncation it may be a later time that the log has had.
+        """A new leader continues from this time, even if its clock is behind. After a truncation,
+        the time of a truncated entry is acceptable too.
         """
         later = 2_000_000_000_000
         async with self._group() as group:
@@ -204,8 +202,8 @@ class LogTests(StoragePlace):
     # -- configurations ----------------------------------------------------------------------------
 
     async def test_configurations_are_found_where_they_are_in_force(self) -> None:
-        """A configuration is rolled back with its entry. The one in force at the start of the log
-        stays known when its entry is cut off.
+        """A configuration is rolled back with its entry. The one in effect at the start of the log
+        survives the compaction of its entry.
         """
         first = record(ONE).configuration
         joint = Configuration(
@@ -255,13 +253,18 @@ class LogTests(StoragePlace):
                     piece = await group.log.read(LoadEntries(None, 3, 10, bytes_max))
                     holds(
                         1 <= len(piece) <= count,
-                        f"{len(piece)} entries of 100 bytes are in a piece of {bytes_max}",
+                        f"{len(piece)} entries of 100 bytes were read with a limit of {bytes_max}"
+                        " bytes",
                     )
                     expected = [EntryId(1, 3 + number) for number in range(len(piece))]
-                    same([each.id for each in piece], expected, "a piece")
+                    same([each.id for each in piece], expected, "a batch")
                 for first, last in ((5, 6), (10, 10)):
                     piece = await group.log.read(LoadEntries(2, first, last, 1 << 20))
-                    same([piece[0].index, piece[-1].index], [first, last], "a piece, to its end")
+                    same(
+                        [piece[0].index, piece[-1].index],
+                        [first, last],
+                        "the first and last index of a batch",
+                    )
 
     async def test_reading_while_others_write(self) -> None:
         storage = await self.make_storage()
@@ -295,9 +298,9 @@ class LogTests(StoragePlace):
         found = await self._found()
         holds(
             (found.start, found.snapshot) in ((NOTHING, NOTHING), (EntryId(1, 18), EntryId(2, 25))),
-            f"half of a cut: {found}",
+            f"a partially applied compaction: {found}",
         )
-        holds(found.commit <= 27, f"{found.commit} is known to be committed; it was 27")
+        holds(found.commit <= 27, f"the commit index is {found.commit}, expected at most 27")
         same(found.ids[-5:], end, "the end of the log")
         same(found.hard_state, HardState(3, None), "term and vote")
 
@@ -313,8 +316,8 @@ class LogTests(StoragePlace):
             await hold(storage, ONE).write_and_wait(entry(ONE, 8, 2))
 
     async def test_compactions_bound_the_log(self) -> None:
-        """A crash may undo one compaction, but not all of them for ever. Entries that were cut off
-        are no longer served.
+        """A crash may undo a recent compaction, but not all of them. Compacted entries are not
+        readable.
         """
         async with self._group() as group:
             for index in range(1, 41):
@@ -323,22 +326,22 @@ class LogTests(StoragePlace):
                     await group.save_snapshot(EntryId(1, index))
                     compact(group, EntryId(1, index), EntryId(1, index - 2), commit=index)
             await group.write_and_wait(entry(ONE, 41))
-            same(await group.log.read(LoadEntries(None, 1, 41, 1 << 20)), (), "what was cut off")
+            same(await group.log.read(LoadEntries(None, 1, 41, 1 << 20)), (), "compacted entries")
         async with self._life() as storage:
             found = await find(storage, ONE)
             holds(
                 found.start.index >= 20,
-                f"after eight cuts, the last at 38, the log begins behind {found.start}",
+                f"after eight compactions, the last at 38, the log starts after {found.start}",
             )
-            holds(found.snapshot.index >= found.start.index, "the log begins behind its snapshot")
+            holds(found.snapshot.index >= found.start.index, "the log starts after its snapshot")
             group = hold(storage, ONE)
             same(await group.load_snapshot(found.snapshot), b"snapshot", "the snapshot")
             cut_off = LoadEntries(None, found.start.index, 41, 1 << 20)
-            same(await group.log.read(cut_off), (), "what was cut off")
+            same(await group.log.read(cut_off), (), "compacted entries")
 
     async def test_what_the_log_takes_is_told_or_not_known(self) -> None:
-        """The size is a rough one: it includes what is stored with each entry, and what was cut off
-        and still lies in a file with the rest.
+        """`log_bytes` is 0 or an estimate. It may include per-entry overhead, and compacted entries
+        that still occupy a file.
         """
         async with self._group() as group:
             for index in range(1, 31):
@@ -348,10 +351,10 @@ class LogTests(StoragePlace):
             async with self._life() as storage:
                 durable = storage.recovered[ONE.group_id].durable
                 least = 1000 * (21 - durable.outline.start.index)
-                told = durable.log_bytes
+                reported = durable.log_bytes
                 holds(
-                    told == 0 or least <= told <= 1200 * 30,
-                    f"{told} bytes in a log of at least {least}",
+                    reported == 0 or least <= reported <= 1200 * 30,
+                    f"log_bytes is {reported} for a log of at least {least} bytes",
                 )
                 group, at = hold(storage, ONE), EntryId(1, 5 * term)
                 await group.save_snapshot(at)
@@ -371,7 +374,7 @@ class LogTests(StoragePlace):
         found = await self._found()
         holds(
             found.snapshot.index >= found.start.index,
-            f"a log behind {found.start} without what was before, only {found.snapshot}",
+            f"the log starts after {found.start}, but the snapshot is {found.snapshot}",
         )
         same(found.ids[-6:], [f"{index}@1" for index in range(16, 22)], "the end of the log")
 
@@ -399,7 +402,7 @@ class LogTests(StoragePlace):
         shows(found, start=EntryId(2, 100), snapshot=EntryId(2, 100), ids=[])
 
     async def test_an_install_with_what_follows_it(self) -> None:
-        """One write has the snapshot, the entries behind it, term and vote."""
+        """A single write contains the snapshot, the following entries, the term and the vote."""
         found = await self._install(
             EntryId(3, 15), *entries(ONE, 16, 18, term=3), state=HardState(3, 2)
         )
@@ -413,7 +416,7 @@ class LogTests(StoragePlace):
             )
             await group.save_snapshot(at)
             await group.write_and_wait(*new, state=state, install=installing(at, FOUR))
-            same(await group.log.read(LoadEntries(None, 15, 15, 1 << 20)), (), "what was replaced")
+            same(await group.log.read(LoadEntries(None, 15, 15, 1 << 20)), (), "replaced entries")
         async with self._life() as storage:
             found = await find(storage, ONE)
             holds(found.hard_state.term >= 2, "the vote is gone")
@@ -422,7 +425,7 @@ class LogTests(StoragePlace):
             behind = found.log[-1][0].index if found.log else at.index
             await group.write_and_wait(entry(ONE, behind + 1, 9))
         again = await self._found()
-        same(again.ids, [*found.ids, f"{behind + 1}@9"], "the log, after it went on")
+        same(again.ids, [*found.ids, f"{behind + 1}@9"], "the log, after another append")
         return found
 
 
@@ -437,7 +440,7 @@ def compact(group: HeldGroup, snapshot: EntryId, start: EntryId, commit: int = 0
 AT, LATER, LATEST = EntryId(1, 5), EntryId(2, 9), EntryId(2, 12)
 
 
-class SnapshotTests(StoragePlace):
+class SnapshotTests(StorageSuiteBase):
     """Create, commit, read, replace, remove."""
 
     async def test_a_committed_snapshot_is_there(self) -> None:
@@ -465,12 +468,12 @@ class SnapshotTests(StoragePlace):
                 expected = data[offset : offset + size]
                 same(await reader.read(offset, size), expected, f"{size} bytes from {offset} on")
             same(await reader.read(len(data) - 10, 100), data[-10:], "the bytes at the end")
-            same(await reader.read(len(data), 100), b"", "the bytes behind the end")
+            same(await reader.read(len(data), 100), b"", "the bytes past the end")
             reader.close()
             reader.close()
 
     async def test_each_commit_is_durable(self) -> None:
-        """The power goes right after each commit."""
+        """The power is cut immediately after each commit."""
         for index in range(1, 6):
             async with self._group() as group:
                 await group.save_snapshot(EntryId(1, index), b"%d" % index)
@@ -484,9 +487,7 @@ class SnapshotTests(StoragePlace):
             same(await group.load_snapshot(AT), b"", "the snapshot")
 
     async def test_what_is_not_committed_is_not_there(self) -> None:
-        """An unfinished snapshot does not stand in the way of the next try either, in this process
-        or in another one.
-        """
+        """An unfinished snapshot does not block another attempt, before or after a restart."""
         for _ in range(3):
             async with self._group() as group:
                 await self._is_missing(group, AT)
@@ -544,8 +545,8 @@ class SnapshotTests(StoragePlace):
             await hold(storage, ONE).log.snapshots.remove(LATER)
 
     async def test_a_compaction_removes_older_ones(self) -> None:
-        """A compaction removes only older snapshots, and only once it is durable. A reader that has
-        one open can read it to its end.
+        """A compaction removes only older snapshots, and only once it is durable. An open reader
+        can still read a removed snapshot to its end.
         """
         async with self._group() as group:
             await group.write_and_wait(*entries(ONE, 1, 8), *entries(ONE, 8, 14, term=2))
@@ -563,7 +564,7 @@ class SnapshotTests(StoragePlace):
             same(data, str(LATER).encode() * 1000, "the snapshot that the log begins with")
 
     async def test_reading_is_over_when_the_reader_says_so(self) -> None:
-        """Many readers are open at once, and all of them are closed."""
+        """Open and close many readers, to expose leaks."""
         async with self._group() as group:
             await group.save_snapshot(AT, b"data")
             for _ in range(30):
@@ -573,9 +574,7 @@ class SnapshotTests(StoragePlace):
                     reader.close()
 
     async def test_cancelling_a_writer(self) -> None:
-        """The snapshot is whole or missing, and nothing is left that would be in the way of the
-        next one.
-        """
+        """The snapshot is complete or missing, and does not block the next one."""
         async with self._group() as group:
             for steps in range(10):
                 at = EntryId(1, steps + 1)
@@ -596,7 +595,7 @@ class SnapshotTests(StoragePlace):
         return data
 
     async def _is_missing(self, group: HeldGroup, at: EntryId) -> None:
-        with refused(StorageError, f"a snapshot {at} that is not there", kind="missing"):
+        with refused(StorageError, f"a snapshot {at} that does not exist", kind="missing"):
             await group.log.snapshots.open(at)
 
     async def _until_missing(self, group: HeldGroup, at: EntryId) -> None:
@@ -617,4 +616,4 @@ async def save_or_discard(group: HeldGroup, at: EntryId) -> None:
         await writer.append(b"half")
         await writer.commit()
     finally:
-        await writer.discard()  # noqa: ASYNC102  # it does its work when cancelled, too
+        await writer.discard()  # noqa: ASYNC102  # works even when cancelled

@@ -1,9 +1,8 @@
-"""What the tests of a storage share: claims, entries, a group that writes as its driver would, and
-what a start finds.
+"""Helpers for the storage suite: assertions, test entries, a group that writes like a driver, and a
+comparable form of recovered state.
 
-`StoragePlace`, at the end, is the base class of all tests. It says what a user of the suite must
-implement: how a storage is made, and what a power cut leaves of it. The rest is optional. A test
-that needs something that a storage does not have is skipped, and says why.
+`StorageSuiteBase`, at the end, defines the hooks that a user of the suite implements. Tests that
+need an optional hook are skipped if it is missing.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ ONE, TWO, THREE = GroupKey(1), GroupKey(2), GroupKey(3)
 NODE_ID: Final = 1
 CLUSTER_ID: Final = "suite"
 
-# Real seconds for one life of a storage in one test. A test that takes longer hangs.
+# The timeout for one simulated process in a test, in seconds.
 LIFE_SECONDS: Final = 60.0
 
 
-# --- claims: no test runner is needed to tell what is wrong ---------------------------------------
+# --- assertions that need no test runner ----------------------------------------------------------
 
 
 def holds(claim: object, what: str) -> None:
@@ -53,14 +52,14 @@ def same(found: object, expected: object, what: str) -> None:
 
 
 def shows(what: object, **parts: object) -> None:
-    """Check some attributes of an object, by their names."""
+    """Assert that an object's attributes have the given values."""
     for name, expected in parts.items():
         same(getattr(what, name), expected, f"`{name}` of {type(what).__name__}")
 
 
 @contextmanager
 def refused(error: type[BaseException], what: str, *, kind: str | None = None) -> Iterator[None]:
-    """Check that the block raises `error`, of that `kind`."""
+    """Assert that the block raises `error`, with the given `kind` if there is one."""
     try:
         yield
     except error as caught:
@@ -70,7 +69,7 @@ def refused(error: type[BaseException], what: str, *, kind: str | None = None) -
         raise AssertionError(f"{what}: no {error.__name__} was raised")
 
 
-# --- what is written ------------------------------------------------------------------------------
+# --- test data ------------------------------------------------------------------------------------
 
 
 def entry(
@@ -107,17 +106,17 @@ def record(key: GroupKey, *voters: int) -> GroupRecord:
 
 
 def joining(key: GroupKey, barred: EntryId = NOTHING) -> GroupRecord:
-    """Return the record of a replica that joins a group which others have begun."""
+    """Return the record of a replica that joins an existing group."""
     return GroupRecord(key, Member(NODE_ID, barred), Configuration(()), awaits_number=True)
 
 
 def numbered(made: GroupRecord, me: Member) -> GroupRecord:
-    """Return the record of a replica once it knows its number."""
+    """Return the record of a replica after it has learned its replica number."""
     return attrs.evolve(made, me=me, awaits_number=False)
 
 
 def called(term: int, index: Index) -> Member:
-    """Return this node as a member with that replica number."""
+    """Return this node as a member with the replica number ``index@term``."""
     return Member(NODE_ID, EntryId(term, index), genesis=4_000_000_000)
 
 
@@ -129,25 +128,25 @@ def installing(at: EntryId, configuration: Configuration, time: Millis = 0) -> I
 
 
 class Listener:
-    """Remembers what a group hears from its log, and lets a test wait for it."""
+    """A `WriteListener` that records its notifications, and lets a test wait for them."""
 
     def __init__(self) -> None:
         self.heard: list[int | bool | StorageError] = []
-        """Numbers of confirmed writes, errors, and True or False when space comes or goes."""
+        """Confirmed sequence numbers, errors, and booleans from `space_changed`."""
         self.confirmed = 0
         self._change = trio.Event()
 
     def persisted(self, sequence: int) -> None:
         self.confirmed = max(self.confirmed, sequence)
-        self._hear(sequence)
+        self._record(sequence)
 
     def storage_failed(self, error: StorageError) -> None:
-        self._hear(error)
+        self._record(error)
 
     def space_changed(self, available: bool) -> None:
-        self._hear(available)
+        self._record(available)
 
-    def _hear(self, what: int | bool | StorageError) -> None:
+    def _record(self, what: int | bool | StorageError) -> None:
         self.heard.append(what)
         self._change.set()
         self._change = trio.Event()
@@ -181,7 +180,7 @@ _: type[WriteListener] = Listener
 
 @attrs.define(eq=False)
 class HeldGroup:
-    """A group, used as its driver would use it."""
+    """A group's log with an attached listener, used the way a driver uses it."""
 
     storage: MultiRaftStorage
     key: GroupKey
@@ -196,7 +195,9 @@ class HeldGroup:
         install: InstallSnapshot | None = None,
         me: Member | None = None,
     ) -> int:
-        """Write as a driver does: no entry is written before its term."""
+        """Submit a write and return its sequence number. Like a driver, write a new term no later
+        than its entries.
+        """
         term = max([each.term for each in new] + ([install.at.term] if install else []), default=0)
         if state is None and term > self.term:
             state = HardState(term)
@@ -229,7 +230,7 @@ class HeldGroup:
 
 
 def hold(storage: MultiRaftStorage, key: GroupKey) -> HeldGroup:
-    """Return a group that exists, with a new listener attached to its log."""
+    """Attach a new listener to an existing group."""
     log, listener = storage.get_log_storage(key.group_id), Listener()
     log.attach(listener)
     return HeldGroup(
@@ -240,14 +241,14 @@ def hold(storage: MultiRaftStorage, key: GroupKey) -> HeldGroup:
 async def start_group(
     storage: MultiRaftStorage, key: GroupKey, made: GroupRecord | None = None
 ) -> HeldGroup:
-    """Create a group if it does not exist, and return it with a new listener."""
+    """Create a group if it does not exist, and attach a new listener."""
     await storage.create_group(made or record(key))
     return hold(storage, key)
 
 
 @asynccontextmanager
 async def serving(storage: MultiRaftStorage) -> AsyncIterator[trio.Nursery]:
-    """Open a storage and let it work while the block runs. This is the life of one process."""
+    """Open and serve a storage for the duration of the block, as one process would."""
     with trio.fail_after(LIFE_SECONDS):
         await storage.open(NODE_ID, CLUSTER_ID)
         try:
@@ -260,11 +261,11 @@ async def serving(storage: MultiRaftStorage) -> AsyncIterator[trio.Nursery]:
                 await storage.aclose()
 
 
-# --- what is found --------------------------------------------------------------------------------
+# --- recovered state ------------------------------------------------------------------------------
 
 
 class Found(NamedTuple):
-    """A group as a start finds it, in a form that can be compared."""
+    """The recovered state of a group, in comparable form."""
 
     record: GroupRecord | None
     tombstone: GroupKey | None
@@ -273,9 +274,9 @@ class Found(NamedTuple):
     snapshot: EntryId = EntryId(0, 0)
     commit: Index = 0
     log: tuple[tuple[Entry, bytes], ...] = ()
-    """The entries behind `start`, each with its record."""
+    """The entries after `start`, each with its encoded record."""
     configurations: tuple[Configuration, ...] = ()
-    """The configuration in force at `start`, then the one at each entry behind it."""
+    """The configuration in effect at `start`, and at each later entry."""
     barred: EntryId = NOTHING
 
     @property
@@ -288,20 +289,20 @@ class Found(NamedTuple):
 
 
 def fresh(made: GroupRecord) -> Found:
-    """Return what a start finds of a group that has written nothing."""
+    """Return the expected recovered state of a group that has written nothing."""
     return Found(made, None, configurations=(made.configuration,))
 
 
 async def find(storage: MultiRaftStorage, key: GroupKey) -> Found:
-    """Return what this start has found of a group, with its entries read back.
+    """Return the state that `open` recovered for a group, including its entries.
 
     Raises:
-        AssertionError: the outline and the entries contradict each other.
-        StorageError: the group is damaged.
+        AssertionError: the outline does not match the entries.
+        StorageError: the group is corrupt.
     """
     recovered = storage.recovered.get(key.group_id)
     if recovered is None:
-        raise AssertionError(f"{key} is not known")
+        raise AssertionError(f"{key} was not recovered")
     if recovered.failure is not None:
         raise recovered.failure
     if recovered.record is None:
@@ -312,7 +313,7 @@ async def find(storage: MultiRaftStorage, key: GroupKey) -> Found:
     )
     same(
         [each.id for each in log],
-        [EntryId(terms.at(index), index) for index in _behind(terms)],
+        [EntryId(terms.at(index), index) for index in _indexes_of(terms)],
         f"terms and entries of {key}",
     )
     at: dict[Index, Configuration] = {
@@ -321,7 +322,7 @@ async def find(storage: MultiRaftStorage, key: GroupKey) -> Found:
     }
     configurations = [
         at[max(known for known in at if known <= index)]
-        for index in (terms.start.index, *_behind(terms))
+        for index in (terms.start.index, *_indexes_of(terms))
     ]
     log_found = tuple((each, each.record) for each in log)
     return Found(
@@ -336,29 +337,27 @@ async def find(storage: MultiRaftStorage, key: GroupKey) -> Found:
     )
 
 
-def _behind(terms: Any) -> range:
+def _indexes_of(terms: Any) -> range:
     return range(terms.start.index + 1, terms.last_index + 1)
 
 
 async def read_log(
     log: LogStorage, first: Index, last: Index, bytes_max: int = 1 << 20
 ) -> tuple[Entry, ...]:
-    """Read ``[first, last]`` piece by piece, as a driver would, and check that these are the
-    indexes.
-    """
+    """Read ``[first, last]`` in batches, as a driver would, and check each batch."""
     found: list[Entry] = []
     while first <= last:
         piece = await log.read(LoadEntries(None, first, last, bytes_max))
-        holds(piece, f"entry {first} is in the log, which ends with {last}, and was not read")
+        holds(piece, f"entry {first} was not returned, although the log ends at {last}")
         same(
             [each.index for each in piece],
             list(range(first, first + len(piece))),
             "the indexes that were read",
         )
-        holds(piece[-1].index <= last, f"more was read than asked for: {piece[-1]} beyond {last}")
+        holds(piece[-1].index <= last, f"the read returned {piece[-1]}, beyond index {last}")
         holds(
             len(piece) == 1 or sum(len(each.payload) for each in piece) <= bytes_max,
-            f"more was read than {bytes_max} bytes",
+            f"the read returned more than {bytes_max} bytes",
         )
         found += piece
         first = piece[-1].index + 1
@@ -369,23 +368,23 @@ async def find_all(storage: MultiRaftStorage) -> dict[int, Found]:
     return {group_id: await find(storage, GroupKey(group_id)) for group_id in storage.recovered}
 
 
-# --- a suite --------------------------------------------------------------------------------------
+# --- base classes ---------------------------------------------------------------------------------
 
 Test = TypeVar("Test", bound=Callable[..., Awaitable[None]])
 
 
 def needs(has: Callable[[Any], bool], reason: str) -> Callable[[Test], Test]:
-    """Mark a test that is skipped for `reason` in the classes for which `has` is false."""
+    """Mark a test to be skipped, with `reason`, in classes for which `has` returns false."""
 
     def mark(test: Test) -> Test:
-        test.needs = has, reason  # type: ignore[attr-defined]  # looked up below, on a plain function
+        test.needs = has, reason  # type: ignore[attr-defined]  # read by Suite
         return test
 
     return mark
 
 
 class Suite:
-    """A class whose tests can be run by any runner."""
+    """A collection of tests that does not depend on a particular test runner."""
 
     @classmethod
     def names(cls) -> list[str]:
@@ -400,79 +399,73 @@ class Suite:
 
 
 def _skipped(name: str, reason: str) -> Callable[[object], Awaitable[None]]:
-    import pytest  # only here, so that the module can be imported without it
+    import pytest  # imported late, so that the suite works without pytest
 
-    async def skipped(self: object) -> None:  # as the test that it stands for
+    async def skipped(self: object) -> None:  # async, like the test that it replaces
         await trio.lowlevel.checkpoint()
         pytest.skip(reason)
 
     skipped.__name__ = name
-    # NB: the test is marked and does not only raise. An exception that is raised in Trio loses its
-    # reason on the way.
+    # NB: the mark is needed too, because a skip raised inside Trio loses its reason.
     return pytest.mark.skip(reason=reason)(skipped)
 
 
-def implements(hook: str) -> Callable[[type[StoragePlace]], bool]:
-    """Return whether a class that makes storages has that optional hook too."""
+def implements(hook: str) -> Callable[[type[StorageSuiteBase]], bool]:
+    """Return a predicate for `needs`: whether a concrete suite class overrides `hook`."""
     return lambda place: (
-        place.make_storage is StoragePlace.make_storage
-        or getattr(place, hook) is not getattr(StoragePlace, hook)
+        place.make_storage is StorageSuiteBase.make_storage
+        or getattr(place, hook) is not getattr(StorageSuiteBase, hook)
     )
 
 
-class StoragePlace(Suite, ABC):
-    """Where a suite gets its storages from, over many processes of one node."""
+class StorageSuiteBase(Suite, ABC):
+    """The hooks through which the suite creates storages and restarts them."""
 
     seeds: range = range(1, 4)
-    """The seeds of the random histories. More seeds find more, and take longer."""
+    """The seeds of the random histories. More seeds are more thorough, and slower."""
 
     @abstractmethod
     async def make_storage(self) -> MultiRaftStorage:
-        """Return a storage for a node that never ran, in a new place at each call. It is not opened
-        yet.
-        """
+        """Return a new, unopened storage. Each call must use a new, empty location."""
 
     @abstractmethod
     async def cut_power(self, storage: MultiRaftStorage) -> MultiRaftStorage:
-        """End the process that has `storage`, at once. Return the storage that the next process is
-        to open.
+        """Simulate a power cut under `storage`, and return the storage that the next process opens.
 
-        The old storage may be in the middle of its work. Where it cannot really be cut off (a real
-        file system), make the cut as hard as possible: return a copy of its files as they are, or
-        do nothing at all. After this call the old storage's `serve` is cancelled and its `aclose`
-        called, both before the new one is opened. What the old one does then must not help the new
-        one.
+        The old storage may be in the middle of a write. If a real power cut is impossible, as on a
+        real file system, approximate it: return a storage on a copy of the files, or on the same
+        files. After this call, the suite cancels the old storage's `serve` and calls its `aclose`,
+        before it opens the new one. Work done during that shutdown must not benefit the new
+        storage.
         """
 
     async def open_second(self, storage: MultiRaftStorage) -> MultiRaftStorage:
-        """Return another process's storage in the same place, which `storage` holds at this moment.
-        Optional.
-        """
+        """Return a second process's storage on the location that `storage` has open. Optional."""
         raise NotImplementedError
 
     def storage_on(self, disk: Disk) -> MultiRaftStorage:
-        """Return a storage that does all of its file work on `disk`, always in the same directory.
-        Its limits must be so small that its files are replaced after a few kilobytes. Each call
-        must return an equal storage, so seed its random bytes. Optional.
+        """Return a storage that does all file I/O on `disk`, always in the same directory.
+        Optional.
+
+        Configure it to rotate its files after a few kilobytes. It must be deterministic, so seed
+        any randomness.
         """
         raise NotImplementedError
 
     def is_spare(self, path: str) -> bool:
-        """Return whether damage to that file of `storage_on` may go unnoticed, because no data
-        depends on it.
-        """
+        """Return whether no data depends on this file, so that its corruption may go undetected."""
         return False
 
     def mounted(self, disk: SimulatedDisk) -> MultiRaftStorage:
-        """Return the storage of the next process on a simulated disk."""
+        """Return the storage that the next process opens on a simulated disk."""
         return self.storage_on(disk.mount())
 
     _next: MultiRaftStorage | None = None
-    """The storage that the next process of this test opens. None: no process has run yet."""
+    """The storage that the next process opens, or None before the first process."""
 
     @asynccontextmanager
     async def _life(self) -> AsyncIterator[MultiRaftStorage]:
-        """Run the next process of this test's node. At the end of the block its power is cut."""
+        """Run the node's next process, and cut its power when the block exits."""
         storage = self._next or await self.make_storage()
         async with serving(storage):
             yield storage
@@ -482,11 +475,11 @@ class StoragePlace(Suite, ABC):
     async def _group(
         self, key: GroupKey = ONE, made: GroupRecord | None = None
     ) -> AsyncIterator[HeldGroup]:
-        """Run the next process, with one group. The group is created if it does not exist."""
+        """Run the next process with one group, creating the group if needed."""
         async with self._life() as storage:
             yield await start_group(storage, key, made)
 
     async def _found(self, key: GroupKey = ONE) -> Found:
-        """Return what the next process finds of a group. Then its power is cut."""
+        """Run the next process, and return the state that it recovers for a group."""
         async with self._life() as storage:
             return await find(storage, key)

@@ -1,29 +1,28 @@
-"""The conformance suite of the transport contract, for any transport.
+"""The conformance suite for implementations of `MultiplexedTransport`.
 
-Subclass `TransportSuite` and implement how one node's end of the transport is made. Then let pytest
-with pytest-trio collect the class::
+Subclass `TransportSuite`, and implement the method that creates a node's endpoint. pytest with
+pytest-trio then collects the class::
 
-    class TestMine(TransportSuite):
+    class TestMyTransport(TransportSuite):
         async def make_endpoint(self, node):
             return Endpoint(MyTransport(), MyListener(node))
 
-Set ``trio_mode = true`` in the configuration of pytest, or ``pytestmark = pytest.mark.trio`` in the
-class. The tests take no argument but their instance, a new one for each test, so other runners can
-run them too: `TransportSuite.names` lists them.
+Set ``trio_mode = true`` in the pytest configuration, or ``pytestmark = pytest.mark.trio`` in the
+class. The tests use no fixtures, so other runners can run them too, each on a new instance;
+`TransportSuite.names` lists them.
 
-The tests are in `_message_tests` (messages, snapshots, begin and end) and `_peer_tests`
-(handshakes, lost peers, addresses). `_parts` has what they share.
+The tests are in `_message_tests` (messages, snapshots, start and shutdown) and `_peer_tests`
+(handshakes, unreachable peers, addresses). `_parts` has their helpers.
 """
 
 from __future__ import annotations
 
-from ._message_tests import EndTests, MessageTests, SnapshotTests
+from ._message_tests import LifecycleTests, MessageTests, SnapshotTests
 from ._peer_tests import PeerTests
 
 
-class TransportSuite(MessageTests, PeerTests, SnapshotTests, EndTests):
-    """Everything that the contract of `MultiplexedTransport` promises, as tests.
+class TransportSuite(MessageTests, PeerTests, SnapshotTests, LifecycleTests):
+    """Tests of the `MultiplexedTransport` contract.
 
-    A subclass must implement `make_endpoint`. It may set `seconds` and `has_addresses` where the
-    defaults do not fit.
+    A subclass must implement `make_endpoint`. It may override `seconds` and `has_addresses`.
     """

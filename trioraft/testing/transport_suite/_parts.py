@@ -1,9 +1,7 @@
-"""What the tests of a transport share: messages, a receiver that checks how it is called, and nodes
-that start and stop.
+"""Helpers for the transport suite: test messages, a recording receiver, and nodes that start and
+stop.
 
-`TransportPlace` is the base class of all tests. It says what a user of the suite must implement:
-one node's end of the transport, as often as it is wanted. The rest is optional. A test that needs
-something that a transport does not have is skipped, and says why.
+`TransportSuiteBase` defines the hook that a user of the suite implements.
 """
 
 from __future__ import annotations
@@ -38,55 +36,50 @@ class Endpoint:
 
     transport: MultiplexedTransport
     acceptor: Acceptor | None = None
-    """The listener, if the transport does not listen itself."""
+    """The listener, unless the transport listens itself."""
     address: str = ""
-    """Where peers find the node, if there is no acceptor to tell."""
+    """The node's address. Used only if there is no acceptor."""
 
 
-class TransportPlace(Suite, ABC):
-    """Where a suite gets its endpoints from."""
+class TransportSuiteBase(Suite, ABC):
+    """The hook and settings through which the suite creates endpoints."""
 
     seconds: float = 10.0
-    """Limit for each thing that a test waits for, on Trio's clock. What takes longer counts as
-    never happening.
-    """
+    """The timeout for each wait in a test, in seconds on Trio's clock."""
 
     has_addresses: bool = True
-    """False: an address only says that there is a peer. Then a node cannot move, and cannot be
-    found at a wrong address.
+    """Set this to False if the transport ignores the value of an address. That skips the tests of
+    wrong and changing addresses.
     """
 
     @abstractmethod
     async def make_endpoint(self, node: ServedNode) -> Endpoint:
-        """Return an endpoint for a node, not serving yet, from which the other nodes of this test
-        can be reached.
+        """Return an endpoint for `node` that is not serving yet and can reach the test's other
+        nodes.
 
-        This is called again for a node that was stopped, and for a node that is to move while its
-        first endpoint still listens. So each call must use a new address, unless the node's earlier
-        endpoint has ended.
+        This is called again when a node restarts, and when a node moves while its first endpoint is
+        still listening. Each call must therefore use a new address, unless the node's previous
+        endpoint has stopped.
 
-        Let the queues of the transport be small, because the tests fill them (a megabyte, some
-        hundred messages). Let it wait for longer than `seconds` before it dials a peer anew by
-        itself.
+        Keep the transport's queues small, about a megabyte or a few hundred messages, because the
+        tests fill them. Make its automatic reconnect delay longer than `seconds`.
         """
 
 
-needs_addresses = needs(
-    lambda place: place.has_addresses, "an address of this transport only says that there is a peer"
-)
+needs_addresses = needs(lambda suite: suite.has_addresses, "this transport ignores addresses")
 
 
 CLUSTER_ID: Final = "suite"
-LANES: Final = 2
+CONNECTIONS: Final = 2
 ROUND_TRIPS: Final = 50
-"""After this many round trips, all else that was on its way has had time to arrive. No clock is
-needed for that.
+"""After this many round trips, any other message in flight is assumed to have arrived. This avoids
+depending on a clock.
 """
 
-Judge: TypeAlias = Callable[[Identity], str | None]
+PeerCheck: TypeAlias = Callable[[Identity], str | None]
 
 
-# --- what is sent ---------------------------------------------------------------------------------
+# --- test messages --------------------------------------------------------------------------------
 
 
 def append(
@@ -119,22 +112,22 @@ def term_of(envelope: Envelope) -> Term:
     return message.term if isinstance(message, RequestVote) else 0
 
 
-# --- what is heard --------------------------------------------------------------------------------
+# --- receivers ------------------------------------------------------------------------------------
 
 
 @attrs.define
-class Watch:
-    """Faults of a transport in one test that no single claim would notice."""
+class Violations:
+    """Collects contract violations that can occur at any point of a test."""
 
-    verb: str | None = None
-    """The verb of a transport that is being called at this moment."""
+    method: str | None = None
+    """The transport method that is currently executing."""
     faults: list[str] = attrs.Factory(list)
 
 
-class Ear:
-    """A receiver that remembers its calls, and lets a test wait for them."""
+class RecordingReceiver:
+    """A receiver that records its calls, and lets a test wait for them."""
 
-    def __init__(self, watch: Watch, node_id: NodeId, seconds: float) -> None:
+    def __init__(self, watch: Violations, node_id: NodeId, seconds: float) -> None:
         self._watch, self._node_id, self._seconds = watch, node_id, seconds
         self.frames: list[tuple[NodeId, Sequence[Envelope]]] = []
         self.pulses: list[tuple[NodeId, Pulse]] = []
@@ -143,7 +136,7 @@ class Ear:
         self.opened: list[NodeId] = []
         """The peers for which `connected` was called."""
         self.checked: list[Identity] = []
-        self.judge: Judge = lambda peer: None
+        self.judge: PeerCheck = lambda peer: None
         self.is_over = False
         self._changed = trio.Event()
 
@@ -156,33 +149,33 @@ class Ear:
         return [heard.sequence for _, heard in self.pulses]
 
     def check_peer(self, peer: Identity) -> str | None:
-        self._hear("check_peer")
+        self._record("check_peer")
         self.checked.append(peer)
         return self.judge(peer)
 
     def messages(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        self._hear("messages")
+        self._record("messages")
         self.frames.append((peer, envelopes))
 
     def pulse(self, peer: NodeId, pulse: Pulse) -> None:
-        self._hear("pulse")
+        self._record("pulse")
         self.pulses.append((peer, pulse))
 
     def unreachable(self, peer: NodeId) -> None:
-        self._hear("unreachable")
+        self._record("unreachable")
         self.lost.append(peer)
 
     def connected(self, peer: NodeId) -> None:
-        self._hear("connected")
+        self._record("connected")
         self.opened.append(peer)
 
     def is_needed(self, peer: NodeId) -> bool:
         return True
 
-    def _hear(self, what: str) -> None:
-        if self._watch.verb is not None:
+    def _record(self, what: str) -> None:
+        if self._watch.method is not None:
             self._watch.faults.append(
-                f"`{what}` of node {self._node_id} was called from inside `{self._watch.verb}`"
+                f"`{what}` of node {self._node_id} was called from inside `{self._watch.method}`"
             )
         if self.is_over:
             self._watch.faults.append(
@@ -196,29 +189,29 @@ class Ear:
             while not reached():
                 await self._changed.wait()
             return
-        raise AssertionError(f"{what}: not within {self._seconds} s")
+        raise AssertionError(f"{what}: timed out after {self._seconds} s")
 
 
-class SnapshotEar(Ear):
-    """A receiver that also takes snapshots. Each piece waits until `gate` returns."""
+class RecordingSnapshotReceiver(RecordingReceiver):
+    """A receiver that also accepts snapshots. Each chunk blocks until `gate` returns."""
 
-    def __init__(self, watch: Watch, node_id: NodeId, seconds: float) -> None:
+    def __init__(self, watch: Violations, node_id: NodeId, seconds: float) -> None:
         super().__init__(watch, node_id, seconds)
-        self.pieces: list[tuple[NodeId, bytes]] = []
-        """The pieces that were taken to their end."""
+        self.chunks: list[tuple[NodeId, bytes]] = []
+        """The chunks that were fully processed."""
         self.begun = 0
         self.gate: Callable[[], Awaitable[object]] = trio.lowlevel.checkpoint
 
     async def snapshot(self, peer: NodeId, data: bytes) -> None:
-        self._hear("snapshot")
+        self._record("snapshot")
         self.begun += 1
         await self.gate()
-        self.pieces.append((peer, data))
-        self._hear("snapshot")
+        self.chunks.append((peer, data))
+        self._record("snapshot")
 
 
-_: type[Receiver] = Ear
-_s: type[SnapshotReceiver] = SnapshotEar
+_: type[Receiver] = RecordingReceiver
+_s: type[SnapshotReceiver] = RecordingSnapshotReceiver
 
 
 # --- nodes ----------------------------------------------------------------------------------------
@@ -226,11 +219,11 @@ _s: type[SnapshotReceiver] = SnapshotEar
 
 @attrs.define(eq=False)
 class Node:
-    """A node that has nothing but its end of the transport."""
+    """A node that consists only of a transport endpoint and a receiver."""
 
     identity: Identity
-    receiver: Ear
-    watch: Watch
+    receiver: RecordingReceiver
+    watch: Violations
     service: None = None
     endpoint: Endpoint = attrs.field(init=False)
     address: str = ""
@@ -242,15 +235,15 @@ class Node:
         return self.identity.node_id
 
     @contextmanager
-    def calling(self, verb: str) -> Iterator[None]:
-        self.watch.verb = verb
+    def calling(self, method: str) -> Iterator[None]:
+        self.watch.method = method
         try:
             yield
         finally:
-            self.watch.verb = None
+            self.watch.method = None
 
     async def wait_envelopes(self, count: int, what: str) -> None:
-        """Wait until the node has received so many messages."""
+        """Wait until the node has received `count` messages in total."""
         await self.receiver.wait(lambda: len(self.receiver.envelopes) >= count, what)
 
     def send_append(self, peer: NodeId, *envelopes: Envelope) -> None:
@@ -261,20 +254,20 @@ class Node:
         with self.calling("send_vote"):
             self.endpoint.transport.send_vote(peer, envelopes)
 
-    def send_pulse(self, peer: NodeId, pulse: Pulse) -> None:
+    def send_heartbeat(self, peer: NodeId, pulse: Pulse) -> None:
         with self.calling("send_heartbeat_batch"):
             self.endpoint.transport.send_heartbeat_batch(peer, pulse)
 
-    async def send_pieces(self, peer: NodeId, pieces: Iterable[bytes]) -> None:
-        """Send one snapshot stream. Asks for the next piece when the one before it has left."""
+    async def send_chunks(self, peer: NodeId, chunks: Iterable[bytes]) -> None:
+        """Send one snapshot stream, taking each chunk only after the previous one was sent."""
         async with self.endpoint.transport.send_install_snapshot(peer) as send:
-            for piece in pieces:
-                await send(piece)
+            for chunk in chunks:
+                await send(chunk)
 
     def check_asked(self, peer: Node) -> None:
-        """Check that this node was asked about a peer, as the peer is now."""
+        """Assert that `check_peer` was called with the peer's current identity."""
         asked = self.receiver.checked
-        text = f"node {self.id} was not asked about {peer.identity}, only about {asked}"
+        text = f"node {self.id} got no `check_peer` call for {peer.identity}, only for {asked}"
         holds(peer.identity in asked, text)
 
     def has_room(self, peer: NodeId) -> bool:
@@ -316,15 +309,15 @@ class Node:
             self.ended.set()
 
 
-_n: Callable[[Node], ServedNode] = lambda node: node  # noqa: E731  # the type is all there is to it
+_n: Callable[[Node], ServedNode] = lambda node: node  # noqa: E731  # only a type check
 
 
 class Cluster:
     """The nodes of one test."""
 
-    def __init__(self, place: TransportPlace, nursery: trio.Nursery) -> None:
-        self._place, self._nursery = place, nursery
-        self.watch = Watch()
+    def __init__(self, suite: TransportSuiteBase, nursery: trio.Nursery) -> None:
+        self._suite, self._nursery = suite, nursery
+        self.watch = Violations()
 
     async def make(
         self,
@@ -332,37 +325,40 @@ class Cluster:
         *,
         cluster_id: str = CLUSTER_ID,
         incarnation: int = 1,
-        judge: Judge | None = None,
+        judge: PeerCheck | None = None,
         takes_snapshots: bool = True,
     ) -> Node:
-        """Return a node that does not run yet."""
-        ear = (SnapshotEar if takes_snapshots else Ear)(self.watch, node_id, self._place.seconds)
-        ear.judge = judge or ear.judge
-        node = Node(Identity(cluster_id, node_id, f"{node_id:032x}", incarnation), ear, self.watch)
-        node.endpoint = await self._place.make_endpoint(node)
+        """Create a node without starting it."""
+        receiver = (RecordingSnapshotReceiver if takes_snapshots else RecordingReceiver)(
+            self.watch, node_id, self._suite.seconds
+        )
+        receiver.judge = judge or receiver.judge
+        node = Node(
+            Identity(cluster_id, node_id, f"{node_id:032x}", incarnation), receiver, self.watch
+        )
+        node.endpoint = await self._suite.make_endpoint(node)
         return node
 
     async def run(self, node: Node) -> Node:
-        with trio.fail_after(self._place.seconds):
+        with trio.fail_after(self._suite.seconds):
             await self._nursery.start(node.run)
         return node
 
     async def start(self, node_id: NodeId, **kind: Any) -> Node:
-        """Return a node that runs. It is made as `make` says."""
+        """Create a node with `make`, and start it."""
         return await self.run(await self.make(node_id, **kind))
 
     async def stop(self, node: Node) -> None:
         node.scope.cancel()
-        with trio.move_on_after(self._place.seconds):
+        with trio.move_on_after(self._suite.seconds):
             await node.ended.wait()
             return
-        raise AssertionError(
-            f"a transport that was cancelled has not ended within {self._place.seconds} s"
-        )
+        raise AssertionError(f"a cancelled transport did not stop within {self._suite.seconds} s")
 
     async def join(self, one: Node, other: Node) -> None:
-        """Tell one node the other's address, and wait until its lanes to the other are open.
-        Meanwhile `retry_now` is called again and again, as if the other had been heard of.
+        """Give `one` the address of `other`, and wait until both of its connections are open.
+
+        `retry_now` is called repeatedly, to skip the reconnect delay.
         """
         one.set_address(other.id, other.address)
         await self.wait_open(one, other)
@@ -370,14 +366,14 @@ class Cluster:
     async def wait_open(self, one: Node, other: Node) -> None:
         def is_open() -> bool:
             one.retry_now(other.id)
-            return one.peer(other.id).connected_lanes == LANES and len(other.receiver.opened) > 0
+            return (
+                one.peer(other.id).connected_lanes == CONNECTIONS and len(other.receiver.opened) > 0
+            )
 
-        await self.until(is_open, f"lanes of node {one.id} to node {other.id}")
+        await self.until(is_open, f"connections from node {one.id} to node {other.id}")
 
     async def exchange(self, one: Node, other: Node, count: int = ROUND_TRIPS) -> None:
-        """Send `count` messages from each node to the other. Each is sent when the one before it
-        has arrived. Both nodes must know each other's address.
-        """
+        """Perform `count` sequential round trips. Each node must know the other's address."""
         for _ in range(count):
             for source, target in ((one, other), (other, one)):
                 before = len(target.receiver.frames)
@@ -388,55 +384,51 @@ class Cluster:
                 )
 
     async def until(self, reached: Callable[[], bool], what: str) -> None:
-        """Wait for something that only the statistics tell."""
-        with trio.move_on_after(self._place.seconds):
-            while not reached():  # noqa: ASYNC110  # no event tells of what is only counted
+        """Poll until a condition holds."""
+        with trio.move_on_after(self._suite.seconds):
+            while not reached():  # noqa: ASYNC110  # statistics have no change event
                 await trio.sleep(0.001)
             return
-        raise AssertionError(f"{what}: not within {self._place.seconds} s")
+        raise AssertionError(f"{what}: timed out after {self._suite.seconds} s")
 
     def flood(
         self, source: Node, target: NodeId, send: Callable[[int], None], *, most: int = 1 << 17
     ) -> int:
-        """Call `send` with 1, 2, 3, ... without a pause, until messages are dropped, and a few
-        times more. Return how often it was called.
+        """Call `send` with 1, 2, 3, ... without yielding, until 20 messages have been dropped.
+        Return the number of calls.
         """
         before = source.peer(target).dropped_messages
         for number in range(1, most):
             send(number)
             if source.peer(target).dropped_messages - before >= 20:
                 return number
-        raise AssertionError(f"{most} messages found room in a queue: it has no limit")
+        raise AssertionError(f"{most} messages were queued: the queue is unbounded")
 
 
 @asynccontextmanager
-async def cluster(place: TransportPlace) -> AsyncIterator[Cluster]:
-    """Run the nodes of one test while the block runs. Then check whether their transports kept to
-    the rules.
-    """
-    with trio.move_on_after(3 * place.seconds) as patience:
+async def cluster(suite: TransportSuiteBase) -> AsyncIterator[Cluster]:
+    """Provide a cluster for one test, and afterwards check for contract violations."""
+    with trio.move_on_after(3 * suite.seconds) as timeout:
         await trio.lowlevel.checkpoint()
         async with trio.open_nursery() as nursery:
-            made = Cluster(place, nursery)
+            made = Cluster(suite, nursery)
             yield made
             nursery.cancel_scope.cancel()
-    holds(not patience.cancelled_caught, f"the test hangs: {3 * place.seconds} s were not enough")
-    same(made.watch.faults, [], "what no transport may do")
+    holds(not timeout.cancelled_caught, f"the test timed out after {3 * suite.seconds} s")
+    same(made.watch.faults, [], "contract violations")
 
 
 @asynccontextmanager
-async def pair(place: TransportPlace) -> AsyncIterator[tuple[Cluster, Node, Node]]:
-    """Run a cluster with node 1, which has open lanes to node 2, and node 2, which knows no
-    addresses.
-    """
-    async with cluster(place) as nodes:
+async def pair(suite: TransportSuiteBase) -> AsyncIterator[tuple[Cluster, Node, Node]]:
+    """Provide a cluster in which node 1 is connected to node 2, and node 2 knows no addresses."""
+    async with cluster(suite) as nodes:
         one, two = await nodes.start(1), await nodes.start(2)
         await nodes.join(one, two)
         yield nodes, one, two
 
 
-async def failed_piece(sending: Awaitable[None], what: str) -> str:
-    """Return the kind of error with which a piece was refused."""
+async def failed_chunk(sending: Awaitable[None], what: str) -> str:
+    """Assert that sending a snapshot chunk raises `TransportError`, and return its kind."""
     try:
         await sending
     except TransportError as error:
