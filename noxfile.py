@@ -1,8 +1,7 @@
-"""Every check that the project has, each as one session. `nox` alone runs what a change
-must pass before it is sent.
+"""The project's checks and tools, one per session. Plain `nox` runs those that a change must pass.
 
-The two that a stranger needs: ``nox -s tests`` and ``nox -s cluster``. Arguments after ``--`` go to
-the program that a session runs.
+Start with ``nox -s tests`` and ``nox -s cluster``. Arguments after ``--`` are passed to the program
+that the session runs.
 """
 
 from __future__ import annotations
@@ -28,41 +27,38 @@ CONSTRAINTS = str(ROOT / "requirements" / "constraints.txt")
 GROUPS = nox.project.load_toml("pyproject.toml")
 PROJECT = GROUPS["project"]
 
-# Three workers, also on two cores: tests of whole clusters often wait for processes of their own.
+# Three workers even on two cores, because cluster tests often wait for their child processes.
 WORKERS = ("-n", "3")
 
 # This many slow tests take about 90 seconds on two cores.
 SLOW_SAMPLE = 16
 
-# The floors that decode what strangers send and that decide what is committed:
-# there each branch has a test.
-FLOORS_WITHOUT_GAPS = ("trioraft/core/*", "trioraft/wire/*")
+# These layers decide what is committed and decode untrusted input, so every branch needs a test.
+FULLY_COVERED = ("trioraft/core/*", "trioraft/wire/*")
 
-# All codes of flake8-async but these: ASYNC120 (an error that gives way to a cancellation is missed
-# by nobody: who cancelled has stopped asking), ASYNC128 (`task_status` is often handed on),
-# ASYNC910 to 912 (not each path of each private helper has a checkpoint).
+# All flake8-async rules except ASYNC120 (an error that a cancellation replaces no longer matters to
+# the caller), ASYNC128 (`task_status` is often passed on), and ASYNC910 to 912 (private helpers
+# need not checkpoint on every path).
 ASYNC_OPTIONS = (
     "--enable=ASYNC",
     "--disable=ASYNC120,ASYNC128,ASYNC910,ASYNC911,ASYNC912",
     "--startable-in-context-manager=serve_manager,serve,run,_serve,_keep",
 )
 
-# After Ctrl-C these read everything back and end their processes; nox would kill them
-# after a third of a second.
-PATIENCE: Final = {"interrupt_timeout": 60, "terminate_timeout": 20}
+# After Ctrl-C, the cluster tools verify their data and stop their processes. By default, nox would
+# kill them after 0.3 seconds.
+GRACEFUL_STOP: Final = {"interrupt_timeout": 60, "terminate_timeout": 20}
 
 
 def install(session: nox.Session, *groups: str, project: bool = True) -> None:
-    """Install the dependency groups, and the project itself as it
-    stands, in the pinned versions.
-    """
+    """Install dependency groups in their pinned versions, and the project in editable mode."""
     wanted = nox.project.dependency_groups(GROUPS, *groups) if groups else ()
     session.install("-c", CONSTRAINTS, *(("-e", ".") if project else ()), *wanted)
 
 
 @nox.session
 def tests(session: nox.Session) -> None:
-    """Run the test suite. `-- -m slow` runs the tests that this leaves out."""
+    """Run the tests that are not marked slow. ``-- -m slow`` runs the others."""
     install(session, "test")
     selection = session.posargs or ("-m", "not slow")
     session.run("python", "-m", "pytest", *WORKERS, "--durations=15", *selection)
@@ -76,8 +72,8 @@ def slow_sample(session: nox.Session) -> None:
     session.run("python", "-m", "pytest", *WORKERS, "--durations=5", *selection)
 
 
-# Tests that use each of the library's dependencies, those of its extras among them.
-TELLING = (
+# Tests that together exercise every dependency, including those of the extras.
+DEPENDENCY_TESTS = (
     "tests/test_readme.py",
     "tests/test_pages.py",
     "tests/cli/test_certificates.py",
@@ -96,8 +92,8 @@ TELLING = (
 @nox.session(python=nox.project.python_versions(GROUPS))
 @nox.parametrize("versions", [nox.param(name, id=name) for name in ("oldest", "newest")])
 def supported(session: nox.Session, versions: str) -> None:
-    """Test a supported Python with the oldest versions of all dependencies that pyproject.toml
-    allows, or with the newest that there are: ``nox -s "supported-3.11(oldest)"``.
+    """Test each supported Python with the oldest allowed or the newest dependencies, for example
+    ``nox -s "supported-3.11(oldest)"``.
     """
     constraints = Path(session.create_tmp()).resolve() / "versions.txt"
     constraints.write_text("\n".join(oldest_versions()) if versions == "oldest" else "")
@@ -105,7 +101,7 @@ def supported(session: nox.Session, versions: str) -> None:
     session.install(
         "-c", str(constraints), f".[{','.join(PROJECT['optional-dependencies'])}]", *test
     )
-    session.run("python", "-m", "pytest", *WORKERS, *(session.posargs or TELLING))
+    session.run("python", "-m", "pytest", *WORKERS, *(session.posargs or DEPENDENCY_TESTS))
 
 
 def oldest_versions() -> list[str]:
@@ -121,14 +117,12 @@ def oldest_versions() -> list[str]:
 
 @nox.session
 def coverage(session: nox.Session) -> None:
-    """Run the test suite and hold each floor to its share of covered branches: all of core
-    and wire, 95 % of the rest.
-    """
+    """Run all tests, and require 100 % branch coverage of core and wire, and 95 % of the rest."""
     install(session, "test")
     session.run("python", "-m", "coverage", "erase")
     session.run("python", "-m", "pytest", *WORKERS, "--cov", "--cov-report=", *session.posargs)
-    strict = ",".join(FLOORS_WITHOUT_GAPS)
-    session.log("floors without gaps: %s", strict)
+    strict = ",".join(FULLY_COVERED)
+    session.log("layers that need full coverage: %s", strict)
     session.run(
         "python",
         "-m",
@@ -138,7 +132,7 @@ def coverage(session: nox.Session) -> None:
         "--fail-under=100",
         success_codes=[0, 2],
     )
-    session.log("all other floors")
+    session.log("all other layers")
     session.run("python", "-m", "coverage", "report", f"--omit={strict}", "--fail-under=95")
     session.run(
         "python",
@@ -153,16 +147,14 @@ def coverage(session: nox.Session) -> None:
 
 @nox.session
 def sim(session: nox.Session) -> None:
-    """Simulate thousands of seeded schedules: ``nox -s sim -- --seeds 2000``. A failing seed is
-    printed and replays exactly.
-    """
+    """Simulate the core under seeded faults: ``nox -s sim -- --seeds 2000``."""
     install(session)
     session.run("python", "-m", "trioraft.testing.sim", *session.posargs)
 
 
 @nox.session
 def stack(session: nox.Session) -> None:
-    """Run whole clusters from many seeds, and check every answer."""
+    """Run complete nodes in virtual time for many seeds, and check every result."""
     install(session, "test")
     session.run("python", "-m", "tests.tools.whole_stack", *session.posargs)
 
@@ -222,7 +214,7 @@ def bench(session: nox.Session) -> None:
     session.install("-c", CONSTRAINTS, "-e", ".[examples]")
     if any("peers" in word or "clients" in word for word in session.posargs):
         install(session, "peers", project=False)
-    session.run("python", "examples/bench.py", *session.posargs, **PATIENCE)
+    session.run("python", "examples/bench.py", *session.posargs, **GRACEFUL_STOP)
 
 
 @nox.session
@@ -231,32 +223,30 @@ def cluster(session: nox.Session) -> None:
     --kill-every 8``; ``--help`` lists the rest.
     """
     session.install("-c", CONSTRAINTS, "-e", ".[examples]")
-    session.run("python", "examples/cluster.py", *session.posargs, **PATIENCE)
+    session.run("python", "examples/cluster.py", *session.posargs, **GRACEFUL_STOP)
 
 
 @nox.session
 def upgrade(session: nox.Session) -> None:
-    """Upgrade a cluster under load, node by node, from the oldest version whose formats count:
-    ``nox -s upgrade -- --seconds 60``.
-    """
+    """Upgrade a cluster of the last release under load: ``nox -s upgrade -- --seconds 60``."""
     session.install("-c", CONSTRAINTS, "-e", ".[examples]")
-    session.run("python", "-m", "tests.tools.upgrade", *session.posargs, **PATIENCE)
+    session.run("python", "-m", "tests.tools.upgrade", *session.posargs, **GRACEFUL_STOP)
 
 
 @nox.session
 def torture(session: nox.Session) -> None:
-    """Hurt real nodes, and check each answer: ``nox -s torture -- --minutes 20``. Writes
-    ``torture.html``.
+    """Inject faults into real nodes, and check every result: ``nox -s torture -- --minutes 20``.
+    Writes ``torture.html``.
     """
     install(session, "test")
-    session.run("python", "-m", "tests.tools.torture", *session.posargs, **PATIENCE)
+    session.run("python", "-m", "tests.tools.torture", *session.posargs, **GRACEFUL_STOP)
 
 
 @nox.session
 def mutants(session: nox.Session) -> None:
-    """Plant known bugs, one at a time, and see which test finds each."""
+    """Inject known bugs one at a time, and report the test that finds each."""
     install(session, "test")
-    session.run("python", "-m", "tests.tools.mutants", *session.posargs, **PATIENCE)
+    session.run("python", "-m", "tests.tools.mutants", *session.posargs, **GRACEFUL_STOP)
 
 
 @nox.session
@@ -268,14 +258,14 @@ def explore(session: nox.Session) -> None:
 
 @nox.session
 def powercuts(session: nox.Session) -> None:
-    """Cut the power at every file operation, in every way: ``nox -s powercuts -- --seeds 5``."""
+    """Cut the power at every file operation: ``nox -s powercuts -- --seeds 5``."""
     install(session, "test")
     session.run("python", "-m", "tests.tools.powercuts", *session.posargs)
 
 
 @nox.session
 def fuzz(session: nox.Session) -> None:
-    """Give damaged bytes to all decoders: ``nox -s fuzz -- --minutes 10``."""
+    """Fuzz all decoders: ``nox -s fuzz -- --minutes 10``."""
     install(session, "test")
     session.run("python", "-m", "tests.tools.fuzz", *session.posargs)
 
@@ -291,15 +281,15 @@ def sql(session: nox.Session) -> None:
 
 @nox.session
 def build(session: nox.Session) -> None:
-    """Pack the project, install the wheel where the sources are out of reach, and use it there."""
+    """Build the wheel and the sdist, and test the wheel in a clean environment."""
     install(session, "build", project=False)
     pack(session, ROOT)
 
 
 @nox.session
 def release(session: nox.Session) -> None:
-    """Make the files of the next release from the last commit, check them, and put them into
-    ``dist/``. Nothing else changes, but with ``-- --write``: then version and changelog do, too.
+    """Build and check the next release from the last commit, into ``dist/``. With ``-- --write``,
+    also update the version and the changelog in the working tree.
     """
     install(session, "build", "release", project=False)
     version = PROJECT["version"].partition(".dev")[0]
@@ -308,11 +298,11 @@ def release(session: nox.Session) -> None:
     session.run("git", "clone", "--quiet", str(ROOT), str(source), external=True)
     name_release(session, source, version)
     if url := PROJECT.get("urls", {}).get("Repository"):
-        readme = source / "README.md"  # is shown elsewhere, too
+        readme = source / "README.md"  # PyPI needs absolute links
         links = re.sub(r"\]\((?!https?:|#)", f"]({url}/blob/v{version}/", readme.read_text())
         readme.write_text(links)
     else:
-        session.warn("README.md has links to other files: state [project.urls] Repository")
+        session.warn("README.md has relative links: set [project.urls] Repository")
     files = pack(session, source)
     session.run("twine", "check", "--strict", *map(str, files))
     (ROOT / "dist").mkdir(exist_ok=True)
@@ -324,7 +314,7 @@ def release(session: nox.Session) -> None:
 
 
 def name_release(session: nox.Session, tree: Path, version: str) -> None:
-    """Write version and changelog into a tree, unless that was done when it was released."""
+    """Write the version and the changelog into a tree, unless it is already a release."""
     pyproject = tree / "pyproject.toml"
     before = pyproject.read_text()
     after = re.sub(r'^version = ".*\.dev.*"$', f'version = "{version}"', before, flags=re.MULTILINE)
@@ -335,7 +325,7 @@ def name_release(session: nox.Session, tree: Path, version: str) -> None:
 
 
 def pack(session: nox.Session, source: Path) -> list[Path]:
-    """Pack a tree, and use its wheel in a new environment. Return wheel and source package."""
+    """Build a tree, test its wheel in a new environment, and return the wheel and the sdist."""
     output = Path(session.create_tmp()).resolve() / "dist"
     shutil.rmtree(output, ignore_errors=True)
     session.run("python", "-m", "build", "--outdir", str(output), str(source))

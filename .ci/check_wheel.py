@@ -1,6 +1,4 @@
-"""Run by an interpreter that has nothing but the wheel and what the wheel asked for: is everything
-in it, and is nothing missing?
-"""
+"""Checks that the wheel is complete. Run it in an environment with only the wheel installed."""
 
 from __future__ import annotations
 
@@ -19,18 +17,18 @@ from pathlib import Path
 import trioraft
 
 SOURCES = Path(__file__).resolve().parent.parent
-NEED_MORE = ("cli._certificates", "group._tracing", "testing.plugin")
-"""Modules that are imported only where their extra is there, or pytest."""
+OPTIONAL_MODULES = ("cli._certificates", "group._tracing", "testing.plugin")
+"""Modules that need an extra, or pytest."""
 DEPENDENCIES = {"trio", "trio-util", "attrs", "outcome", "cbor2", "caio"}
 
 
 def check(claim: bool, text: str) -> None:
     if not claim:
-        sys.exit(f"the wheel is not right: {text}")
+        sys.exit(f"wheel check failed: {text}")
 
 
 def required() -> set[str]:
-    """The names of what the wheel needs without any extra."""
+    """Return the names of the wheel's dependencies, without extras."""
     texts = importlib.metadata.requires("trioraft") or []
     return {
         re.split(r"[^\w.-]", text)[0].lower().replace("_", "-")
@@ -48,9 +46,7 @@ def files_in(directory: Path) -> set[Path]:
 
 
 def run_readme() -> list[str]:
-    """Run the programs of the README: three nodes, and one client after the other. Return what the
-    clients print.
-    """
+    """Run the README's three nodes and then its clients. Return the output of the clients."""
     readme = importlib.metadata.metadata("trioraft").get_payload()
     with ExitStack() as ending:
         probes = [ending.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
@@ -85,14 +81,12 @@ def answers(port: int) -> bool:
 def main() -> None:
     package = Path(trioraft.__file__).resolve().parent
     check(not package.is_relative_to(SOURCES / "trioraft"), f"{package} is the source tree")
-    check(
-        files_in(package) == files_in(SOURCES / "trioraft"), "it has other files than the sources"
-    )
+    check(files_in(package) == files_in(SOURCES / "trioraft"), "its files differ from the sources")
     (plugin,) = importlib.metadata.distribution("trioraft").entry_points.select(group="pytest11")
     check((package.parent / f"{plugin.module}.py").is_file(), "the pytest plugin is missing")
     check(required() == DEPENDENCIES, f"it depends on {sorted(required())}")
     for module in pkgutil.walk_packages(trioraft.__path__, "trioraft."):
-        if not module.name.endswith(("__main__", *NEED_MORE)):
+        if not module.name.endswith(("__main__", *OPTIONAL_MODULES)):
             importlib.import_module(module.name)
     files = {path.name for path in importlib.metadata.files("trioraft") or ()}
     check({"LICENSE-MIT", "LICENSE-APACHE"} <= files, "a licence text is missing")
@@ -100,7 +94,7 @@ def main() -> None:
         importlib.metadata.metadata("trioraft")["License-Expression"] == "MIT OR Apache-2.0",
         "the licence expression is wrong",
     )
-    check(run_readme() == ["5\n", "10\n", "15\n"], "the programs of the README do something else")
+    check(run_readme() == ["5\n", "10\n", "15\n"], "the README's output differs")
     print(
         f"trioraft {importlib.metadata.version('trioraft')} works from {package} with"
         f" {', '.join(sorted(DEPENDENCIES))}"

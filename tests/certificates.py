@@ -1,4 +1,4 @@
-"""Certificates for tests: good ones, and any that a node has to refuse."""
+"""Valid and invalid certificates for tests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def _named(text: str) -> x509.Name:
 
 
 class Mint:
-    """An authority that signs anything."""
+    """A certificate authority that signs anything."""
 
     def __init__(self, directory: Path, name: str = "authority", *, days: float = 100) -> None:
         self.directory, self._name = directory, _named(name)
@@ -68,13 +68,13 @@ class Mint:
         into: TlsConfig | None = None,
         key: Any = None,
     ) -> TlsConfig:
-        """Write a key, a certificate and the authorities; return their places.
+        """Write a key, a certificate and the CA bundle, and return a configuration that uses them.
 
         Args:
             node: a node id, or the name of a client.
-            begin: in days from now.
-            into: replace these files.
-            key: a private key of another kind than the usual one.
+            begin: the start of validity, in days from now.
+            into: overwrite these files.
+            key: a private key to use instead of the default kind.
         """
         kind = "node" if isinstance(node, int) else "client"
         uris = [f"trioraft://{cluster}/{kind}/{node}"] if uris is None else uris

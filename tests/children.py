@@ -1,4 +1,4 @@
-"""Forked children, and what they have open."""
+"""Helpers to check which file descriptors a forked child inherits."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ needs_proc = pytest.mark.skipif(not DESCRIPTORS.exists(), reason="/proc lists op
 
 
 def open_here() -> set[str]:
-    """Return what this process has open: paths, and sockets by their number."""
+    """Return this process's open files by path, and its sockets by inode."""
     found = set()
     for link in list(DESCRIPTORS.iterdir()):
-        with contextlib.suppress(FileNotFoundError):  # that of the listing itself
+        with contextlib.suppress(FileNotFoundError):  # the listing's own descriptor
             found.add(str(link.readlink()))
     return found
 
 
 def fork(work: Callable[[], object]) -> int:
-    """Have a forked child do some work. Return its process id."""
+    """Run `work` in a forked child, and return the child's process id."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # to fork beside threads
+        warnings.simplefilter("ignore", DeprecationWarning)  # forking with threads
         child = os.fork()
     if not child:
         status = 1
@@ -42,7 +42,7 @@ def fork(work: Callable[[], object]) -> int:
 
 @contextlib.contextmanager
 def living_child() -> Iterator[None]:
-    """Have a forked child live while the block runs."""
+    """Keep a forked child alive for the duration of the block."""
     ours, theirs = socket.socketpair()
 
     def live() -> None:
@@ -61,7 +61,7 @@ def living_child() -> Iterator[None]:
 
 
 def open_in_child() -> set[str]:
-    """Fork a child, and return what it has open."""
+    """Fork a child, and return its open files and sockets."""
     reader, writer = os.pipe()
     child = fork(lambda: os.write(writer, "\n".join(open_here()).encode()))
     os.close(writer)

@@ -13,9 +13,7 @@ import trio.testing
 
 @pytest.fixture
 def thread_clock(monkeypatch: pytest.MonkeyPatch) -> trio.testing.MockClock:
-    """A clock that jumps when all tasks wait, but not while one of them waits
-    for a thread that works.
-    """
+    """An autojumping clock that does not jump while a worker thread is busy."""
     clock = trio.testing.MockClock(autojump_threshold=0)
     to_thread, from_thread = trio.to_thread.run_sync, trio.from_thread.run
     working = 0
@@ -34,7 +32,7 @@ def thread_clock(monkeypatch: pytest.MonkeyPatch) -> trio.testing.MockClock:
 
     def run(function: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
         async def call() -> Any:
-            # The thread waits for tasks now, which may wait for time.
+            # The thread now waits for tasks, which may be waiting for the clock.
             change(-1)
             try:
                 return await function(*arguments)

@@ -1,10 +1,8 @@
-"""What holds for every test: a limit in real time, no child process left behind, and a seed that is
-printed when a test fails.
+"""Rules for every test: a wall-clock time limit, no leaked child processes, and replayable seeds.
 
-The limit is kept by the alarm signal, not by the test's clock: a simulation may let a thousand
-seconds pass on a mock clock within one real second, and a test that hangs on a mock clock waits for
-ever. At the limit a Trio test is cancelled, so that its clean-up runs and its processes end; a test
-that does not react to that, or that is not asynchronous, gets an exception wherever it stands.
+The limit uses SIGALRM, because tests often run on a mock clock. At the limit, a Trio test is
+cancelled so that its cleanup runs. A test that ignores that, or is synchronous, gets an exception
+wherever it is.
 """
 
 from __future__ import annotations
@@ -31,13 +29,13 @@ from hypothesis import HealthCheck, settings
 from tests.clocks import thread_clock  # noqa: F401  # a fixture
 
 TIME_LIMIT = 120.0
-"""Seconds of real time that a test may take, unless marked ``@pytest.mark.time_limit(seconds)``."""
+"""The default limit in seconds. Override it with ``@pytest.mark.time_limit(seconds)``."""
 
 CLEANUP_LIMIT = 10.0
-"""Seconds that a cancelled test has for its clean-up."""
+"""How long a cancelled test may take to clean up, in seconds."""
 
-# Examples are counted, not timed: a busy machine must not turn into a failure. A failing example is
-# printed so that it can be replayed.
+# No Hypothesis deadlines, so that tests pass on a busy host. Failing examples are printed for
+# replay.
 settings.register_profile(
     "trioraft", deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -45,7 +43,7 @@ settings.load_profile("trioraft")
 
 
 class TestTookTooLongError(Exception):
-    """The limit in real time has passed."""
+    """The test exceeded its wall-clock limit."""
 
     __test__ = False
 
@@ -76,7 +74,7 @@ def pytest_configure(config: pytest.Config) -> None:
         "markers",
         f"time_limit(seconds): real time that the test may take; {TIME_LIMIT:g} without this mark",
     )
-    # A shell has what it starts with `&` ignore interrupts, and so would each process of a test.
+    # A shell starts background jobs with SIGINT ignored, and child processes would inherit that.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -102,15 +100,13 @@ def time_limit(item: pytest.Item) -> float:
 
 
 def pytest_collection_finish() -> None:
-    """Thousands of tests stay until the end: without this each garbage collection would
-    look at all of them again.
-    """
+    """Freeze the collected test items, so that garbage collections do not scan them again."""
     gc.collect()
     gc.freeze()
 
 
 class Alarm:
-    """Counts down real time for one test."""
+    """Enforces the wall-clock limit of one test."""
 
     def __init__(self, limit: float) -> None:
         self.limit = limit
@@ -136,12 +132,12 @@ class Alarm:
             token = trio.lowlevel.current_trio_token()
             where: BaseException | None = None
             with trio.CancelScope() as scope:
-                # Of all of Trio only `run_sync_soon` may be called from a signal handler.
+                # `run_sync_soon` is the only Trio call that is safe in a signal handler.
                 self.cancel_test = functools.partial(token.run_sync_soon, scope.cancel)
                 try:
                     await function(*args, **kwargs)
                 except BaseException as error:
-                    where = error  # its traceback tells what the test was waiting for
+                    where = error  # its traceback shows where the test hung
                     raise
                 finally:
                     self.cancel_test = None
@@ -175,7 +171,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
 
 
 def child_processes() -> set[int]:
-    """The processes that this one has started and not waited for."""
+    """Return the children of this process that have not been reaped."""
     listing = Path(f"/proc/self/task/{os.getpid()}/children")
     return {int(pid) for pid in listing.read_text().split()} if listing.exists() else set()
 
@@ -199,7 +195,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture
 def seed(request: pytest.FixtureRequest) -> int:
-    """A new seed for each run; shown when the test fails, and given again by ``--seed``."""
+    """A random seed. It is printed if the test fails, and ``--seed`` replays it."""
     chosen: int | None = getattr(request, "param", request.config.getoption("--seed"))
     if chosen is None:
         chosen = random.SystemRandom().randrange(1 << 32)

@@ -1,4 +1,4 @@
-"""What a turn carries out, noted for a test that is disk, network and machine itself."""
+"""Records the output of a core's steps, for tests that play disk, network and state machine."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from trioraft.core import (
 
 @attrs.define(eq=False)
 class Noted:
-    """The `Ports` of the turns of one core."""
+    """A `Ports` implementation that records its calls."""
 
     sequence: int = 0
     messages: list[Message] = attrs.Factory(list)
@@ -43,7 +43,7 @@ class Noted:
     role_change: RoleChange | None = None
 
     def take(self) -> Noted:
-        """Return what has been noted since the last call."""
+        """Return the output recorded since the last call."""
         taken, fresh = copy.copy(self), Noted(self.sequence)
         for field in attrs.fields(Noted):
             setattr(self, field.name, getattr(fresh, field.name))

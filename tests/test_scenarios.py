@@ -1,9 +1,7 @@
-"""No failure scenario is forgotten in silence: each id is in the name of a test, or listed here
-with the reason why not (yet).
+"""Checks that every known failure scenario has a test, or a documented reason why not.
 
-Test functions are found by name: ``test_EL_1_...`` is a test of EL-1, and
-``test_EL_1_and_EL_10_...`` of both. The promises P1 to P8 are wider than one test; for them the
-tests that would refute them are listed.
+Tests are matched by name: ``test_EL_1_...`` covers EL-1, and ``test_EL_1_and_EL_10_...`` covers
+both. The guarantees P1 to P8 are broader, so their tests are listed explicitly.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ SCENARIOS = {
     "EL-1": "A vote survives a crash.",
     "EL-4": "A stale log cannot win.",
     "EL-5": "Split votes end.",
-    "EL-9": "A vote from a stranger does not count.",
+    "EL-9": "A vote from a non-member does not count.",
     "EL-10": "A candidate restarts, and does not vote for another in its term.",
     "LR-1": "Figure 7 of the paper: all logs become equal.",
     "LR-3": "A conflict below the commit index is fatal.",
@@ -29,7 +27,7 @@ SCENARIOS = {
     "LR-6": "Back-off over divergent entries is bounded by their terms.",
     "LR-9": "The pipeline loses one batch.",
     "LR-10": "A follower is hung, not dead.",
-    "LR-12": "A malformed append is refused whole.",
+    "LR-12": "A malformed append is rejected entirely.",
     "CM-1": "Figure 8 of the paper: an old entry on a majority is not committed.",
     "CM-2": "Only entries of the own term commit by counting.",
     "CM-3": "A new leader without clients commits what it found.",
@@ -39,7 +37,7 @@ SCENARIOS = {
     "PV-3": "A deaf leader steps down.",
     "PV-4": "PreVote leaves no trace.",
     "PV-7": "Nodes with and without PreVote in one group.",
-    "PV-10": "Timing floor: round trip and sync against the election timeout.",
+    "PV-10": "Timing lower bound: round trip and sync against the election timeout.",
     "LT-1": "The target of a transfer lags.",
     "LT-3": "The target of a transfer is removed or demoted meanwhile.",
     "LT-4": "The target of a transfer is a learner, unknown, or the leader itself.",
@@ -56,8 +54,8 @@ SCENARIOS = {
     "MB-17": "A node moves to another address.",
     "RD-1": "A read at an old leader.",
     "RD-2": "A read at a new leader before its first commit.",
-    "RD-5": "A read before the machine has applied its index.",
-    "RD-8": "A lease without what it rests on.",
+    "RD-5": "A read before the state machine has applied its index.",
+    "RD-8": "A lease without its prerequisites.",
     "RD-10": "A leader steps down while reads wait.",
     "RD-11": "The short cut of a single voter ends with the configuration.",
     "CL-1": "A retry after a lost reply.",
@@ -65,7 +63,7 @@ SCENARIOS = {
     "CL-6": "Proposals that are forwarded and retried.",
     "CL-8": "Notifications never go back.",
     "CL-10": "No promise of a lock without a fence.",
-    "TP-1": "Messages are repeated and change places.",
+    "TP-1": "Messages are duplicated and reordered.",
     "TP-3": "A peer reads slowly.",
     "TP-6": "A bit flips inside a frame.",
     "TP-8": "Wrong cluster behind an address.",
@@ -82,7 +80,7 @@ SCENARIOS = {
     "SN-15": "Replicas agree, restored ones included.",
     "ST-1": "Torn tail of the log.",
     "ST-2": "Zeroed sectors at the tail, and preallocated zeros.",
-    "ST-4": "Rot in a length field.",
+    "ST-4": "Corruption of a length field.",
     "ST-5": "A sync fails once, then succeeds.",
     "ST-6": "No space at any append.",
     "ST-8": "The directory entry of a new file is lost.",
@@ -111,7 +109,7 @@ PARTLY: dict[str, str] = {}
 
 PROMISES: dict[str, tuple[str, tuple[str, ...]]] = {
     "P1": (
-        "What is acknowledged is durable on a majority, and never lost.",
+        "An acknowledged entry is durable on a majority, and never lost.",
         (
             "core/test_replication.py::test_CM_5_nothing_acknowledged_is_lost_by_a_crash",
             "storage/test_crash.py::test_a_power_cut_at_every_step",
@@ -127,7 +125,7 @@ PROMISES: dict[str, tuple[str, tuple[str, ...]]] = {
         ),
     ),
     "P3": (
-        "One leader a term, and no vote without memory of votes.",
+        "At most one leader per term, and no voting after losing the vote record.",
         (
             "core/test_election.py::test_EL_1_vote_and_crash_in_a_group",
             "core/test_election.py::test_EL_10_candidate_restarts",
@@ -135,7 +133,7 @@ PROMISES: dict[str, tuple[str, tuple[str, ...]]] = {
         ),
     ),
     "P4": (
-        "Damage is never served and never silently cut.",
+        "Corrupt data is never served or silently truncated.",
         (
             "storage/test_recovery.py::test_every_byte_of_every_batch_flipped",
             "storage/test_recovery.py::test_damage_that_names_no_group_stops_all_and_makes_none",
@@ -168,7 +166,7 @@ PROMISES: dict[str, tuple[str, tuple[str, ...]]] = {
         ),
     ),
     "P8": (
-        "A stranger gets a handshake and nothing else.",
+        "An unauthenticated connection gets a handshake and nothing else.",
         (
             "transport/test_server.py::test_garbage_is_hung_up_on_without_an_answer",
             "transport/test_server.py::test_hello_never_finished_is_hung_up_on_after_handshake_timeout",
@@ -184,8 +182,8 @@ FAMILIES = "EL|LR|CM|PV|LT|MB|RD|CL|TP|SN|ST|MG"
 
 @cache
 def function_names() -> dict[str, frozenset[str]]:
-    """All test functions: file -> names, those of classes with the class before them. Read, not
-    imported: that needs no extras.
+    """Return the test names in each file, with ``Class.`` before methods. The files are parsed
+    rather than imported, so no extras are needed.
     """
     found = {}
     for path in sorted(TESTS.rglob("test_*.py")):

@@ -1,4 +1,4 @@
-"""`raft_cluster` finds what is wrong with a program, and with the library, and nothing else."""
+"""`raft_cluster` finds bugs in applications and in the library, without false alarms."""
 
 from __future__ import annotations
 

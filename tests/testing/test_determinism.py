@@ -1,4 +1,4 @@
-"""`check` names what would make replicas differ, and finds nothing in a good class."""
+"""`check` names the cause of nondeterminism, and accepts a deterministic class."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tests in `docs/testing.md` pass as they stand there."""
+"""The example tests in `docs/testing.md` pass."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A body can be called directly in a unit test."""
+"""`LocalObject` calls method bodies directly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`simulate` finds a fault of a program, makes the run smaller, and says how to repeat it."""
+"""`simulate` finds a bug, shrinks the run, and reports how to replay it."""
 
 from __future__ import annotations
 

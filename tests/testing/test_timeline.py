@@ -1,4 +1,4 @@
-"""The page of a run is whole in one file, and shows what was wrong."""
+"""The timeline is a self-contained page that shows the violation."""
 
 from __future__ import annotations
 

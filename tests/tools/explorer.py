@@ -1,18 +1,18 @@
-"""Every order of events of a small cluster, up to a depth, over the production core.
+"""An exhaustive state-space search of a small cluster, on the production core.
 
-The simulator draws long schedules at random. The explorer takes *all* short ones: from each state,
-each message on its way may arrive next, each disk may finish its next write, each node may meet its
-next deadline, be restarted, or be given a command. A message that never arrives is a lost one. The
-cores run by the driver's own `Stepper`. States that were reached before are not explored again.
+The simulator samples long schedules; the explorer tries *all* short ones. In each state, any
+message in flight may arrive, any disk may complete its next write, and any node may time out,
+restart or receive a command. A message that never arrives is lost. The cores run on the production
+`Stepper`, and visited states are skipped.
 
-Run it from the root of the project::
+Run it from the project root::
 
     python -m tests.tools.explorer --nodes 3 --depth 12
 
-It checks in each state that no term has two leaders, that a leader has all that is committed, that
-all machines apply the same entries, and that what is applied is on the disks of a majority.
+In every state it checks election safety, leader completeness, state machine safety, and that
+applied entries are durable on a majority.
 
-Not explored: changes of members, snapshots, reads, and messages that arrive twice.
+It does not cover membership changes, snapshots, reads or duplicated messages.
 """
 
 from __future__ import annotations
@@ -54,16 +54,16 @@ from trioraft.group._stepper import Stepper
 from trioraft.testing.sim._schedule import render_message
 
 BEGIN: Final = 10**12
-"""Clocks start here, so that a number can be told from a point in time."""
+"""The initial clock value. It is large so that timestamps can be told from other integers."""
 TIMING: Final = Timing()
 
 
 class UnsafeError(AssertionError):
-    """A state that must not be reached."""
+    """A reachable state violates a safety property."""
 
 
 class Even(random.Random):
-    """Draws the same each time. Which node is first is a matter of the order of events here."""
+    """A constant generator. The order of events decides which node times out first."""
 
     def random(self) -> float:
         return 0.0
@@ -74,7 +74,7 @@ EVEN: Final = Even()
 
 @attrs.define(eq=False)
 class Node:
-    """One replica: the core, what its driver holds, its disk and its clock."""
+    """One replica: its core, driver state, disk and clock."""
 
     raft: Raft
     noted: Noted
@@ -82,14 +82,14 @@ class Node:
     now: int
     hard_state: HardState = HardState()
     entries: tuple[Entry, ...] = ()
-    """On the disk."""
+    """The durable log."""
     writes: tuple[Ready, ...] = ()
-    """On their way to the disk."""
+    """Writes in flight."""
     applied: Index = 0
 
 
 class Limits(NamedTuple):
-    """How often each of these may still happen."""
+    """How many more times each kind of event may occur."""
 
     deadlines: int = 4
     restarts: int = 1
@@ -97,16 +97,16 @@ class Limits(NamedTuple):
 
 
 class State(NamedTuple):
-    """A cluster at one moment. States share the nodes that did not change."""
+    """A state of the cluster. States share their unchanged nodes."""
 
     nodes: tuple[Node, ...]
     keys: tuple[int, ...]
     """The fingerprint of each node."""
     messages: tuple[tuple[int, Message], ...] = ()
-    """On their way, each with its fingerprint, in the order of the fingerprints."""
+    """Messages in flight with their fingerprints, sorted by fingerprint."""
     leaders: tuple[tuple[Term, NodeId], ...] = ()
     committed: tuple[EntryId, ...] = ()
-    """All entries that any machine has applied."""
+    """All entries that any state machine has applied."""
     limits: Limits = Limits()
 
     @property
@@ -115,15 +115,15 @@ class State(NamedTuple):
         return hash((self.keys, sent, self.leaders, self.committed, self.limits))
 
 
-# Copies and fingerprints of whole nodes
+# Copying and fingerprinting nodes
 
 _SHARED: Final = (
     *(str, bytes, int, float, tuple, frozenset, Enum, type(None)),
     *(Entry, Configuration, GroupConfig, Timing, Even, *get_args(Message)),
 )
-"""Objects of these classes never change once they have left the core. A tuple holds only such."""
+"""Types that are immutable once they leave the core. Tuples contain only such values."""
 _SAME: Final = (Configuration, GroupConfig, Timing, Even)
-"""These are equal in all states, or their entry tells them apart."""
+"""Types that are equal in all states, or are determined by a log entry."""
 _NO_STATE: Final = {
     *("_now", "now", "dropped", "_random", "config", "timing", "role_change"),
     *("time", "time_offset", "time_set_at"),
@@ -142,7 +142,7 @@ def _is_shared(kind: type) -> bool:
 
 
 def _copy(value: Any, memo: dict[int, Any]) -> Any:
-    """Copy all that can change, and keep what is shared within the node shared."""
+    """Deep-copy the mutable parts of a value, preserving aliasing within the node."""
     kind = type(value)
     if _is_shared(kind):
         return value
@@ -166,8 +166,8 @@ def _copy(value: Any, memo: dict[int, Any]) -> Any:
 
 
 def _plain(value: Any, now: int, seen: set[int]) -> Any:
-    """Make a value that is equal for equal states. Points in time count from `now` on, and all that
-    are long past are equal.
+    """Return a canonical form of a value. Timestamps become relative to `now`, and all those in the
+    distant past are equal.
     """
     kind = type(value)
     if kind is int:
@@ -203,11 +203,11 @@ def fingerprint(value: Any, now: int) -> int:
     return hash(_plain(value, now, set()))
 
 
-# What can happen
+# Transitions
 
 
 class Explorer:
-    """Explores all that can happen to a cluster."""
+    """A search of the reachable states of a cluster."""
 
     def __init__(self, nodes: int, limits: Limits | None = None) -> None:
         self._configuration = Configuration(frozenset(range(1, nodes + 1)))
@@ -215,10 +215,10 @@ class Explorer:
         keys = tuple(fingerprint(node, node.now) for node in made)
         self.first = State(made, keys, limits=limits or Limits())
         self.states = 0
-        """How many different states were seen."""
+        """The number of distinct states visited."""
 
     def elect(self) -> None:
-        """Begin where node 1 was just elected, and its first entry is on its way."""
+        """Start from the state in which node 1 was just elected and its first entry is in flight."""
         state = self._meet(self.first, 0)
         while state.nodes[0].raft.role is not Role.LEADER:
             at = next((at for at, node in enumerate(state.nodes) if node.writes), None)
@@ -226,10 +226,10 @@ class Explorer:
         self.first = state
 
     def run(self, depth: int, progress: Callable[[int, int], None] = lambda *_: None) -> None:
-        """Look at all states that at most `depth` events lead to.
+        """Visit every state within `depth` events.
 
         Raises:
-            UnsafeError: with the events that lead there.
+            UnsafeError: a state is unsafe. The message lists the events that lead to it.
         """
         level = [self.first]
         came: dict[int, tuple[int, str]] = {self.first.key: (0, "")}
@@ -341,7 +341,7 @@ class Explorer:
         return outline
 
     def _run(self, state: State, at: int, node: Node, event: Event) -> State:
-        """Step an event into a copy of a node, and let its driver do all that follows."""
+        """Step a copy of a node with an event, and carry out the resulting I/O."""
         sent: list[Message] = []
         committed = state.committed
         events: list[Event] = [event]
@@ -351,7 +351,7 @@ class Explorer:
             events = []
             noted = node.noted.take()
             sent += noted.messages
-            node.writes += tuple(noted.writes)  # type: ignore[arg-type]  # no log is cut here
+            node.writes += tuple(noted.writes)  # type: ignore[arg-type]  # never a compaction
             if noted.to_apply:
                 committed = self._apply(state, node, noted.to_apply, committed)
                 events.append(Applied(node.applied))
@@ -372,7 +372,7 @@ class Explorer:
             leaders = self._lead(state, node.raft)
         return state._replace(nodes=nodes, keys=keys, messages=messages, leaders=leaders)
 
-    # What must hold
+    # Invariants
 
     def _lead(self, state: State, raft: Raft) -> tuple[tuple[Term, NodeId], ...]:
         leader = raft.term, raft.me.node_id
@@ -392,7 +392,7 @@ class Explorer:
         for entry in entries:
             node.applied += 1
             if entry.index != node.applied:
-                raise UnsafeError(f"{entry} is applied behind {node.applied - 1}")
+                raise UnsafeError(f"{entry} is applied after {node.applied - 1}")
             if entry.index <= len(committed):
                 if committed[entry.index - 1] != entry.id:
                     raise UnsafeError(f"{entry} is applied, and {committed[entry.index - 1]} too")
@@ -413,10 +413,12 @@ class Explorer:
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--nodes", type=int, default=3)
-    parser.add_argument("--depth", type=int, default=12, help="events in a row (default 12)")
+    parser.add_argument(
+        "--depth", type=int, default=12, help="maximum events per schedule (default 12)"
+    )
     parser.add_argument("--elected", action="store_true", help="begin with a leader")
     for name, default in Limits()._asdict().items():
-        parser.add_argument(f"--{name}", type=int, default=default, help="at most so many")
+        parser.add_argument(f"--{name}", type=int, default=default, help="maximum per schedule")
     arguments = parser.parse_args()
     limits = Limits(arguments.deadlines, arguments.restarts, arguments.commands)
     begun = time.perf_counter()

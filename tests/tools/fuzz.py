@@ -1,13 +1,13 @@
-"""Damaged bytes for all decoders, with good checksums.
+"""A mutation fuzzer for all decoders.
 
-Each round takes valid bytes, damages them, and corrects the checksums around them. So the damage
-reaches the code behind the checksums, as bytes of a faulty or hostile sender do. A decoder may
-refuse the bytes with the error that it names, or read something from them. All else is a find:
-another error, much memory, or much time. Run it from the root of the project::
+Each round corrupts valid input and then fixes its checksums, so that the corruption reaches the
+decoder, as it would from a faulty or hostile sender. The decoder may accept the input or raise its
+documented error. Any other error, or excessive memory or time, is a finding. Run it from the
+project root::
 
     python -m tests.tools.fuzz --minutes 10
 
-The exit status is 1 if anything was found. `--seed` and `--round` show a find again.
+The exit status is 1 if there are findings. `--seed` and `--round` replay one.
 """
 
 from __future__ import annotations
@@ -64,17 +64,17 @@ from trioraft.wire import (
 
 SECONDS_MAX: Final = 1.0
 MEMORY_MAX: Final = 8 << 20
-"""Bytes that the decoder of a few hundred bytes may take."""
+"""The memory limit for decoding a few hundred bytes."""
 KEY: Final = GroupKey(7)
 FOUND_MAX: Final = 5
 
 NUMBERS: Final = tuple(number.to_bytes(8, "little") for number in (0, 1, 2**63, 2**64 - 1))
 ITEMS: Final = (b"\x9f", b"\xbf", b"\x9b" + b"\xff" * 8, b"\x81" * 9)
-"""The beginnings of arrays and maps in CBOR, without an end, very long, or deep."""
+"""CBOR prefixes of unterminated, huge or deeply nested containers."""
 
 
 def damage(rng: random.Random, good: bytes) -> bytes:
-    """Change some bytes, cut off or repeat a part, or set a number to one that often hurts."""
+    """Flip bytes, truncate or repeat a slice, or insert a boundary value."""
     data = bytearray(good)
     for _ in range(rng.randint(1, 4)):
         if not data:
@@ -101,7 +101,7 @@ def read_messages(body: bytes) -> None:
 
 
 def read_batch(content: bytes) -> None:
-    """Apply the body of a batch that has a good checksum, behind one that made its group."""
+    """Replay a batch body with a valid checksum, after a batch that created its group."""
     table = Table("log")
     table.add_file(1)
     for body in (SEGMENTS[0], content):
@@ -109,7 +109,7 @@ def read_batch(content: bytes) -> None:
 
 
 def read_node_file(content: bytes) -> None:
-    """Read a node file with a good checksum."""
+    """Read a node file with a valid checksum."""
     text = content.partition(b"checksum")[0]
     parse_node_file(text + f'checksum = "{zlib.crc32(text):08x}"\n'.encode(), "node.toml")
 
@@ -135,7 +135,7 @@ NODE_FILE: Final = render_node_file(
 )
 
 Target = tuple[tuple[bytes, ...], Callable[[bytes], Any], tuple[type[Exception], ...]]
-"""Good bytes, the decoder, and the errors by which it may refuse."""
+"""Valid inputs, the decoder, and the errors that it may raise."""
 
 TARGETS: Final[dict[str, Target]] = {
     "messages": (
@@ -175,7 +175,7 @@ TARGETS: Final[dict[str, Target]] = {
 
 
 def try_once(name: str, seed: int, number: int) -> str | None:
-    """Run one round for one decoder; return what was found."""
+    """Run one round for one decoder, and return a description of the finding, if any."""
     good, decode, refusals = TARGETS[name]
     rng = random.Random(f"{seed} {number} {name}")
     data = damage(rng, rng.choice(good))
@@ -186,7 +186,7 @@ def try_once(name: str, seed: int, number: int) -> str | None:
         decode(data)
     except refusals:
         pass
-    except Exception as error:  # noqa: BLE001  # each other error is a find
+    except Exception as error:  # noqa: BLE001  # a finding
         return f"{type(error).__name__}: {error}"
     _, peak = tracemalloc.get_traced_memory()
     if peak - before > MEMORY_MAX:

@@ -1,14 +1,14 @@
-"""Cut the power at every file operation of random histories, and at every one of the starts after
-them.
+"""Exhaustive power cut tests of the storage layer::
 
     python -m tests.tools.powercuts --seeds 5
 
-A history writes, replaces, compacts, installs and removes the logs of several groups; log files
-fill up and are cleaned. At each operation the power fails again and again: nothing that was not
-synced survives, then everything, then each single sector and directory entry, then random ones. A
-start must find all that was confirmed, and nothing that was never written. Recoveries and new
-directories are cut off at each operation as well. The test suite runs the same with few power cuts
-for each operation.
+A random history writes, truncates, compacts, installs and removes the logs of several groups, while
+log files rotate and are cleaned. The power is cut at every file operation, in several variants: of
+the unsynced changes, none survive, all do, a single sector or directory entry does, or a random
+subset does. Recovery must yield all confirmed writes, and nothing that was never written. Recovery
+itself and the creation of a directory are interrupted in the same way.
+
+The regular test suite runs the same tests with fewer variants.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Each decoder stands some damaged bytes. ``nox -s fuzz`` tries far more."""
+"""A short run of the fuzzer. ``nox -s fuzz`` runs it for longer."""
 
 from __future__ import annotations
 

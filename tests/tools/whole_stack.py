@@ -1,10 +1,10 @@
-"""The whole library from many seeds: real nodes under all faults in virtual time, with every answer
-checked. Each run takes at least 20 virtual seconds, and one in a hundred has 200 groups.
+"""Runs complete nodes under all faults in virtual time, for many seeds, and checks every result::
 
     nox -s stack -- --seeds 2000
 
-It prints how much faster than real time that is, and how often rare things happened. If one of them
-never happens in many runs, these prove less than they should, and the exit status is 1.
+Each run lasts at least 20 virtual seconds, and one in a hundred has 200 groups. The tool reports
+how often rare events occurred. If one never occurs in many runs, coverage has regressed and the
+exit status is 1.
 """
 
 from __future__ import annotations
@@ -36,23 +36,23 @@ from trioraft.testing.cluster._simulate import REPLAY
 SECONDS: Final = 20
 GROUPS: Final = 200
 GROUPS_EVERY: Final = 100
-"""One seed in so many has `GROUPS`."""
+"""The interval of seeds that run with `GROUPS` groups."""
 CHUNK: Final = 20
-"""Seeds that a process takes at once."""
+"""Seeds per job of a worker process."""
 ENOUGH: Final = 500
-"""In so many runs everything rare should happen."""
+"""Every rare event is expected within this many runs."""
 
 RARE: Final[dict[str, tuple[Any, str]]] = {
-    "ends of logs replaced by another leader's": (_log.Log, "_truncate"),
-    "leaders that stepped down by themselves": (_replication, "become_follower"),
-    "commands that came twice": (_session_table.SessionTable, "_decode"),
-    "torn ends of log files": (_recovery._Reader, "_skip_unreadable"),
+    "log truncations": (_log.Log, "_truncate"),
+    "voluntary step-downs": (_replication, "become_follower"),
+    "duplicate commands": (_session_table.SessionTable, "_decode"),
+    "torn writes": (_recovery._Reader, "_skip_unreadable"),
 }
-"""Functions of the library that only run when something rare happens."""
+"""Library functions whose calls indicate a rare event."""
 
 
 class Users(Map[int]):
-    """A map that any replica can be asked."""
+    """A map with a query that any replica can serve."""
 
     @query(level="follower")
     def version_anywhere(self) -> int:
@@ -64,7 +64,7 @@ class Users(Map[int]):
 
 
 async def use_map(users: Users, rng: random.Random) -> None:
-    """Be one client, for as long as a run takes. Some calls are given up."""
+    """The workload of one client. It cancels some of its calls."""
     end = trio.current_time() + SECONDS
     while trio.current_time() < end:
         with trio.move_on_after(rng.choice((0.3, math.inf, math.inf, math.inf))):
@@ -93,7 +93,7 @@ _counts: Final = Counter[str]()
 
 
 def watch_rare() -> None:
-    """Count from now on how often the functions in `RARE` run. To be called once in a process."""
+    """Start counting calls of the functions in `RARE`. Call this once per process."""
     for name, (owner, attribute) in RARE.items():
         setattr(owner, attribute, counted(name, getattr(owner, attribute)))
 
@@ -107,7 +107,7 @@ def counted(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def run_seed(seed: int) -> SimulationReport:
-    """Do the run of one seed, or repeat it as the environment says."""
+    """Run one seed, or the replay that ``TRIORAFT_REPLAY`` names."""
     groups = GROUPS if seed % GROUPS_EVERY == 0 else 1
     return simulate(
         Users, use_map, seeds=1, first_seed=seed, groups=groups, clients=max(5, groups // 10)
@@ -115,11 +115,11 @@ def run_seed(seed: int) -> SimulationReport:
 
 
 def run_seeds(seeds: range) -> SimulationReport:
-    """Run some seeds, and return what they have shown."""
+    """Run several seeds, and return their combined statistics."""
     _counts.clear()
     total = SimulationReport()
     for seed in seeds:
-        with redirect_stderr(io.StringIO()):  # `main` tells of the progress
+        with redirect_stderr(io.StringIO()):  # `main` reports progress
             add(total, run_seed(seed))
     total.reached.update({name: _counts[name] for name in RARE})
     return total
@@ -150,7 +150,7 @@ def main() -> int:
             speed = total.virtual_seconds / total.real_seconds
             text = f"{total.runs} of {given.seeds} runs, {speed:.0f} times as fast as real time"
             print(text, flush=True)
-    print(f"Every answer was right: {total}")
+    print(f"All results were correct: {total}")
     return int(total.runs >= ENOUGH and not all(total.reached.values()))
 
 

@@ -1,4 +1,4 @@
-"""Messages whose terms no elections can have led to, in random schedules."""
+"""Messages with implausibly high terms, in random schedules."""
 
 from __future__ import annotations
 

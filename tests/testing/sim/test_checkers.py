@@ -1,4 +1,4 @@
-"""Each checker, fed a violation made by hand, fails; and stays silent about what is right."""
+"""Each checker reports a constructed violation, and accepts correct behaviour."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The checkers of what clients and operators rely on, each fed a violation made by hand; and
-silent about what is right.
-"""
+"""Each client checker reports a constructed violation, and accepts correct behaviour."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The explorer sees all states of a small cluster, and finds planted bugs. ``nox -s explore`` goes
-deeper.
-"""
+"""The explorer visits all states of a small cluster, and finds injected bugs."""
 
 from __future__ import annotations
 

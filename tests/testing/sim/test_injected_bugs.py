@@ -1,6 +1,4 @@
-"""The simulator finds each planted bug within its stated number of seeds, and
-the seed shows it again.
-"""
+"""The simulator finds each injected bug within its stated number of seeds, and replays it."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The judge of what clients were told, by hand-made histories and against a search that tries every
-order.
-"""
+"""The simulator's linearizability check, on fixed histories and against a brute-force search."""
 
 from __future__ import annotations
 

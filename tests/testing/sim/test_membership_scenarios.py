@@ -1,6 +1,4 @@
-"""Scenarios of members, leaders, reads and sessions, directed instead of drawn: every
-checker watches them too.
-"""
+"""Scripted scenarios for membership, transfers, reads and sessions, under all checkers."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The parts of the simulator by themselves: what a disk loses, what a network does to
-packets, how a trace reads.
-"""
+"""Unit tests of the simulator's disk, network and trace."""
 
 from __future__ import annotations
 

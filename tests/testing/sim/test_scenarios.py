@@ -1,4 +1,4 @@
-"""Scenarios by their ids, directed instead of drawn: every checker watches them too."""
+"""Scripted failure scenarios, named by their ids, under all checkers."""
 
 from __future__ import annotations
 

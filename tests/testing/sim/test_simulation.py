@@ -1,4 +1,4 @@
-"""Seeds run clean, do enough, and replay exactly."""
+"""Random seeds pass, reach enough coverage, and replay exactly."""
 
 from __future__ import annotations
 

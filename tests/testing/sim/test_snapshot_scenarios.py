@@ -1,6 +1,4 @@
-"""Scenarios of snapshots and of logs that are cut, directed instead of drawn: every
-checker watches them too.
-"""
+"""Scripted scenarios for snapshots and log compaction, under all checkers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two groups of one name: random schedules in which each hears all that the other one says."""
+"""Random schedules in which two groups with the same id receive each other's messages."""
 
 from __future__ import annotations
 

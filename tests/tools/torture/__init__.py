@@ -1,1 +1,1 @@
-"""Real clusters under faults, and a check that each answer was true: ``nox -s torture``."""
+"""Fault injection on real processes, with a linearizability check: ``nox -s torture``."""

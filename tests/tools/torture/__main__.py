@@ -1,17 +1,16 @@
-"""Torture three and then five real nodes, and check that each answer was true.
+"""Run three and then five real nodes under faults, and check all results for linearizability::
 
     python -m tests.tools.torture --minutes 20
 
-Between the nodes stand proxies that cut, delay and slow down connections, and send old ones again.
-Nodes are killed, stopped, and started with other settings; disks fill up and fail; leaders and
-members change. Clients read at each level that promises the truth, and write in and out of
-sessions. The run ends by itself, writes one page, and leaves no process behind. The exit status is
-3 if any answer was false.
+Proxies between the nodes partition, delay, throttle and replay connections. Nodes are killed,
+paused, and restarted with other settings. Disks fill up and fail. Leaders and members change.
+Clients read at every linearizable level, and write with and without sessions. The run writes an
+HTML timeline, and exits with status 3 if a result was wrong.
+
+To test the checker, inject one of the bugs in `tests/tools/mutants.py` into a copy of the project.
+The exit status is then 0 if the bug is detected::
 
     python -m tests.tools.torture --plant forward-carried-out-twice --minutes 5
-
-tortures a copy of the project with a planted bug (`tests/tools/mutants.py` lists them), which shows
-that bugs of that kind are found. The exit status is 0 then if an answer was false.
 """
 
 from __future__ import annotations
@@ -44,19 +43,19 @@ from .proxy import Proxies
 GROUPS = 4
 CLIENTS = 90
 PAUSE_MAX = 0.1
-"""Seconds between two calls of a client, at most."""
-PATIENCE = 4
-"""After so many seconds a client counts a call as one without an answer, and goes on."""
+"""The maximum pause between two calls of a client, in seconds."""
+CLIENT_TIMEOUT = 4
+"""The client timeout in seconds. After it, the outcome of a call is unknown."""
 REGISTERS = 20
-"""In each group, at a time."""
+"""The number of active registers per group."""
 CALLS_OF_A_KEY = 150
-"""A register gets so many calls, and then another one takes its place: long histories with many
-calls at once take long to check.
+"""A register is replaced after this many calls, because long concurrent histories are slow to
+check.
 """
 CHECK_SECONDS = 10
 START_SECONDS = 60
 FOUND = 3
-"""The exit status if an answer was false."""
+"""The exit status for a linearizability violation."""
 NETWORK_FAULTS = ("cut", "one-way cut", "isolate", "delay", "slow", *("replay",) * 3)
 NODE_FAULTS = ("kill", "kill", "all", "all", "stop", "stop", "full", "broken")
 TIMEOUTS = (0.5, 1.0, 1.5)
@@ -64,11 +63,11 @@ TIMEOUTS = (0.5, 1.0, 1.5)
 
 
 class NodeDownError(Exception):
-    """The node ended, or its connection did."""
+    """The node exited, or the connection to it broke."""
 
 
 class Node:
-    """The process of one node, over all its lives."""
+    """The process of one node, across restarts."""
 
     def __init__(self, number: int, folder: Path, options: dict[str, Any]) -> None:
         self.number, self.options = number, options
@@ -79,7 +78,7 @@ class Node:
     async def start(self, election_timeout: float) -> None:
         options = {**self.options, "clients": self.clients, "election_timeout": election_timeout}
         with self.log.open("ab") as log:
-            # NB: not in a worker thread, which Linux would take for the parent of the process.
+            # NB: not in a worker thread, because Linux would treat that thread as the parent.
             self._process = subprocess.Popen(  # noqa: ASYNC220  # it takes a millisecond
                 [sys.executable, "-m", "tests.tools.torture.node", json.dumps(options)],
                 stdin=subprocess.PIPE,
@@ -95,13 +94,14 @@ class Node:
                 await trio.sleep(0.05)
 
     def check(self) -> None:
-        """
+        """Check that the process is still running.
+
         Raises:
-            RuntimeError: the process has ended by itself.
+            RuntimeError: it exited unexpectedly.
         """
         if self._process is not None and self._process.poll() is not None:
             tail = self.log.read_text(errors="replace")[-4000:]
-            raise RuntimeError(f"node {self.number} has ended by itself:\n{tail}")
+            raise RuntimeError(f"node {self.number} exited unexpectedly:\n{tail}")
 
     def signal(self, number: signal.Signals) -> None:
         if self._process is not None:
@@ -117,17 +117,17 @@ class Node:
             process.stdin.close()
 
     def end(self) -> None:
-        """Kill the process at the end of the run, also if it is stopped."""
+        """Kill the process at the end of the run, even if it is paused."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
 
     @contextlib.asynccontextmanager
     async def connected(self) -> AsyncIterator[Callable[..., Awaitable[dict[str, Any]]]]:
-        """Connect to the node; yields a function that makes one call.
+        """Connect to the node, and yield a function that makes one call.
 
         Raises:
-            NodeDownError: from the call too, which then has no answer.
+            NodeDownError: the node is down. If a call raises it, its outcome is unknown.
         """
         try:
             stream = await trio.open_unix_socket(self.clients)
@@ -156,7 +156,7 @@ class Node:
 
 
 class Run:
-    """One cluster from its start to its end."""
+    """One run of one cluster."""
 
     def __init__(self, count: int, seconds: float, seed: int, folder: Path) -> None:
         self._seconds, self._folder = seconds, folder
@@ -168,7 +168,7 @@ class Run:
         self._calls_of: dict[tuple[int, int], int] = {}
         self._calls_to: defaultdict[str, list[Call]] = defaultdict(list)
         self._called: set[str] = set()
-        """The registers that were called since the last check."""
+        """The registers used since the last check."""
         self._seen: dict[str, int | None] = {}
         rows = [f"node {number}" for number in range(1, count + 1)]
         self.record = Record(
@@ -214,14 +214,14 @@ class Run:
         wrong = find_violation(self.record.calls)
         if wrong is not None:
             self.record.violation = wrong
-            self.record.complaint = f"No register could have given these answers: {wrong[-1].key}"
+            self.record.complaint = f"Not linearizable: {wrong[-1].key}"
 
     async def _torture(self) -> None:
         with trio.move_on_after(self._seconds):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch)
-                nursery.start_soon(self._hurt_network)
-                nursery.start_soon(self._hurt_nodes)
+                nursery.start_soon(self._inject_network_faults)
+                nursery.start_soon(self._inject_node_faults)
                 nursery.start_soon(self._change)
                 nursery.start_soon(self._check, nursery.cancel_scope)
                 for client in range(CLIENTS):
@@ -230,7 +230,7 @@ class Run:
         self.record.calls = [call for call in calls if call.kind != "refused"]
 
     async def _check(self, running: trio.CancelScope) -> None:
-        """End the run soon after the first false answer."""
+        """Check periodically, to end the run soon after the first violation."""
         while True:
             await trio.sleep(CHECK_SECONDS)
             called, self._called = self._called, set()
@@ -238,30 +238,30 @@ class Run:
                 history = [call for call in self._calls_to[key] if call.kind != "refused"]
                 if find_violation(history) is not None:
                     running.cancel()
-                await trio.lowlevel.checkpoint()  # the proxies have work
+                await trio.lowlevel.checkpoint()  # let the proxies run
 
     # Clients
 
     async def _call(self, client: int) -> None:
-        # NB: a client stays at one node. Otherwise all of them would soon wait for the one node
-        # that does not answer.
+        # NB: each client sticks to one node. Otherwise all clients would soon be waiting for the
+        # one unresponsive node.
         node = self._nodes[1 + client % self._count]
         while True:
-            with contextlib.suppress(NodeDownError), trio.move_on_after(PATIENCE) as patience:
+            with contextlib.suppress(NodeDownError), trio.move_on_after(CLIENT_TIMEOUT) as patience:
                 async with node.connected() as ask:
                     for _ in range(self._random.randint(1, 100)):
                         await self._may_call.wait()
                         await self._call_once(client, node.number, ask)
                         await trio.sleep(self._random.uniform(0, PAUSE_MAX))
-                        patience.deadline = trio.current_time() + PATIENCE
+                        patience.deadline = trio.current_time() + CLIENT_TIMEOUT
             await trio.sleep(0.02)
 
     async def _call_once(
         self, client: int, node: int, ask: Callable[..., Awaitable[dict[str, Any]]]
     ) -> None:
         group = self._random.randint(1, GROUPS)
-        # Half of the calls meet at one register. The others live for long, so that they show what
-        # comes back from the past.
+        # Half of the calls contend for one register. The others are long-lived, to expose stale
+        # data that reappears.
         is_busy = self._random.random() < 0.5
         place = group, 1 if is_busy else self._random.randint(2, REGISTERS)
         self._calls_of[place] = made = self._calls_of.get(place, 0) + 1
@@ -284,7 +284,7 @@ class Run:
             kind=kind, group=group, name=name, how=how, value=call.value, expected=call.expected
         )
         if "refused" in answer:
-            # The library says that this call has changed nothing, and never will.
+            # The error guarantees that this call had no effect, and never will.
             call.kind = "refused"
         elif "value" in answer:
             self._answers += 1
@@ -305,8 +305,8 @@ class Run:
         finally:
             span.ended = self._now
 
-    async def _hurt_network(self) -> None:
-        """One fault of connections after the other."""
+    async def _inject_network_faults(self) -> None:
+        """Inject network faults, one at a time."""
         while True:
             await trio.sleep(self._random.uniform(0.5, 4))
             one, other = self._random.sample(sorted(self._nodes), 2)
@@ -334,8 +334,8 @@ class Run:
             for way in hurt:
                 way.heal()
 
-    async def _hurt_nodes(self) -> None:
-        """One fault of a process or a disk after the other; a majority is always up."""
+    async def _inject_node_faults(self) -> None:
+        """Inject process and disk faults, one at a time."""
         while True:
             await trio.sleep(self._random.uniform(1, 5))
             node = self._random.choice([*self._nodes.values()])
@@ -359,7 +359,7 @@ class Run:
             victims = [node]
             if fault == "all":
                 victims = [*self._nodes.values()]
-                # The logs end with an acknowledged write if there is a pause before the end.
+                # A pause before the crash makes the logs end with an acknowledged write.
                 self._may_call = trio.Event()
                 await trio.sleep(self._random.uniform(0, 1))
             with contextlib.ExitStack() as spans:
@@ -396,7 +396,7 @@ class Run:
                     await node.ask(kind="members", group=group, voters=sorted(everyone))
 
     async def _watch(self) -> None:
-        """Note who leads, and tell how far the run is."""
+        """Record the leaders, and report progress."""
         spans: dict[int, tuple[list[int], Span]] = {}
         told = 0.0
         while True:
@@ -408,8 +408,7 @@ class Run:
                     answer = (await node.ask(kind="status")).get("value") or {}
                 for name, (term, leader) in answer.items():
                     if leader == node.number:
-                        # The newest term is the last one, as that of a leader that was replaced
-                        # and does not know it yet is lower.
+                        # Sort by term: a deposed leader that has not noticed yet has a lower one.
                         leaders[int(name)] = max(leaders.get(int(name), []), [term, leader])
             for group in range(1, GROUPS + 1):
                 known = leaders.get(group)
@@ -427,7 +426,7 @@ class Run:
 
 
 def torture_planted(arguments: argparse.Namespace) -> int:
-    """Torture a copy of the project that has a planted bug; return 0 if it is found."""
+    """Run on a copy of the project with an injected bug. Return 0 if it is detected."""
     mutant = next(each for each in MUTANTS if each.name == arguments.plant)
     options = {"minutes": arguments.minutes, "seed": arguments.seed}
     command = [f"--{name}={value}" for name, value in options.items()]
@@ -443,21 +442,19 @@ def torture_planted(arguments: argparse.Namespace) -> int:
             ],
             cwd=folder,
             env={**os.environ, "PYTHONPATH": folder},
-            check=False,  # the exit status is the answer
+            check=False,  # the caller interprets the exit status
         )
     return int(run.returncode != FOUND)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--minutes", type=float, default=20, help="of all runs together")
+    parser.add_argument("--minutes", type=float, default=20, help="total duration")
     parser.add_argument("--nodes", type=int, action="append", help="default: first 3, then 5")
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
+    parser.add_argument("--page", type=Path, default=Path("torture.html"), help="the timeline file")
     parser.add_argument(
-        "--page", type=Path, default=Path("torture.html"), help="where it is written"
-    )
-    parser.add_argument(
-        "--plant", choices=[each.name for each in MUTANTS], metavar="BUG", help="plant this bug"
+        "--plant", choices=[each.name for each in MUTANTS], metavar="BUG", help="inject this bug"
     )
     arguments = parser.parse_args()
     if arguments.plant:
@@ -472,10 +469,10 @@ def main() -> int:
         records.append(run.record)
         arguments.page.write_text(render(records, "Torture"))
         if run.record.complaint:
-            print("No register could have given these answers:", *run.record.violation, sep="\n  ")
+            print("Not linearizable:", *run.record.violation, sep="\n  ")
             break
     answers = sum(call.ended < math.inf for record in records for call in record.calls)
-    print(f"{answers:,} answers checked; the page is {arguments.page}")
+    print(f"{answers:,} results checked; timeline in {arguments.page}")
     if any(record.complaint for record in records):
         return FOUND
     return 0 if answers else 1

@@ -1,10 +1,7 @@
-"""The calls that clients made, and whether registers could have given these answers.
+"""A linearizability checker for registers with read, write and compare-and-set.
 
-Each key is a register that clients write, read, and change if it has an expected value. A history
-is *linearizable* if a single register would have given the same answers (`trioraft.testing`). Keys
-are independent, so each is checked alone.
-
-No two writes have the same value. So it is known of each value that was read which call wrote it.
+Each key is an independent register, and is checked separately. Written values are unique, so every
+value that is read identifies its write.
 """
 
 from __future__ import annotations
@@ -24,22 +21,22 @@ class Call:
 
     client: int
     node: int
-    """Where it was made."""
+    """The node that received the call."""
     key: str
     """Group and register."""
     kind: str
-    """``read``, ``write`` or ``change``."""
+    """``read``, ``write``, or ``change`` (compare-and-set)."""
     how: str
-    """The level of a read; whether a write was made in a session."""
+    """The level of a read, or whether a write used a session."""
     began: float
     value: int | None = None
-    """What was read, or is written."""
+    """The value read or written."""
     expected: int | None = None
-    """``change``: the value for which the register is changed."""
+    """The value that a ``change`` compares against."""
     done: bool | None = True
-    """``change``: whether it was. None: unknown."""
+    """Whether a ``change`` succeeded, or None if that is unknown."""
     ended: float = math.inf
-    """Infinite: no answer came, and a write may have happened or may still happen."""
+    """Infinite if the call never returned, so that a write may take effect at any later time."""
 
     def __str__(self) -> str:
         end = "no answer" if self.ended == math.inf else f"{self.ended:.4f}"
@@ -53,9 +50,10 @@ class Call:
 
 
 def settle(calls: Iterable[Call]) -> list[Call]:
-    """Decide about the calls without an answer. If the value was seen, the call happened before
-    the first one that saw it had ended. Otherwise it stays open whether the call ever happened: a
-    change that was refused may be all that shows it.
+    """Resolve calls with an unknown outcome where possible.
+
+    If a call's value was observed, the call took effect before the first observer returned.
+    Otherwise it stays unknown, because a failed compare-and-set may be the only evidence of it.
     """
     calls = list(calls)
     seen: dict[int | None, float] = defaultdict(lambda: math.inf)
@@ -66,8 +64,8 @@ def settle(calls: Iterable[Call]) -> list[Call]:
             seen[call.value] = min(seen[call.value], call.ended)
         elif call.kind == "change" and call.done:
             seen[call.expected] = min(seen[call.expected], call.ended)
-    # A value may be seen only by a call without an answer, whose own value was seen. So this goes
-    # on until nothing is new.
+    # The observer may itself be an unknown call whose value was observed, so iterate to a fixed
+    # point.
     open_calls = [call for call in calls if call.ended == math.inf and call.kind != "read"]
     has_news = True
     while has_news:
@@ -81,7 +79,7 @@ def settle(calls: Iterable[Call]) -> list[Call]:
 
 
 def step(call: Call, value: int | None) -> tuple[bool, int | None]:
-    """Return whether a register with `value` could give this answer, and its value after that."""
+    """Return whether the call's result is possible for a register with `value`, and its new value."""
     if call.kind == "read":
         return call.value == value, value
     if call.kind == "write":
@@ -92,8 +90,8 @@ def step(call: Call, value: int | None) -> tuple[bool, int | None]:
 
 
 def is_linearizable(calls: Iterable[Call]) -> bool:
-    """Whether one register could have given all these answers. A call that has not ended may have
-    happened at any time since it began, or never.
+    """Whether the calls on one register are linearizable. A call that never returned may take
+    effect at any time after its start, or not at all.
     """
     return _Search(calls).finds_order(None)
 
@@ -102,7 +100,7 @@ class _Search(Search[Call]):
     def __init__(self, calls: Iterable[Call]) -> None:
         super().__init__(calls)
         self._needing: defaultdict[int | None, int] = defaultdict(int)
-        """The calls that show that a register had this value, as bits."""
+        """For each value, a bit mask of the calls that observed it."""
         for number, call in enumerate(self.calls):
             if call.ended < math.inf:
                 if call.kind == "read":
@@ -114,13 +112,13 @@ class _Search(Search[Call]):
         self, placed: int, state: int | None, possible: list[tuple[int, Call]]
     ) -> list[Place]:
         steps = [(bit, call, *step(call, state)) for bit, call in possible]
-        # A call that fits and changes nothing is in the way of no other one.
+        # A matching call that changes nothing can be linearized immediately.
         idle = sum(bit for bit, _, fits, after in steps if fits and after == state)
         if idle:
             return [(placed | idle, state)]
-        # The value never comes back, so all calls that show it come before the next write. A write
-        # without an answer, whose value was not seen, is of use only to a change that was refused
-        # although the register has the expected value.
+        # Values never recur, so all observers of this one precede the next write. An unobserved
+        # write with an unknown outcome is needed only to explain a failed compare-and-set that
+        # expected the current value.
         needing = self._needing[state] & ~placed
         is_refused = any(not call.done and call.expected == state for _, call in possible)
         steps.sort(key=lambda each: -each[1].ended)
@@ -132,9 +130,7 @@ class _Search(Search[Call]):
 
 
 def find_violation(calls: Iterable[Call]) -> list[Call] | None:
-    """Return the shortest beginning of a register's history that no register could have given;
-    None: there is none.
-    """
+    """Return the shortest non-linearizable prefix of a register's history, or None."""
     by_key: dict[str, list[Call]] = defaultdict(list)
     for call in calls:
         by_key[call.key].append(call)

@@ -1,7 +1,7 @@
-"""One node under torture: a process of its own, which clients reach at a Unix socket.
+"""The node process of the torture test. Clients reach it through a Unix socket.
 
-Requests and answers are lines of JSON, one request at a time for each connection. Odd groups have a
-plain machine, and even ones a `Replicated` object.
+Requests and responses are JSON lines, one request at a time per connection. Odd groups use a plain
+state machine, and even groups a `Replicated` object.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ MAYBE_APPLIED = (
     trioraft.ResultError,
     trioraft.CommandFailedError,
 )
-"""After all other errors of the library, a command is in no log and never will be."""
+"""Any other library error guarantees that the command was not appended, and never will be."""
 
 
 class Registers(StateMachine):
@@ -55,7 +55,7 @@ class Registers(StateMachine):
 
 
 class Cells(Replicated):
-    """The same as an object."""
+    """The same registers as a `Replicated` object."""
 
     def __init__(self) -> None:
         self.values: dict[str, int] = {}
@@ -86,7 +86,7 @@ class Cells(Replicated):
 
 
 class DiskFaults:
-    """Makes all disks of this process fail for a while."""
+    """Injects temporary failures into all disks of this process."""
 
     def __init__(self) -> None:
         self.kind = ""
@@ -105,7 +105,7 @@ class DiskFaults:
 
 
 class Server:
-    """Carries out what clients ask for."""
+    """Serves client requests."""
 
     def __init__(self, manager: trioraft.MultiRaftManager, disks: DiskFaults) -> None:
         self._manager, self._disks = manager, disks
@@ -113,7 +113,7 @@ class Server:
 
     async def serve(self, stream: trio.SocketStream) -> None:
         async with stream:
-            with contextlib.suppress(trio.BrokenResourceError):  # the client lost its patience
+            with contextlib.suppress(trio.BrokenResourceError):  # the client timed out
                 await self._serve(stream)
 
     async def _serve(self, stream: trio.SocketStream) -> None:
@@ -204,7 +204,7 @@ async def run(options: dict[str, Any]) -> None:
             print("ready", flush=True)
             async with trio.lowlevel.FdStream(0) as parent:
                 while await parent.receive_some(1):
-                    pass  # closed: the parent has ended
+                    pass  # the parent has exited
             nursery.cancel_scope.cancel()
 
 

@@ -1,7 +1,7 @@
-"""A proxy in front of each node, which hurts the connections between nodes.
+"""A TCP proxy in front of each node, which injects faults into connections between nodes.
 
-The address of a node is that of its proxy. The first frame of a connection says which node calls,
-so faults are set for one direction between two nodes.
+Each node advertises its proxy's address. The first frame of a connection identifies the caller, so
+faults can be set per direction.
 """
 
 from __future__ import annotations
@@ -16,16 +16,17 @@ from trioraft.wire import HELLO_BYTES_MAX, FrameReader, decode_hello
 
 PIECE = 65536
 KEPT_BYTES = 256 * 1024
-"""Of each connection, to send them again."""
+"""How much of each connection is recorded for replay."""
 KEPT_MAX = 8
-"""Connections to each node."""
+"""How many connections to each node are recorded."""
 REPLAY_SECONDS = 2.0
 
 
 @attrs.define
-class Way:
-    """What happens to bytes in one direction between two nodes. They are never lost from the middle
-    of a connection, because TCP does not do that: a cut holds them back.
+class Direction:
+    """The faults in one direction between two nodes.
+
+    Like TCP, it never drops bytes from the middle of a stream: a partition holds them back.
     """
 
     delay: float = 0.0
@@ -42,7 +43,7 @@ class Way:
         self._healed.set()
 
     async def carry(self, size: int) -> None:
-        """Wait until `size` bytes may go on."""
+        """Wait until `size` bytes may pass."""
         while self.is_cut:
             await self._healed.wait()
         await trio.sleep(self.delay + size / self.bytes_per_second)
@@ -52,18 +53,18 @@ class Proxies:
     """The proxies of all nodes of a cluster."""
 
     def __init__(self) -> None:
-        self.ways: defaultdict[tuple[int, int], Way] = defaultdict(Way)
+        self.ways: defaultdict[tuple[int, int], Direction] = defaultdict(Direction)
         self.addresses: dict[int, str] = {}
         self._ports: dict[int, int] = {}
         self._kept: dict[int, deque[tuple[bytes, bytearray]]] = defaultdict(
             lambda: deque(maxlen=KEPT_MAX)
         )
-        """The hello of each connection, and what came behind it."""
+        """Recorded connections: the hello, and the bytes after it."""
 
     async def serve(
         self, node: int, port: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Stand in front of the node that listens at `port`, until cancelled."""
+        """Proxy the node that listens on `port`, until cancelled."""
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
         self._ports[node] = port
         self.addresses[node] = f"127.0.0.1:{listener.socket.getsockname()[1]}"
@@ -113,22 +114,22 @@ class Proxies:
         await target.send_eof()
 
     def forget(self, node: int) -> None:
-        """Keep nothing of what the last process of a node got. The next process would take its
-        requests for new ones (docs/guarantees.md, "A recorded forward").
+        """Discard the recordings for a restarted node, which could not recognize their requests as
+        duplicates (a limitation listed in docs/guarantees.md).
         """
         self._kept[node].clear()
 
     async def replay(self, node: int) -> None:
-        """Send a node again what its last connections have sent it, one after the other."""
+        """Replay a node's recent incoming connections to it, one at a time."""
         for hello, kept in [*self._kept[node]]:
             with trio.move_on_after(REPLAY_SECONDS):
                 try:
                     stream = await trio.open_tcp_stream("127.0.0.1", self._ports[node])
                     async with stream:
                         await stream.send_all(hello)
-                        await stream.receive_some(PIECE)  # the welcome: all before it is lost
+                        await stream.receive_some(PIECE)  # wait for the welcome, or data is lost
                         await stream.send_all(bytes(kept))
                         while await stream.receive_some(PIECE):
                             pass
                 except (trio.BrokenResourceError, OSError):
-                    pass  # the node has refused it, or is down
+                    pass  # the node rejected it, or is down

@@ -1,4 +1,4 @@
-"""The check of histories: by hand-made ones, and against a search that tries every order."""
+"""The register checker, on fixed histories and against a brute-force search."""
 
 from __future__ import annotations
 
