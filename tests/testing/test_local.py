@@ -47,5 +47,5 @@ def test_what_could_not_travel_is_refused() -> None:
     with pytest.raises(TypeError, match="missing"):
         local.call(local.object.take)  # type: ignore[call-arg]  # on purpose
     for other in Lease().take, print:
-        with pytest.raises(ConfigError, match="no command or query of this object"):
+        with pytest.raises(ConfigError, match="not a command or query of this object"):
             local.call(other, 1)  # type: ignore[arg-type]  # on purpose

@@ -218,7 +218,7 @@ class Explorer:
         """The number of distinct states visited."""
 
     def elect(self) -> None:
-        """Start from the state in which node 1 was just elected and its first entry is in flight."""
+        """Start with node 1 just elected, while its first entry is in flight."""
         state = self._meet(self.first, 0)
         while state.nodes[0].raft.role is not Role.LEADER:
             at = next((at for at, node in enumerate(state.nodes) if node.writes), None)

@@ -94,7 +94,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "vote-without-log-check",
-        "a replica without committed entries is elected, and removes them everywhere",
+        "a replica that lacks committed entries is elected, and erases them everywhere",
         "core/_election.py",
         "is_up_to_date = message.last >= replica.log.last",
         "is_up_to_date = True",
@@ -108,7 +108,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "pre-vote-without-log-check",
-        "a replica that cannot win disturbs the group with one election after the other",
+        "a replica that cannot win disrupts the group with repeated elections",
         "core/_election.py",
         "        is_free\n        and message.last >= replica.log.last\n",
         "        is_free\n",
@@ -123,7 +123,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "vote-told-before-it-is-durable",
-        "a voter crashes behind its answer, forgets the vote, and votes again in that term",
+        "a voter crashes after responding, forgets the vote, and votes again in that term",
         "core/_election.py",
         "replica.promise(RequestVoteReply(replica.me, message.source, replica.term, granted=True))",
         "replica.messages.append(\n"
@@ -132,7 +132,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "strangers-vote",
-        "the vote of a removed replica completes a majority that is none",
+        "the vote of a removed replica completes a false majority",
         "core/_election.py",
         "    if not replica.is_counted(message.source):\n"
         '        replica.drop("stranger")\n'
@@ -174,7 +174,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "pre-vote-raises-the-term",
-        "asking whether an election could be won already changes the term of the voters",
+        "a PreVote request changes the voters' term",
         "core/_raft.py",
         "            or kind is PreVote\n",
         "",
@@ -182,7 +182,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "old-leader-is-obeyed",
-        "a leader of an earlier term goes on to write into the logs of its followers",
+        "a leader of an earlier term keeps writing to the logs of its followers",
         "core/_raft.py",
         "        return self._admits_lower(message, kind)\n",
         "        self._admits_lower(message, kind)\n        return True\n",
@@ -203,14 +203,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "ballot-durable-too-early",
-        "the end of an earlier write counts for a vote that is still being written",
+        "the completion of an earlier write counts for a vote that is still being written",
         "core/_roles.py",
         "if not self.has_unwritten and self._sequence <= sequence:",
         "if not self.has_unwritten:",
     ),
     Mutant(
         "term-told-before-it-is-durable",
-        "a replica answers in a term that it forgets by a crash",
+        "a replica responds in a term that a crash loses",
         "core/_replica.py",
         "(self.messages if self.ballot.is_durable else self.after_write).append(message)",
         "self.messages.append(message)",
@@ -218,7 +218,7 @@ MUTANTS: Final = (
     # The log of a follower
     Mutant(
         "commits-beyond-the-proof",
-        "a follower commits entries of a dead leader that its log has behind the proven ones",
+        "a follower commits entries of a dead leader beyond those known to match",
         "core/_following.py",
         "log.commit_to(min(message.commit, matched))",
         "log.commit_to(min(message.commit, log.last_index))",
@@ -232,7 +232,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "acknowledges-before-the-sync",
-        "a crash takes back what was acknowledged, and what was committed by it",
+        "a crash loses entries that were acknowledged and committed",
         "core/_following.py",
         "    replica.promise(\n        AppendEntriesReply(\n            replica.me,\n"
         "            message.source,\n            replica.term,\n            match=matched,",
@@ -248,14 +248,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "an-old-append-cuts-the-log",
-        "an append that comes late or twice cuts off entries that were acknowledged since",
+        "a late or duplicate append truncates entries that were acknowledged since",
         "core/_log.py",
         "conflict = self.find_conflict(entries)",
         "conflict = entries[0].index if entries else 0",
     ),
     Mutant(
         "committed-entries-are-replaced",
-        "a leader without a committed entry removes it here, instead of being refused",
+        "a leader without a committed entry removes it here, instead of being rejected",
         "core/_log.py",
         "            index <= self.commit_index\n            and self.outline.at(index)",
         "            False\n            and self.outline.at(index)",
@@ -276,21 +276,21 @@ MUTANTS: Final = (
     ),
     Mutant(
         "one-completion-ends-all-writes",
-        "the end of the first of several writes counts for all of them",
+        "the completion of the first of several writes counts for all of them",
         "core/_log.py",
         "        if writes and writes[-1][0] <= sequence and not self._installing:\n",
         "        if writes and not self._installing:\n",
     ),
     Mutant(
         "configuration-is-not-rolled-back",
-        "a change of members stays in force although its entry was replaced",
+        "a configuration stays in effect although its entry was replaced",
         "core/_outline.py",
         "        self._roll_back(last_index)\n",
         "",
     ),
     Mutant(
         "malformed-appends-are-taken",
-        "a message with a hole in its entries damages the log",
+        "a message with a gap in its entries corrupts the log",
         "core/_raft.py",
         "if kind is AppendEntries and not is_well_formed(",
         "if kind is AppendEntries and False and not is_well_formed(",
@@ -319,7 +319,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "leads-without-a-quorum",
-        "a leader that reaches no majority goes on to lead, and its callers wait for ever",
+        "a leader that reaches no majority keeps leading, and its callers wait forever",
         "core/_replication.py",
         "        if now >= state.quorum_until:\n            become_follower(",
         "        if False:\n            become_follower(",
@@ -350,14 +350,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "old-rejection-counts",
-        "a rejection that comes late takes back what a member has acknowledged since",
+        "a late rejection undoes what a member has acknowledged since",
         "core/_progress.py",
         "if index <= self.match or index >= self.next:",
         "if index >= self.next:",
     ),
     Mutant(
         "old-acknowledgement-counts",
-        "an acknowledgement that comes late takes back a newer one",
+        "a late acknowledgement undoes a newer one",
         "core/_progress.py",
         "        if match <= self.match:\n            return False\n        self.match = match\n",
         "        if match == self.match:\n            return False\n        self.match = match\n",
@@ -452,7 +452,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "silent-member-gets-a-vote",
-        "a voter that never answers is added, and the next failure stops the group",
+        "an unreachable voter is added, and the next failure stops the group",
         "core/_membership.py",
         "if match == 0 or match + replica.config.promotion_lag_max < last:",
         "if False:",
@@ -476,35 +476,35 @@ MUTANTS: Final = (
     # Reads
     Mutant(
         "read-before-the-own-term",
-        "a new leader answers a read before it knows what was acknowledged before",
+        "a new leader serves a read before it knows what was acknowledged before",
         "core/_reads.py",
         "    return replica.log.outline.at(replica.log.commit_index) == replica.term\n",
         "    return True\n",
     ),
     Mutant(
         "round-number-reused",
-        "a late answer to an earlier round confirms a leader that was replaced since",
+        "a late response to an earlier round confirms a leader that was replaced since",
         "core/_reads.py",
         "    replica.rounds += 1\n",
         "    replica.rounds = 1\n",
     ),
     Mutant(
         "read-without-a-majority",
-        "a leader that was replaced without knowing it answers from the past",
+        "a leader that was replaced without knowing it serves stale reads",
         "core/_reads.py",
         "    if joint_index(replica.configuration, heard) < current.number:\n",
         "    if False:\n",
     ),
     Mutant(
         "lease-survives-a-call-for-election",
-        "a leader that has told another one to campaign goes on to answer by its lease",
+        "a leader that has told another one to campaign keeps serving lease reads",
         "core/_reads.py",
         " or state.has_called_election:",
         ":",
     ),
     Mutant(
         "lease-binds-no-voter",
-        "a voter elects another leader while a lease counts on it",
+        "a voter elects another leader while a lease depends on it",
         "core/_replica.py",
         "return now < self.bound_until and asker != self.bound_to",
         "return False",
@@ -512,29 +512,29 @@ MUTANTS: Final = (
     # Snapshots
     Mutant(
         "older-snapshot-is-installed",
-        "a snapshot that comes late takes the log back",
+        "a late snapshot rolls the log back",
         "core/_snapshots.py",
         "    if replica.needs_snapshot(at.index):\n",
         "    if True:\n",
     ),
     Mutant(
         "snapshot-acknowledged-too-early",
-        "a crash takes back a snapshot that the leader counts on",
+        "a crash loses an acknowledged snapshot",
         "core/_snapshots.py",
         "    replica.promise(\n",
         "    replica.messages.append(\n",
     ),
     Mutant(
         "log-cut-behind-what-is-applied",
-        "entries are cut off that the machine still needs",
+        "compaction discards entries that are not applied yet",
         "core/_snapshots.py",
         "start = min(kept, log.persisted_index, replica.applying.applied_index)",
         "start = max(kept, replica.applying.handed_index)",
     ),
-    # The machine and its callers
+    # The state machine and its callers
     Mutant(
         "applied-before-it-is-durable",
-        "a machine shows what this replica loses by a crash",
+        "a state machine applies entries that a crash loses",
         "core/_replica.py",
         "        if handed + count > log.persisted_index:\n",
         "        if False:\n",
@@ -548,12 +548,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "driver-sends-before-the-sync",
-        "the core says what has to wait, and the driver does not wait",
+        "the driver sends messages that must wait for a sync",
         "group/_stepper.py",
         "        if self.handed <= self._durable:\n",
         "        if True:\n",
     ),
-    # The short way through the core
+    # The core's fast path
     Mutant(
         "short-way-for-another-term",
         "a follower takes entries of a leader that was replaced",
@@ -563,7 +563,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "short-way-behind-a-gap",
-        "a follower appends entries behind a lost one, and acknowledges them",
+        "a follower appends entries after a lost one, and acknowledges them",
         "core/_fast_path.py",
         "message.previous != (term, log.last_index)",
         "message.previous.term != term",
@@ -599,7 +599,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "short-way-for-a-member-that-was-down",
-        "a member that is back does not count as attached, and its node's pulse is of no use",
+        "a member that is back does not count as attached, and its node heartbeat is ignored",
         "core/_fast_path.py",
         "        or progress.waiting\n",
         "",
@@ -630,7 +630,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "short-way-without-the-clock",
-        "a leader that reaches no majority goes on to lead while its clients keep it busy",
+        "a leader that reaches no majority keeps leading while its clients keep it busy",
         "core/_fast_path.py",
         "        if check_leader(replica, state, now):\n",
         "        if False:\n",
@@ -645,21 +645,21 @@ MUTANTS: Final = (
     ),
     Mutant(
         "short-way-answers-before-the-sync",
-        "what a follower acknowledges leaves with the write, and not behind it",
+        "a follower acknowledges when it submits a write, not when it completes",
         "group/_stepper.py",
         "            self._gate.keep(sequence, answer)\n",
         "            ports.send([answer])\n",
     ),
     Mutant(
         "short-way-forgets-its-write",
-        "an answer is taken for one that waits for no write",
+        "a response does not wait for its write",
         "group/_stepper.py",
         "            self._gate.handed = sequence\n        if messages",
         "        if messages",
     ),
     Mutant(
         "a-write-that-decides-waits",
-        "the end of a write commits entries, and their callers wait for the next event",
+        "the completion of a write commits entries, and their callers wait for the next event",
         "group/_driver.py",
         "            if self._stepper.persisted(sequence, engine.now) and",
         "            if not self._stepper.persisted(sequence, engine.now) and",
@@ -667,7 +667,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a-write-without-a-turn-stops-a-restore",
-        "a snapshot is installed, and the machine is never restored from it",
+        "a snapshot is installed, and the state machine is never restored from it",
         "group/_stepper.py",
         "            if core.has_ready or core.has_commit_to_tell:\n                return True\n",
         "",
@@ -675,7 +675,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "votes-of-another-term-are-ignored",
-        "a voter refuses with a higher term, and the candidate never learns that term",
+        "a voter rejects with a higher term, and the candidate never learns that term",
         "core/_raft.py",
         "[type(message)] is _ignore and self._is_plain(message)",
         "[type(message)] is _ignore",
@@ -683,7 +683,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a-leader-steps-down-in-silence",
-        "members rely on the pulse of a leader that leads no longer, and elect no other one",
+        "members rely on the node heartbeat of a former leader, and elect no other one",
         "group/_driver.py",
         "                return False\n            self._end_",
         "                return core.ignores(message)\n            self._end_",
@@ -698,14 +698,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "command-applied-twice",
-        "a command that is sent again in its session is carried out again",
+        "a command that is retried in its session is applied twice",
         "sessions/_session_table.py",
         "        if known is not None:\n",
         "        if False:\n",
     ),
     Mutant(
         "read-before-it-is-applied",
-        "a read is answered before the machine has what was acknowledged",
+        "a read is served before its read index is applied",
         "group/_queries.py",
         "        elif index > self._applier.applied_index:\n",
         "        elif False:\n",
@@ -713,21 +713,21 @@ MUTANTS: Final = (
     # The disk
     Mutant(
         "log-is-not-synced",
-        "a power cut takes acknowledged entries from all nodes at once",
+        "a power cut loses acknowledged entries on all nodes at once",
         "storage/_log_file.py",
         "sync or self.sync_on_write",
         "sync",
     ),
     Mutant(
         "damage-taken-for-a-torn-write",
-        "a damaged sector in the last batch silently removes what was acknowledged",
+        "a corrupt sector in the last batch silently removes what was acknowledged",
         "storage/_recovery.py",
         "if count_zero_sectors(self.data, place, end) <= header.zero_sectors:",
         "if False:",
     ),
     Mutant(
         "last-batch-dropped-at-start",
-        "the last batch of a killed process is taken for a torn one, and acknowledged writes go",
+        "the last batch of a killed process is mistaken for a torn write, and its entries are lost",
         "storage/_recovery.py",
         "        group_ids = decode_group_ids(log.data, place, header)\n        if group_ids",
         "        if is_newest and place + header.size == len(log.data):\n"
@@ -737,14 +737,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "damaged-body-is-read",
-        "a flipped bit reaches the machine",
+        "a flipped bit reaches the state machine",
         "storage/_log_file.py",
         "return zlib.crc32(view[start:end]) == header.body_checksum",
         "return True",
     ),
     Mutant(
         "missing-batch-is-not-noticed",
-        "the log goes on behind a hole",
+        "the log continues after a gap",
         "storage/_recovery.py",
         "if header.sequence != self.end.sequence + 1 and not self.place_lost:",
         "if False:",
@@ -758,7 +758,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "checkpoint-without-the-refused",
-        "a group that was refused for damage comes back empty, and votes a second time",
+        "a group that was rejected as corrupt comes back empty, and votes a second time",
         "storage/_committer.py",
         "is_whole = not self._table.has_damage",
         "is_whole = True",
@@ -772,14 +772,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "failed-sync-passes-for-a-full-disk",
-        "the log goes on although a write that syncs has failed in its sync",
+        "the log continues after a synchronous write failed to sync",
         "storage/_disk.py",
         "if file.syncs_writes and os.fstat(",
         "if False and os.fstat(",
     ),
     Mutant(
         "zeros-stay-in-an-old-file",
-        "the next start takes the zeros for damage, and refuses all groups",
+        "the next start mistakes the zeros for corruption, and rejects all groups",
         "storage/_log_file.py",
         "        if self._zeros_end > self.end.size:\n",
         "        if False:\n",
@@ -787,7 +787,7 @@ MUTANTS: Final = (
     # The wire
     Mutant(
         "checksum-is-not-checked",
-        "an entry that was damaged on its way is committed",
+        "an entry that was corrupted in transit is committed",
         "wire/_frame.py",
         "if crc32(whole[_SEALED_PART]) != checksum:",
         "if False:",
@@ -808,7 +808,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "forward-carried-out-twice",
-        "an old connection brings a write again, which takes back what was written since",
+        "an old connection repeats a write, which overwrites newer ones",
         "manager/_router.py",
         "if seen.incarnation != request.incarnation or not seen.is_news(request.number):",
         "if seen.incarnation != request.incarnation:",
@@ -820,24 +820,24 @@ MUTANTS: Final = (
         "        elif known != store_id:\n",
         "        elif False:\n",
     ),
-    # Ready-made objects
+    # Built-in types
     Mutant(
         "lease-counts-from-the-answer",
-        "a holder whose renewal was answered late goes on when another process has the lock",
+        "a holder whose renewal was confirmed late continues while another process has the lock",
         "objects/_lock.py",
         "scope.deadline, due = asked + seconds,",
         "scope.deadline, due = trio.current_time() + seconds,",
     ),
     Mutant(
         "lock-taken-over-too-early",
-        "a holder that is cut off still works when another process has the lock",
+        "a partitioned holder continues while another process has the lock",
         "objects/_lock.py",
         "_PATIENCE: Final = 1.25",
         "_PATIENCE: Final = 0.5",
     ),
     Mutant(
         "lock-taken-over-although-renewed",
-        "a holder loses its lock that has renewed it at the last moment, and goes on",
+        "a holder that renewed at the last moment loses the lock, and continues",
         "objects/_lock.py",
         "if holder is not None and Holder(*holder).stamp == stamp:",
         "if holder is not None:",

@@ -79,7 +79,7 @@ def settle(calls: Iterable[Call]) -> list[Call]:
 
 
 def step(call: Call, value: int | None) -> tuple[bool, int | None]:
-    """Return whether the call's result is possible for a register with `value`, and its new value."""
+    """Return whether the call's result is possible with `value`, and the new value."""
     if call.kind == "read":
         return call.value == value, value
     if call.kind == "write":
