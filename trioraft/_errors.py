@@ -286,7 +286,8 @@ class GroupStoppedError(RaftError):
     def __init__(
         self, group_id: GroupId, reason: BaseException | None = None, fate: str = ""
     ) -> None:
-        """Args:
+        """
+        Args:
             fate: the outcome of the request, if known; appended to the message.
         """
         self.group_id, self.reason = group_id, reason
@@ -333,7 +334,8 @@ class StateMachineError(RaftError):
     """
 
     def __init__(self, group_id: GroupId, index: Index, code: str, error: BaseException) -> None:
-        """Args:
+        """
+        Args:
             code: the name of the method that raised `error`.
         """
         self.group_id, self.index = group_id, index
@@ -439,8 +441,7 @@ class CorruptSnapshotError(StorageError):
 
 
 class CorruptLogError(StorageError):
-    """The file `path` is corrupt at `offset`. It is left untouched, and no data is served from it.
-    """
+    """The file `path` is corrupt at `offset`. It is left untouched, and none of it is served."""
 
     def __init__(self, path: str, offset: int, text: str) -> None:
         self.offset = offset

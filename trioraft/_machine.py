@@ -227,8 +227,7 @@ class StateMachine:
         return ()
 
     def _trioraft_is_result(self, error: Exception) -> bool:
-        """Whether `error`, raised by `apply`, is deterministic and therefore the command's result.
-        """
+        """Whether `error`, raised by `apply`, is deterministic and so counts as a result."""
         return isinstance(error, self.declared_errors) and not tells_of_the_process(error)
 
 

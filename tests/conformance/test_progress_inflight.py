@@ -51,7 +51,7 @@ def test_state_change_next(case: Case) -> None:
     if case["to"] == "probe":
         made.become_probe()
     else:
-        made.snapshot_left(10)
+        made.snapshot_started(10)
         assert made.pending_snapshot == case["pending_after"]
     assert made.next == case["next_after"]
 

@@ -263,7 +263,7 @@ def test_mb_3_a_second_change_is_refused_and_the_pending_one_unharmed() -> None:
     """
     target, other = (Target(frozenset({3, 4, last}), frozenset({1})) for last in (5, 6))
     joint = next_configuration(Configuration.bootstrap([1, 2, 3]), target, ADDED_BY)
-    with pytest.raises(ChangeRefusedError, match="under way"):
+    with pytest.raises(ChangeRefusedError, match="in progress"):
         next_configuration(joint, other, EntryId(2, 8))
     assert next_configuration(joint, target, EntryId(2, 8)) == leave_joint(joint, LEFT_BY)
 

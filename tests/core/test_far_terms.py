@@ -141,5 +141,5 @@ def test_a_replica_that_joins_takes_no_such_term_nor_number(term: int) -> None:
 def test_the_last_term_has_no_successor() -> None:
     raft = make_raft(configuration=Configuration.bootstrap({1}), term=LAST)
     assert raft.status().role is Role.FOLLOWER
-    with pytest.raises(InvariantError, match=f"term {LAST} is the last one"):
+    with pytest.raises(InvariantError, match=f"term {LAST} is the highest possible"):
         raft.step(Campaign(), 0)

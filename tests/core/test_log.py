@@ -56,7 +56,7 @@ def test_what_the_disk_held_is_persisted_and_not_committed() -> None:
     [entries_of([1], first=2), entries_of([2, 1]), [*entries_of([1]), *entries_of([1], first=3)]],
 )
 def test_a_damaged_log_from_disk_is_refused(entries: list[Entry]) -> None:
-    with pytest.raises(InvariantError, match="hole or falling terms"):
+    with pytest.raises(InvariantError, match="gap or decreasing terms"):
         Log(entries)
 
 

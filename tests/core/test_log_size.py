@@ -43,9 +43,9 @@ class Pair:
     def check(self, index: int, bytes_max: int) -> None:
         log = self.log
         exact = self.between(index, log.last_index)
-        assert exact <= log.bytes_behind(index) <= exact + self.step
+        assert exact <= log.bytes_after(index) <= exact + self.step
         if index >= log.evicted_index:
-            assert log.bytes_behind(index) == exact
+            assert log.bytes_after(index) == exact
         first = log.first_within(index, bytes_max)
         assert log.start.index <= first <= index
         assert first == log.start.index or self.between(first, index) <= bytes_max + self.step
@@ -114,7 +114,7 @@ def test_a_mark_stands_on_either_side_of_a_large_entry() -> None:
     pair = Pair()
     pair.append(10, 8 << 20, 10, 10)
     pair.log.evict(1)
-    assert [pair.log.bytes_behind(index) for index in range(5)] == [
+    assert [pair.log.bytes_after(index) for index in range(5)] == [
         30 + (8 << 20),
         20 + (8 << 20),
         20,
@@ -129,14 +129,14 @@ def test_a_log_that_never_let_go_of_an_entry_has_no_marks() -> None:
     pair.append(*[100] * 1000)
     pair.log.evict(1 << 20)
     assert pair.log._evicted_size._marks == ()
-    assert pair.log.bytes_behind(990) == 1000
+    assert pair.log.bytes_after(990) == 1000
 
 
 def test_an_index_before_the_log_stands_for_its_start() -> None:
     pair = Pair()
     pair.append(*[100] * 10)
     pair.log.compact(4)
-    assert pair.log.bytes_behind(0) == pair.log.bytes_behind(4) == 600
+    assert pair.log.bytes_after(0) == pair.log.bytes_after(4) == 600
     assert pair.log.first_within(10, UNBOUNDED) == 4
 
 
@@ -153,7 +153,7 @@ def found(last: int, size: int, start: int = 0, entries: tuple[Entry, ...] = ())
 
 def test_what_a_start_found_counts_as_spread_evenly() -> None:
     log = found(110, 5000, start=10)
-    assert [log.bytes_behind(index) for index in (0, 10, 11, 60, 109, 110)] == [
+    assert [log.bytes_after(index) for index in (0, 10, 11, 60, 109, 110)] == [
         5000,
         5000,
         4950,
@@ -171,9 +171,9 @@ def test_what_a_start_found_counts_as_spread_evenly() -> None:
     ]
     assert [log.first_within(60, bytes_max) for bytes_max in (0, 1000, 9999)] == [60, 40, 10]
     log.append(Entry(111, 1, EntryKind.COMMAND, bytes(70)))
-    assert [log.bytes_behind(index) for index in (10, 109, 110, 111)] == [5070, 120, 70, 0]
+    assert [log.bytes_after(index) for index in (10, 109, 110, 111)] == [5070, 120, 70, 0]
     log.compact(60)
-    assert [log.bytes_behind(index) for index in (0, 60, 110)] == [2570, 2570, 70]
+    assert [log.bytes_after(index) for index in (0, 60, 110)] == [2570, 2570, 70]
 
 
 @given(
@@ -191,24 +191,24 @@ def test_what_fits_never_begins_behind_its_end(
     end = start + round(place * count)
     first = log.first_within(end, bytes_max)
     assert start <= first <= end
-    assert log.bytes_behind(first) - log.bytes_behind(end) <= bytes_max
-    assert log.bytes_behind(first) >= size * (start + count - first) // count
+    assert log.bytes_after(first) - log.bytes_after(end) <= bytes_max
+    assert log.bytes_after(first) >= size * (start + count - first) // count
 
 
 def test_what_is_in_memory_at_a_start_is_not_counted_twice() -> None:
     entries = tuple(Entry(index, 1, EntryKind.COMMAND, bytes(1000)) for index in (9, 10))
     log = found(10, 2800, entries=entries)
-    assert [log.bytes_behind(index) for index in (0, 4, 8, 9)] == [2800, 2400, 2000, 1000]
+    assert [log.bytes_after(index) for index in (0, 4, 8, 9)] == [2800, 2400, 2000, 1000]
     # Nor is it less than nothing: what the storage says is rough.
-    assert found(10, 1500, entries=entries).bytes_behind(0) == 2000
+    assert found(10, 1500, entries=entries).bytes_after(0) == 2000
 
 
 def test_a_size_that_is_not_known_is_nothing() -> None:
     log = found(100, 0)
     log.append(Entry(101, 1, EntryKind.COMMAND, bytes(70)))
     assert (
-        log.bytes_behind(0),
-        log.bytes_behind(100),
+        log.bytes_after(0),
+        log.bytes_after(100),
         log.first_within(101, 70),
         log.first_within(101, 69),
     ) == (70, 70, 0, 101)
@@ -218,12 +218,12 @@ def test_a_size_that_is_not_known_is_nothing() -> None:
 def test_what_is_replaced_is_not_counted() -> None:
     log = found(100, 10_000)
     log.merge(EntryId(1, 50), entries_of([2], first=51))
-    assert [log.bytes_behind(index) for index in (0, 40, 50, 51)] == [5000, 1000, 0, 0]
+    assert [log.bytes_after(index) for index in (0, 40, 50, 51)] == [5000, 1000, 0, 0]
     log.append(Entry(52, 2, EntryKind.COMMAND, bytes(70)))
     log.merge(EntryId(1, 40), (Entry(41, 3, EntryKind.COMMAND, bytes(5)),))
-    assert [log.bytes_behind(index) for index in (0, 40, 41)] == [4005, 5, 0]
+    assert [log.bytes_after(index) for index in (0, 40, 41)] == [4005, 5, 0]
     log.merge(NOTHING, entries_of([4]))
-    assert (log.bytes_behind(0), log.uncommitted_bytes) == (0, 0)
+    assert (log.bytes_after(0), log.uncommitted_bytes) == (0, 0)
 
 
 def test_what_left_memory_goes_on_from_what_a_start_found() -> None:
@@ -236,7 +236,7 @@ def test_what_left_memory_goes_on_from_what_a_start_found() -> None:
     log.evict(1)
     assert log.evicted_index == 110
     exact = [10_000 + 1000 * KIB, 5000 + 1000 * KIB, 1000 * KIB, 500 * KIB, 0]
-    assert [log.bytes_behind(index) for index in (0, 50, 100, 105, 110)] == exact
+    assert [log.bytes_after(index) for index in (0, 50, 100, 105, 110)] == exact
     assert [
         log.first_within(110, bytes_max) for bytes_max in (99 * KIB, 300 * KIB, 1000 * KIB + 500)
     ] == [110, 107, 95]
@@ -248,7 +248,7 @@ def test_an_install_forgets_what_was_there() -> None:
     pair.append(*[100 * KIB] * 10)
     log.evict(1)
     log.install(EntryId(2, 500), Configuration(()))
-    assert (log.bytes_behind(500), log.first_within(500, 0)) == (0, 500)
+    assert (log.bytes_after(500), log.first_within(500, 0)) == (0, 500)
     for index in range(501, 511):
         log.append(Entry(index, 2, EntryKind.COMMAND, bytes(100 * KIB)))
     log.take_unwritten(2)
@@ -256,4 +256,4 @@ def test_an_install_forgets_what_was_there() -> None:
     log.commit_to(510)
     log.evict(1)
     assert log.evicted_index == 510
-    assert [log.bytes_behind(index) for index in (500, 505, 510)] == [1000 * KIB, 500 * KIB, 0]
+    assert [log.bytes_after(index) for index in (500, 505, 510)] == [1000 * KIB, 500 * KIB, 0]

@@ -46,7 +46,7 @@ def test_what_is_not_in_memory_cannot_be_sliced() -> None:
     assert [entry.index for entry in log.slice(8, MIB)[0]] == [8, 9]
     for first in (5, 6, 7):
         with pytest.raises(
-            InvariantError, match=f"entry {first} is not in memory, which begins behind 7"
+            InvariantError, match=f"entry {first} is not in memory, which starts after 7"
         ):
             log.slice(first, MIB)
 
@@ -154,7 +154,7 @@ def test_a_configuration_that_cannot_be_read_stops_the_group() -> None:
         Log().merge(NOTHING, [bad])
     other = Entry(1, 1, EntryKind.CONFIGURATION, encode_configuration(attrs.evolve(BASE, index=2)))
     with pytest.raises(
-        InvariantError, match="entry 1@1: a configuration that says it is that of index 2"
+        InvariantError, match="entry 1@1: its configuration has a different index, 2"
     ):
         Log().append(other)
 

@@ -45,7 +45,7 @@ from trioraft.core import (
     decode_configuration,
     encode_configuration,
 )
-from trioraft.core._membership import step_aside
+from trioraft.core._membership import step_down
 from trioraft.core._roles import Leader, become_candidate, become_leader
 
 N1, N2, N3, N4 = Member(1), Member(2), Member(3), Member(4, EntryId(1, 2))
@@ -664,7 +664,7 @@ def test_a_leader_that_is_removed_tells_one_that_is_there() -> None:
     # No voter is there: then the leader just leaves.
     leader, turns = make_leader(liveness={})
     assert isinstance(leader.state, Leader)
-    step_aside(leader, leader.state, 9 * E)
+    step_down(leader, leader.state, 9 * E)
     assert {type(m) for m in turns.take().messages} == {Detach}
 
 

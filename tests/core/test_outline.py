@@ -33,7 +33,7 @@ def test_what_is_cut_off_leaves_the_position_of_its_last_entry() -> None:
     assert [terms.at(index) for index in range(7)] == [0, 0, 0, 2, 2, 5, 0]
     terms.compact(2)
     assert terms.start == EntryId(2, 3)
-    with pytest.raises(InvariantError, match="ends with 5@5 cannot begin behind 6"):
+    with pytest.raises(InvariantError, match="ends with 5@5 cannot be compacted to 6"):
         terms.compact(6)
     terms.reset(EntryId(7, 9))
     assert (terms.start, terms.last, terms.runs) == (EntryId(7, 9), EntryId(7, 9), ())
@@ -46,12 +46,12 @@ def test_what_cannot_be_is_refused() -> None:
     for last, term in [(5, 4), (4, 4), (6, 3)]:
         with pytest.raises(InvariantError, match="cannot follow 5@4"):
             terms.extend(last, term)
-    with pytest.raises(InvariantError, match="begins behind 3@2 cannot end with 2"):
+    with pytest.raises(InvariantError, match="starts after 3@2 cannot end with 2"):
         terms.truncate(2)
     terms.truncate(9)
     assert terms.last == EntryId(4, 5)
     for runs in ([(3, 2)], [(11, 2)], [(4, 1)], [(5, 3), (5, 4)], [(5, 3), (7, 2)]):
-        with pytest.raises(InvariantError, match="does not fit behind term"):
+        with pytest.raises(InvariantError, match="cannot follow term"):
             Outline(EntryId(2, 3), runs, 10)
 
 

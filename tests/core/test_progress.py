@@ -163,7 +163,7 @@ def test_lr_6_each_genuine_rejection_gets_somewhere(first: int, hint: int) -> No
 def test_a_snapshot_silences_the_appends() -> None:
     progress = make_progress(30)
     progress.sent(11, 1, 0)
-    progress.snapshot_left(20)
+    progress.snapshot_started(20)
     assert is_paused(progress)
     assert (progress.next, progress.pending_snapshot, progress.waiting) == (21, 20, False)
     assert not progress.rejected(20, 0)
@@ -179,7 +179,7 @@ def test_a_snapshot_silences_the_appends() -> None:
 def test_a_lost_snapshot_leads_back_to_the_match() -> None:
     progress = make_progress(30)
     progress.acknowledged(3)
-    progress.snapshot_left(20)
+    progress.snapshot_started(20)
     progress.snapshot_failed(0)
     assert (progress.state, progress.next, progress.pending_snapshot) == (ProgressState.PROBE, 4, 0)
     assert is_paused(progress)
@@ -192,7 +192,7 @@ def test_a_snapshot_is_for_who_lacks_it() -> None:
     progress = make_progress(30)
     progress.acknowledged(20)
     with pytest.raises(InvariantError):
-        progress.snapshot_left(20)
+        progress.snapshot_started(20)
 
 
 def test_a_log_starts_at_one() -> None:
@@ -285,7 +285,7 @@ class AnyEvents(RuleBasedStateMachine):
         self.progress.heard(self.now)
         self.progress.settle(self.now)
         assert (self.progress.resend_at != NEVER) == (
-            self.progress.is_owing and not self.progress.is_streaming
+            self.progress.has_unacknowledged and not self.progress.is_streaming
         )
 
     @rule()
@@ -304,7 +304,7 @@ class AnyEvents(RuleBasedStateMachine):
     @precondition(lambda self: self.progress.match < 100)
     @rule(data=st.data())
     def snapshot(self, data: st.DataObject) -> None:
-        self.progress.snapshot_left(data.draw(st.integers(self.progress.match + 1, 100)))
+        self.progress.snapshot_started(data.draw(st.integers(self.progress.match + 1, 100)))
 
     @precondition(lambda self: self.progress.state is ProgressState.SNAPSHOT)
     @rule()

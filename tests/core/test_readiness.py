@@ -24,9 +24,9 @@ from trioraft.core import (
     TimePassed,
     TransferLeadership,
 )
-from trioraft.core._following import NEARLY
+from trioraft.core._following import APPLY_LAG_MAX
 
-MANY = [b"x"] * (NEARLY + 10)
+MANY = [b"x"] * (APPLY_LAG_MAX + 10)
 
 
 def replies(network: Network, source: int) -> list[int]:
@@ -69,7 +69,7 @@ def test_a_few_commands_are_not_worth_a_message() -> None:
     network.elect(1)
     network.wait(E)
     for _ in range(3):
-        network.propose(1, *MANY[:NEARLY])
+        network.propose(1, *MANY[:APPLY_LAG_MAX])
         network.wait(E)
     kinds = [type(message).__name__ for message in network.sent if message.source == N3][-2:]
     assert kinds == ["AppendEntriesReply", "AppendEntriesReply"]

@@ -29,12 +29,17 @@ ALL_LIVE = {2: NEVER, 3: NEVER, 4: NEVER, 5: NEVER}
 @pytest.mark.parametrize(
     ("voters", "liveness", "events", "reason"),
     [
-        ((1, 2, 3), {}, [], "nodes 2 and 3 are silent, and without them there is no majority"),
-        ((1, 2), {}, [], "node 2 is silent, and without it there is no majority"),
-        ((1, 2, 3, 4, 5), {2: NEVER}, [], "nodes 3, 4 and 5 are silent"),
-        ((1, 2, 3), ALL_LIVE, [], "an election is under way"),
-        ((1, 2, 3), ALL_LIVE, [Campaign()], "nodes 2 and 3 are there, but not for this group"),
-        ((1, 2), ALL_LIVE, [Campaign()], "node 2 is there, but not for this group"),
+        ((1, 2, 3), {}, [], "nodes 2 and 3 are unreachable, and there is no majority without them"),
+        ((1, 2), {}, [], "node 2 is unreachable, and there is no majority without it"),
+        ((1, 2, 3, 4, 5), {2: NEVER}, [], "nodes 3, 4 and 5 are unreachable"),
+        ((1, 2, 3), ALL_LIVE, [], "an election is in progress"),
+        (
+            (1, 2, 3),
+            ALL_LIVE,
+            [Campaign()],
+            "nodes 2 and 3 are up but not responding for this group",
+        ),
+        ((1, 2), ALL_LIVE, [Campaign()], "node 2 is up but not responding for this group"),
         (
             (1, 2, 3, 4, 5),
             ALL_LIVE,
@@ -43,7 +48,7 @@ ALL_LIVE = {2: NEVER, 3: NEVER, 4: NEVER, 5: NEVER}
                 PreVoteReply(N2, N1, 1, granted=False),
                 PreVoteReply(N3, N1, 1, granted=False),
             ],
-            "an election is under way",
+            "an election is in progress",
         ),
         (
             (1, 2, 3),
@@ -53,12 +58,12 @@ ALL_LIVE = {2: NEVER, 3: NEVER, 4: NEVER, 5: NEVER}
                 PreVoteReply(N2, N1, 1, granted=False),
                 PreVoteReply(N3, N1, 1, granted=False),
             ],
-            "the others do not elect node 1",
+            "the other voters reject node 1",
         ),
         ((1, 2, 3), ALL_LIVE, [DiskSpace(False)], "the disk of node 1 is full"),
-        ((1, 2, 3), ALL_LIVE | {1: 0}, [], "the disk of node 1 does not finish a write"),
-        ((1, 2, 3), {}, [Heartbeat(N2, N1, 1, 0)], "node 2, which led, is silent"),
-        ((1, 2, 3), ALL_LIVE, [Removed(N2, N1, 1, 1)], "node 1 is in the group no more"),
+        ((1, 2, 3), ALL_LIVE | {1: 0}, [], "the disk of node 1 is not completing writes"),
+        ((1, 2, 3), {}, [Heartbeat(N2, N1, 1, 0)], "the last leader, node 2, is not responding"),
+        ((1, 2, 3), ALL_LIVE, [Removed(N2, N1, 1, 1)], "node 1 has been removed from the group"),
     ],
 )
 def test_why_there_is_no_leader(
@@ -74,7 +79,9 @@ def test_why_there_is_no_leader(
 def test_a_follower_has_not_heard_what_became_of_an_entry() -> None:
     raft = make_raft(log=[1], liveness=ALL_LIVE)
     raft.step(Heartbeat(N2, N1, 1, 0), 0)
-    assert why_not_committed(raft, 1, 0) == "node 2 leads now, and has not told what became of it"
+    assert (
+        why_not_committed(raft, 1, 0) == "node 2 is now the leader and has not reported the outcome"
+    )
     raft.step(DiskSpace(False), 0)
     assert why_not_committed(raft, 1, 0) == "the disk of node 1 is full: free some space"
 
@@ -85,28 +92,28 @@ def test_a_leader_names_who_keeps_an_entry_from_being_committed() -> None:
     raft.step(Propose("x", b"x"), 0)
     turns.settle(0)
     assert why_not_committed(raft, 2, 0).startswith(
-        "nodes 2 and 3 have not stored it: is a disk full"
+        "nodes 2 and 3 have not stored it: check for a full"
     )
     raft.step(AppendEntriesReply(N2, N1, 1, 2), 0)
     assert why_not_committed(raft, 2, 0).startswith("node 3 has not stored it")
     raft.step(AppendEntriesReply(N3, N1, 1, 2), 0)
-    assert why_not_committed(raft, 2, 0) == "it is being committed just now"
+    assert why_not_committed(raft, 2, 0) == "it is about to be committed"
     liveness.clear()
-    assert why_not_committed(raft, 3, 0).startswith("nodes 2 and 3 are silent")
+    assert why_not_committed(raft, 3, 0).startswith("nodes 2 and 3 are unreachable")
 
 
 def test_a_silent_node_is_named_with_the_time_since_when() -> None:
     raft = make_raft(log=[1], liveness={2: E, 3: 0})
     text = why_no_leader(raft, 10 * E)
     assert text.endswith(
-        f"(node 2 was last heard {10 * E // 1000} s ago, node 3 was not heard since this node"
+        f"(node 2 last responded {10 * E // 1000} s ago, node 3 has not responded since this node"
         " started)"
     )
 
 
 def test_a_change_that_is_half_way_needs_two_majorities() -> None:
     raft = make_raft(configuration=Configuration({1, 2, 3}, outgoing={1, 4}), log=[1], liveness={})
-    assert why_no_leader(raft, E).endswith("needs a majority of the old and of the new")
+    assert why_no_leader(raft, E).endswith("needs both the old and new majority")
 
 
 @pytest.mark.parametrize("memory", [1, 1 << 20])
@@ -122,5 +129,5 @@ def test_a_member_that_is_up_and_takes_nothing_is_named(memory: int) -> None:
     assert raft.commit_index == 4
     if memory > 1:
         assert why_behind(raft, 0) is None, "that may take a moment"
-    assert str(why_behind(raft, 9 * E)).startswith("node 3 is up and 3 entries behind")
+    assert str(why_behind(raft, 9 * E)).startswith("node 3 is up but 3 entries behind")
     assert why_behind(make_raft(log=[1]), 9 * E) is None, "only a leader knows"

@@ -1,4 +1,4 @@
-"""Replicas that are in the group no more: they are told of what is committed, and go quiet."""
+"""Replicas that are removed from the group: they are told of what is committed, and go quiet."""
 
 from __future__ import annotations
 
@@ -364,7 +364,7 @@ def test_MB_15_two_groups_of_one_name_never_become_one() -> None:
     raft.step(OtherGroup(stranger, me, 0, False, (2, 3, 4)), 0)
     (mismatch,) = turns.take().mismatches
     assert (mismatch.node_id, raft.has_ready) == (2, False)
-    assert "[2, 3, 4], and this one was begun with [1, 2, 3]" in mismatch.text
+    assert "[2, 3, 4], and this one was bootstrapped with [1, 2, 3]" in mismatch.text
     assert raft.status().mismatches == {2: mismatch.text}
     # What is not found again is past.
     raft.step(TimePassed(), 10 * E)
@@ -384,8 +384,8 @@ def test_MB_15_both_sides_learn_how_the_other_one_was_begun() -> None:
         if (node_id := message.target.node_id) in rafts:
             rafts[node_id].step(message, 0)
             messages += turns[node_id].settle(0)
-    assert "[1, 2, 3], and this one was begun with [1]" in rafts[1].status().mismatches[2]
-    assert "[1], and this one was begun with [1, 2, 3]" in rafts[2].status().mismatches[1]
+    assert "[1, 2, 3], and this one was bootstrapped with [1]" in rafts[1].status().mismatches[2]
+    assert "[1], and this one was bootstrapped with [1, 2, 3]" in rafts[2].status().mismatches[1]
 
 
 def test_one_that_joins_is_not_taken_for_its_former_replica() -> None:
@@ -408,7 +408,7 @@ def test_one_that_joins_is_not_taken_for_its_former_replica() -> None:
     assert again.log.commit_index == 0
     leader.step(answer, 0)
     turns.settle(0)
-    assert "leave the node out in change_membership" in leader.status().mismatches[3]
+    assert "remove the node with change_membership" in leader.status().mismatches[3]
 
 
 def test_MB_15_the_genesis_is_that_of_the_first_voters() -> None:

@@ -468,9 +468,7 @@ def test_no_command_is_taken_that_a_member_does_not_allow() -> None:
     assert refusal(100) == ""
     told(N2, 50)
     told(N3, 200)
-    text = (
-        "a command of 51 bytes is larger than entry_bytes_max of node 2 (50); node 1, which leads"
-    )
+    text = "a command of 51 bytes is larger than entry_bytes_max of node 2 (50); the leader, node 1"
     assert refusal(51).startswith(text)
     assert refusal(50) == ""
     told(N2, 150)

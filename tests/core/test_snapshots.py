@@ -146,30 +146,30 @@ def purged_leader(**options: object) -> tuple[Raft, Turns]:
     "options, text",
     [
         ({"applied": 3}, "applied 3, but the log goes from 5@1 to 7@2"),
-        ({"applied": 8}, "8 is committed, but the log ends with 7@2"),
+        ({"applied": 8}, "index is 8, but the log ends with 7@2"),
         (
             {"snapshot": EntryId(1, 4), "applied": 6},
-            "newest snapshot on the disk is 4@1, but the log goes from 5@1 to 7@2",
+            "latest snapshot on disk is 4@1, but the log goes from 5@1 to 7@2",
         ),
         (
             {"snapshot": EntryId(2, 8), "applied": 6},
-            "newest snapshot on the disk is 8@2, but the log goes from 5@1 to 7@2",
+            "latest snapshot on disk is 8@2, but the log goes from 5@1 to 7@2",
         ),
         (
             {"snapshot": EntryId(1, 7), "applied": 6},
-            "newest snapshot on the disk is 7@1, but the log has term 2 there",
+            "latest snapshot on disk is 7@1, but the log has term 2 there",
         ),
-        ({"commit": 9}, "9 is committed, but the log ends with 7@2"),
+        ({"commit": 9}, "index is 9, but the log ends with 7@2"),
         ({"configurations": [(8, VOTERS)]}, r"ends with 7@2 are out of order: \[8\]"),
         ({"configurations": [(5, VOTERS), (5, VOTERS)]}, r"out of order: \[5, 5\]"),
         ({"term": 1}, "the log ends with 7@2, but the durable term is 1"),
         (
             {"entries": entries_of([1, 1], first=6)},
-            "5@1..7@2, and these entries are not its end: 6@1, 7@1",
+            "5@1..7@2, but does not end with these entries: 6@1, 7@1",
         ),
         (
             {"entries": entries_of([1, 1, 2], first=5)},
-            "5@1..7@2, and these entries are not its end",
+            "5@1..7@2, but does not end with these entries",
         ),
     ],
 )
@@ -492,7 +492,7 @@ def test_an_empty_answer_beyond_the_snapshot_means_that_entries_are_lost() -> No
     turns.settle(0)
     raft.step(AppendEntriesReply(N3, N1, 2, match=0, rejected=9, hint=NOTHING), 0)
     (load,) = turns.take().loads
-    with pytest.raises(InvariantError, match="entry 1@1 is in the log behind the snapshot 0@0"):
+    with pytest.raises(InvariantError, match="entry 1@1 is in the log after the snapshot 0@0"):
         loaded(raft, load, [])
 
 
@@ -1156,7 +1156,7 @@ def test_an_install_brings_its_configuration() -> None:
     assert raft.is_counted(Member(4))
     for index in (29, 31):
         with pytest.raises(
-            InvariantError, match=f"configuration at {index} is asked of a log from 30@2 to 30@2"
+            InvariantError, match=f"configuration at {index} is outside the log from 30@2 to 30@2"
         ):
             raft.configuration_at(index)
 

@@ -143,7 +143,7 @@ def test_a_later_version_is_named() -> None:
     data[12:16] = crc32(data[:12]).to_bytes(4, "little")
     with pytest.raises(WireError, match="later version"):
         read(bytes(data))
-    with pytest.raises(WireError, match="no backup"):
+    with pytest.raises(WireError, match="not a trioraft backup"):
         read(b"x" * 100)
 
 
@@ -164,7 +164,7 @@ def test_a_writer_refuses_what_no_reader_would_take() -> None:
     writer = BackupWriter()
     writer.begin(HEAD)
     writer.begin_group(GroupCopy(G1, EntryId(1, 1), 4, EntryId(1, 1), 1, 1))
-    with pytest.raises(WireError, match="more of a snapshot"):
+    with pytest.raises(WireError, match="more snapshot data"):
         writer.add_piece(b"12345")
     with pytest.raises(InvariantError):
         writer.finish()

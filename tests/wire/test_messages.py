@@ -237,7 +237,7 @@ def test_every_message_class_has_a_number_of_its_own_and_a_sample() -> None:
 
 def test_an_install_snapshot_is_not_sent() -> None:
     message = InstallSnapshot(ME, YOU, 3, EntryId(3, 9), Configuration.bootstrap((1, 2)))
-    with pytest.raises(InvariantError, match="InstallSnapshot never travels"):
+    with pytest.raises(InvariantError, match="InstallSnapshot is never sent"):
         encode_messages([Envelope(GROUP, message)], SOURCE, TARGET)
 
 

@@ -80,7 +80,7 @@ def test_as_many_lines_as_allowed_and_no_more() -> None:
     assert decode_pulse(encode_pulse(full)) == full
     with pytest.raises(InvariantError, match="4097 lines"):
         encode_pulse(Pulse(3, 1, 0, 0, 0, 0, (line,) * (PULSE_LINES_MAX + 1)))
-    with pytest.raises(WireError, match="more than 4096"):
+    with pytest.raises(WireError, match="exceeds 4096"):
         decode_pulse(body_of([*HEAD, *[1, 7, 3, 0, 0] * (PULSE_LINES_MAX + 1)]))
     with pytest.raises(WireError, match="bytes"):
         decode_pulse(body_of([*HEAD, *[0] * 400_000]))

@@ -145,7 +145,7 @@ def test_a_payload_at_the_limit_is_accepted_and_one_above_it_is_not() -> None:
 def test_a_configuration_that_is_none_is_refused_in_spite_of_a_right_checksum(
     payload: bytes,
 ) -> None:
-    with pytest.raises(WireError, match="configuration that is none"):
+    with pytest.raises(WireError, match="invalid configuration record"):
         open_record(
             resealed((len(payload), 7, 1, 5, 3, 9, 2), payload), 0, payload_bytes_max=PAYLOAD_MAX
         )

@@ -171,14 +171,14 @@ def test_round_trip_of_several_blocks(compression: Compression, piece: int) -> N
 def test_the_encoder_knows_what_it_made() -> None:
     encoder = SnapshotEncoder(GROUP, AT, CONFIGURATION, compression="none")
     encoder.add("x")
-    with pytest.raises(InvariantError, match="finished"):
+    with pytest.raises(InvariantError, match="after finish"):
         _ = encoder.manifest
     data = encoder.finish()
     assert encoder.manifest == decode(data)[1]
     assert encoder.take() == b""
     with pytest.raises(InvariantError, match="once"):
         encoder.finish()
-    with pytest.raises(InvariantError, match="behind the end"):
+    with pytest.raises(InvariantError, match="after the end"):
         encoder.add("y")
 
 
@@ -313,7 +313,7 @@ def test_a_file_that_was_cut_anywhere_is_refused() -> None:
         with pytest.raises(SnapshotBytesError):
             decode(data[:size])
         with pytest.raises(
-            SnapshotBytesError, match="ends"
+            SnapshotBytesError, match="truncated"
         ) as caught:  # the size is right, the bytes do not come
             decode(data[:size], size=len(data))
         assert caught.value.offset == part_at(data, size)
@@ -327,12 +327,12 @@ def test_a_file_with_something_behind_its_end_is_refused(behind: bytes) -> None:
     for size in (len(data), len(data) + len(behind)):
         with pytest.raises(SnapshotBytesError):
             decode(data + behind, size=size)
-    with pytest.raises(SnapshotBytesError, match="does not end like one"):
+    with pytest.raises(SnapshotBytesError, match="trailer is missing"):
         read_manifest(data + behind, len(data) + len(behind))
     twice = data + data
     with pytest.raises(SnapshotBytesError):
         decode(twice)
-    with pytest.raises(SnapshotBytesError, match="it is not there"):
+    with pytest.raises(SnapshotBytesError, match="no manifest at"):
         read_manifest(twice, len(twice))
 
 
@@ -361,7 +361,7 @@ def test_a_compression_of_a_later_version_is_not_called_damaged() -> None:
 def test_what_is_no_snapshot_at_all_is_refused(data: bytes) -> None:
     with pytest.raises(SnapshotBytesError):
         decode(data)
-    with pytest.raises(SnapshotBytesError, match="not a whole snapshot"):
+    with pytest.raises(SnapshotBytesError, match="not a complete snapshot"):
         read_manifest(data, len(data))
 
 
@@ -437,7 +437,7 @@ def test_a_block_that_decompresses_to_another_size_is_refused(
     [lambda c: c + b"?", lambda c: c + c, lambda c: c[:-1], lambda c: c[:4] + bytes(len(c) - 4)],
 )
 def test_a_compressed_block_is_exactly_one_stream(compression: Compression, change: Any) -> None:
-    with pytest.raises(SnapshotBytesError, match=r"not decompressible|another size") as caught:
+    with pytest.raises(SnapshotBytesError, match=r"not decompressible|size differs") as caught:
         decode(
             whole(
                 header(COMPRESSIONS.index(compression))
@@ -488,7 +488,7 @@ def test_a_manifest_larger_than_the_limit_is_not_waited_for() -> None:
     data = header() + section(bytes(SNAPSHOT_TAIL_BYTES), 0) + trailer(HEADER_SIZE)
     with pytest.raises(SnapshotBytesError, match="cannot be here"):
         decode(data[: HEADER_SIZE + SECTION_SIZE], size=len(data))
-    with pytest.raises(SnapshotBytesError, match="it is not there"):
+    with pytest.raises(SnapshotBytesError, match="no manifest at"):
         read_manifest(data, len(data))
     with pytest.raises(SnapshotBytesError, match="not within"):
         read_manifest(data[-SNAPSHOT_TAIL_BYTES:], len(data))
@@ -567,7 +567,7 @@ def test_a_bad_manifest_is_refused_in_spite_of_a_right_checksum(name: str) -> No
 def test_the_manifest_of_another_snapshot_is_refused(fields: list[Any]) -> None:
     data = whole(BEFORE, fields)
     read_manifest(data, len(data))
-    with pytest.raises(SnapshotBytesError, match="does not belong") as caught:
+    with pytest.raises(SnapshotBytesError, match="does not match the header") as caught:
         decode(data)
     assert caught.value.offset == HEADER_SIZE
 
@@ -580,7 +580,7 @@ def test_a_trailer_that_points_elsewhere_is_refused(manifest_at: int) -> None:
     with pytest.raises(SnapshotBytesError, match="is not at offset") as caught:
         decode(data)
     assert caught.value.offset == len(data) - TRAILER_SIZE
-    with pytest.raises(SnapshotBytesError, match=r"it is not there|not within"):
+    with pytest.raises(SnapshotBytesError, match=r"no manifest at|not within"):
         read_manifest(data, len(data))
 
 
@@ -625,10 +625,10 @@ def test_records_that_were_not_taken_are_not_lost_in_silence() -> None:
     decoder = SnapshotDecoder(len(data))
     records = decoder.feed(data)
     for refused in (decoder.finish, lambda: decoder.feed(b"")):
-        with pytest.raises(InvariantError, match="must all be taken"):
+        with pytest.raises(InvariantError, match="not exhausted"):
             refused()
     assert next(records) == SMALL[0]
-    with pytest.raises(InvariantError, match="must all be taken"):
+    with pytest.raises(InvariantError, match="not exhausted"):
         decoder.finish()
     assert list(records) == SMALL[1:]
     assert decoder.finish().records == len(SMALL)

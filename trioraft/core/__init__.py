@@ -1,54 +1,60 @@
-"""One replica of one Raft group as a pure state machine, `Raft`.
+"""One replica of one Raft group, as a deterministic state machine without I/O: `Raft`.
 
-Events go in, one `Ready` a turn comes out, and the caller carries it out. The whole loop::
+As in etcd/raft, the caller steps the core with events, takes a `Ready`, and processes it::
 
     core = Raft(me, configuration, durable, now=clock(), **options)
     sequence = 0
     while True:
         events = inbox.wait(until=core.deadline)  # `TimePassed` comes last, when it is due
-        now = clock()  # whole milliseconds
+        now = clock()  # integer milliseconds
         for event in events:
             core.step(event, now)
         while core.has_ready:
             sequence += 1
-            carry_out(core.take_ready(sequence))
+            process(core.take_ready(sequence))
 
-`carry_out` does these things in this order. Each field of `Ready` says more:
+`process` does the following, in order. The fields of `Ready` have the details.
 
-1. Answer requests: `accepted`, `answered`, `refused`.
-2. Hand `hard_state`, `me`, `install` and `entries` to the disk, as one write, and do not wait for
+1. Resolve requests: `accepted`, `answered`, `refused`.
+2. Submit `hard_state`, `me`, `install` and `entries` to storage as one write, without waiting for
    it. Step `Persisted(sequence)` when the write is durable.
-3. Send `messages` at once, and `after_write` when this write and all earlier ones are durable. In
-   each heartbeat interval, send what `core.tell_commits` returns if `core.has_commit_to_tell`.
-4. Give `restore` and then `committed` to the state machine. Step `Applied(index)` when it has
+3. Send `messages` immediately, and `after_write` once this write and all earlier ones are durable.
+   In each heartbeat interval, if `core.has_commit_to_tell`, send the result of `core.tell_commits`.
+4. Pass `restore` and then `committed` to the state machine. Step `Applied(index)` when it has
    applied them.
-5. Begin `compaction`, `loads` and `send_snapshots`. Answer each load by one `EntriesLoaded`, each
-   stream by one `SnapshotSent`.
-6. Tell observers of `relief` and `mismatches`, and last of `role_change`.
+5. Start `compaction`, `loads` and `send_snapshots`. Complete each load with one `EntriesLoaded`,
+   and each snapshot transfer with one `SnapshotSent`.
+6. Notify observers of `relief` and `mismatches`, and finally of `role_change`.
 
-What always holds:
+Invariants:
 
-- The same calls in the same order give the same outputs.
-- A term has at most one leader. A replica votes once in a term, and the vote is durable before it
-  counts.
-- A leader commits an entry of its own term when a quorum holds it durably, and earlier entries
-  along with it. A committed entry is never replaced.
-- The state machine is given only entries that are committed, and durable on this replica's disk.
-- Each request is answered exactly once, unless the replica stops (`Raft.waiting`).
-- When safety is in danger, `step` raises `InvariantError`. The core must not be used after that.
+- The same sequence of calls produces the same outputs.
+- A term has at most one leader. A replica votes once per term, and a vote counts only when it is
+  durable.
+- A leader commits an entry of its own term once a quorum has it durably, and earlier entries with
+  it. A committed entry is never overwritten.
+- The state machine receives only entries that are committed and locally durable.
+- Every request is resolved exactly once, unless the replica stops (`Raft.waiting`).
+- If safety is at risk, `step` raises `InvariantError`, and the core must not be used again.
 
-How to read the files:
+Groups send no periodic heartbeats. Each node sends one *node heartbeat* per peer for all its
+groups, and a follower that relies on it is called *attached* (`_following`).
 
-1. `_messages` (with the entries of the log) and `_events`: what goes in and what comes out.
-2. `_configuration`, `_outline`, `_log`: the log, and who is in the group.
-3. `_roles`, `_progress`, `_replica`: the state of a replica. `_config`: its limits and intervals.
-4. `_raft`: `step`, the tables of what each role does with each event, and `take_ready`.
-5. The rules of the protocol: `_election`, `_replication`, `_snapshots`, `_following`, `_reads`,
-   `_membership`.
+Comments write E for the election timeout and H for the heartbeat interval. "Paper" is the extended
+Raft paper, and "dissertation" is Ongaro's.
 
-What is not here: Trio, threads, clocks, files, sockets and global randomness. Bytes of messages and
-entries are in `wire`, the disk in `storage`, connections in `transport`. The real loop, the state
-machine and the sessions of clients are in `group`; the liveness of nodes is in `manager`.
+Suggested reading order:
+
+1. `_messages` and `_events`: log entries, inputs and outputs.
+2. `_configuration`, `_outline`, `_log`: membership and the log.
+3. `_roles`, `_progress`, `_replica`: a replica's state. `_config`: its limits and timeouts.
+4. `_raft`: `step`, the per-role handler tables, and `take_ready`.
+5. The protocol: `_election`, `_replication`, `_snapshots`, `_following`, `_reads`, `_membership`.
+6. `_fast_path`: cheaper equivalents of the most common steps.
+
+This package uses no Trio, threads, clocks, files, sockets or global randomness. Encoding is in
+`wire`, persistence in `storage`, networking in `transport`, the real loop in `group`, client
+sessions in `sessions`, and node liveness in `manager`.
 """
 
 from ._config import (

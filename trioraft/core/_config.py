@@ -1,6 +1,4 @@
-"""The limits of one group, and what the core needs to know of time: the two intervals of the node,
-and its wall clock.
-"""
+"""Per-group limits, and the node's timeouts and wall clock as the core sees them."""
 
 from __future__ import annotations
 
@@ -12,22 +10,20 @@ from .._errors import ConfigError, truth, whole
 from .._types import Millis
 
 ENTRY_BYTES_LIMIT: Final = 64 << 20
-"""No group can be set to allow a larger command."""
+"""The upper bound of `GroupConfig.entry_bytes_max`."""
 
 
 @attrs.frozen(kw_only=True)
 class Timing:
-    """The node's two intervals. They should be equal on all nodes of a cluster; a rolling
-    restart may change them.
+    """The node's heartbeat interval and election timeout. Use the same values on all nodes; a
+    rolling restart can change them.
     """
 
     heartbeat_interval: Millis = 100
-    """H: the interval of the pulse between two nodes, and of repeated messages. Milliseconds."""
+    """H: milliseconds between node heartbeats, and between retransmissions."""
 
     election_timeout: Millis = 1000
-    """E: an election starts after a silence that is drawn anew from [E, 2E) each time.
-    Milliseconds; at least 5 H.
-    """
+    """E, in milliseconds; at least 5 H. Each election timeout is randomized within [E, 2E)."""
 
     def __attrs_post_init__(self) -> None:
         if self.heartbeat_interval < 1:
@@ -37,120 +33,114 @@ class Timing:
         if self.election_timeout < 5 * self.heartbeat_interval:
             raise ConfigError(
                 f"election_timeout ({self.election_timeout} ms) must be at least 5 times"
-                f" heartbeat_interval ({self.heartbeat_interval} ms): raise the one or lower the"
-                " other"
+                f" heartbeat_interval ({self.heartbeat_interval} ms)"
             )
 
 
 @attrs.define(eq=False)
 class WallClock:
-    """The wall clock of a node, for the times of entries. The node owns this object, and adjusts it
-    when its clock was set. The core only reads it.
+    """The node's wall clock, used to timestamp entries. The node updates this object when the
+    system clock is adjusted; the core only reads it.
     """
 
     offset: Millis = 0
-    """The milliseconds since 1970, less `now`."""
+    """Unix time in milliseconds, minus `now`."""
 
 
 @attrs.frozen(kw_only=True)
 class GroupConfig:
-    """Limits of one group. Sizes are in bytes."""
+    """Per-group settings. Sizes are in bytes."""
 
     entry_bytes_max: int = attrs.field(default=8 << 20, validator=whole(1, ENTRY_BYTES_LIMIT))
-    """The largest command. A leader takes none that is larger than this limit of any member."""
+    """Maximum command size. A leader enforces the lowest limit among the members."""
 
     append_bytes_max: int = attrs.field(default=256 << 10, validator=whole(1, 64 << 20))
-    """Payload of one AppendEntries; a single entry that is larger is still sent, alone."""
+    """Maximum payload of one AppendEntries. A larger entry is sent in a message of its own."""
 
     append_entries_max: int = attrs.field(default=4096, validator=whole(1, 1 << 20))
-    """Entries of one AppendEntries: small commands take far more room in a frame than their
-    payload.
-    """
+    """Maximum entries in one AppendEntries. This bounds the framing overhead of small commands."""
 
     window_messages: int = attrs.field(default=64, validator=whole(1, 4096))
-    """AppendEntries in flight to one follower."""
+    """Maximum AppendEntries in flight to one follower."""
 
     window_bytes: int = attrs.field(default=4 << 20, validator=whole(1, 1 << 30))
-    """Bytes in flight to one follower; the last message may overshoot."""
+    """Maximum bytes in flight to one follower. The last message may exceed it."""
 
     uncommitted_bytes_max: int = attrs.field(default=32 << 20, validator=whole(1, 1 << 30))
-    """A leader refuses proposals with `BusyError` while more than this is uncommitted. One proposal
-    always fits if nothing is uncommitted.
+    """Maximum uncommitted payload. Beyond it, the leader rejects proposals with `BusyError`. One
+    proposal is always accepted if nothing is uncommitted.
     """
 
     uncommitted_entries_max: int = attrs.field(default=65536, validator=whole(1, 1 << 24))
-    """The same in entries, the leader's own no-op among them: small commands take far more memory
-    than their payload.
+    """Maximum uncommitted entries, including the leader's no-op. This bounds the memory overhead of
+    small commands.
     """
 
     apply_bytes_max: int = attrs.field(default=1 << 20, validator=whole(1, 1 << 30))
-    """Payload that was handed to the state machine and is not applied yet; at least one entry."""
+    """Maximum payload passed to the state machine but not yet applied. One entry always fits."""
 
     apply_entries_max: int = attrs.field(default=4096, validator=whole(1, 1 << 20))
-    """Entries that were handed to the state machine and are not applied yet."""
+    """Maximum entries passed to the state machine but not yet applied."""
 
     snapshot_entries: int = attrs.field(default=100_000, validator=whole(1, 1 << 40))
-    """A snapshot is taken when this many entries have been applied since the last one, if the state
-    machine can take snapshots.
-    """
+    """Take a snapshot after this many applied entries, if the state machine supports snapshots."""
 
     snapshot_bytes: int = attrs.field(default=64 << 20, validator=whole(1, 1 << 50))
-    """The same in bytes of commands."""
+    """Take a snapshot after this many bytes of applied commands."""
 
     keep_entries: int = attrs.field(default=10_000, validator=whole(0, 1 << 40))
-    """Entries before a snapshot that stay in the log, for followers that are a little behind. A
-    follower that needs older ones gets the snapshot, so a dead follower does not make the log grow.
+    """Entries before the latest snapshot that compaction keeps for lagging followers. A follower
+    that needs older entries gets the snapshot, so a dead follower cannot make the log grow.
     """
 
     keep_bytes: int = attrs.field(default=64 << 20, validator=whole(0, 1 << 50))
-    """The same in payload: the entries that stay fit both limits. For entries that have left
-    memory, the size is known to about a 64th (`core/_log.py`).
+    """Like `keep_entries`, in payload bytes; both limits apply. The size of entries that are no
+    longer in memory is estimated to within about 1/64.
     """
 
     stream_hold_entries: int = attrs.field(default=1_000_000, validator=whole(0, 1 << 40))
-    """While a snapshot is on its way to a follower, this many entries behind it stay in the log at
-    most: the follower goes on with them when the snapshot has arrived. If there are more, the
-    follower will need a newer snapshot.
+    """Maximum entries after a snapshot that are kept while it is being sent, so that the follower
+    can resume from it. Beyond this limit, the follower will need a newer snapshot.
     """
 
     stream_hold_bytes: int = attrs.field(default=256 << 20, validator=whole(0, 1 << 50))
-    """The same in payload. The limit that is reached first counts."""
+    """Like `stream_hold_entries`, in payload bytes; both limits apply."""
 
     log_memory_bytes_max: int = attrs.field(default=8 << 20, validator=whole(1, 1 << 34))
-    """Memory for entries. Others are read back from the disk when they are needed. Entries that are
-    not durable or not committed yet stay in memory even beyond this limit.
+    """Memory for cached entries. Older ones are read from disk on demand. Entries that are not yet
+    durable and committed stay in memory regardless of this limit.
     """
 
     promotion_lag_max: int = attrs.field(default=4096, validator=whole(0, 1 << 30))
-    """A learner may become a voter when it lacks at most this many entries of the leader's log."""
+    """A learner can be promoted to voter when it is at most this many entries behind the leader."""
 
     lease_reads: bool = attrs.field(default=False, validator=truth)
-    """Whether `read(level="lease")` is allowed. It should be equal on all members. If it is
-    allowed, a replica that has confirmed a leader, or has just started, helps no other replica to
-    replace that leader for one election timeout, regardless of what it hears.
+    """Enables `read(level="lease")`. Use the same value on all members. When enabled, a replica
+    that has just started or confirmed a leader helps elect no other leader for one election
+    timeout.
     """
 
     lease_drift_percent: int = attrs.field(default=10, validator=whole(1, 50))
-    """How far the clocks of two nodes may run apart within one election timeout, in percent of it.
-    A lease ends that much earlier.
+    """Maximum clock drift between two nodes during one election timeout, as a percentage of it.
+    Leases are shortened by this much.
     """
 
     sessions_max: int = attrs.field(default=4096, validator=whole(1, 1 << 20))
-    """Clients' sessions that a group remembers. The command that opens a session carries this
-    limit, so that all replicas forget the same sessions.
+    """Maximum client sessions per group. The entry that opens a session records this limit, so all
+    replicas evict the same sessions.
     """
 
     calls_max: int = attrs.field(default=65536, validator=whole(1, 1 << 20))
-    """Calls of a replicated object, and commands of sessions, that wait for their answers on one
-    node. Further ones are refused with `BusyError`.
+    """Maximum replicated object calls and session commands awaiting results on one node. Further
+    ones fail with `BusyError`.
     """
 
     inbox_events_max: int = attrs.field(default=8192, validator=whole(16, 1 << 20))
-    """Messages and proposals that wait for the group's driver. Beyond this limit, messages are lost
-    and proposals are refused with `BusyError`.
+    """Maximum messages and proposals queued for the group. Beyond it, messages are dropped and
+    proposals fail with `BusyError`.
     """
 
     inbox_bytes_max: int = attrs.field(default=64 << 20, validator=whole(1, 1 << 30))
-    """Payload of the proposals that wait for the group's driver; one always fits. The same limit
-    applies once more to the proposals that wait for a slow state machine.
+    """Maximum payload of the proposals queued for the group; one always fits. The limit applies
+    separately to proposals that are waiting for a slow state machine.
     """

@@ -1,36 +1,33 @@
-"""Who is in a group, how that changes, and what a majority of it holds or has decided.
+"""Group configurations: their encoding, the transitions between them, and quorum calculations.
 
-A configuration is a value. It is made by `Configuration.bootstrap` or by the functions below, and
-never changed. These hold of each:
+A configuration is immutable, and is created by `Configuration.bootstrap` or by the functions below.
+A joint configuration has two *halves*: the incoming and the outgoing voters. Invariants:
 
-- `learners` are voters of neither half.
-- `learners_next` vote in the outgoing half only. They become learners when that half is dropped,
-  and not before, because their vote is needed until then. So no node votes and learns at once.
+- `learners` are voters in neither half.
+- `learners_next` are voters in the outgoing half only. They become learners when the group leaves
+  the joint configuration, since their votes are needed until then. No node is ever both a voter and
+  a learner.
 - Every member has exactly one replica number, and no other node has one.
 
-A change leads to a *target*: the voters and learners that the group shall have in the end. Any two
-configurations that follow each other directly must have overlapping quorums, or two leaders could
-be elected side by side. Two kinds of step ensure that:
+A change leads to a *target*: the final set of voters and learners. Consecutive configurations must
+have overlapping quorums, or two leaders could be elected at once. Two kinds of step ensure that:
 
-- `simple`: at most one voter comes or goes, so any two majorities overlap (dissertation 4.1).
-- `enter_joint`, later `leave_joint`: in between, both majorities are needed (dissertation 4.3).
+- `simple` adds or removes at most one voter, so any two majorities overlap (dissertation 4.1).
+- `enter_joint` and `leave_joint` use joint consensus, which requires both majorities in between
+  (dissertation 4.3).
 
-`next_configuration` picks the step. These functions judge the sets alone. The leader ensures the
-rest (`_membership`):
+`next_configuration` chooses the step. These functions consider only the sets of nodes. The leader
+enforces the remaining rules (`_membership`):
 
-- A step is in force when it is appended.
-- One step is uncommitted at a time.
-- No step is taken before an entry of the leader's own term is committed. Without that rule, even
-  steps of a single voter are unsafe.
-- The leader always leaves a joint configuration, and only after it is committed. So a group never
-  stays joint until it is told to leave.
+- A configuration takes effect when it is appended.
+- At most one configuration is uncommitted at a time.
+- No change starts before an entry of the leader's own term is committed. Without this rule, even
+  single-voter changes are unsafe.
+- The leader leaves a joint configuration automatically, once it is committed.
 
-A quorum of a joint configuration needs both of its halves, each by its own majority (paper 6). So
-each question is asked of each half, and the weaker answer counts. An empty half asks for nothing:
-it bounds no index and loses no vote. Only ids of voters are looked up, so answers from learners and
-from nodes outside the configuration have no effect.
-
-The file has `Configuration` first, then its encoding, the changes, and the quorums.
+A joint quorum needs a majority of each half (paper 6), so each calculation runs on both halves and
+takes the weaker result. An empty half imposes no constraint. Only voter ids are looked up, so
+responses from learners and non-members have no effect.
 """
 
 from __future__ import annotations
@@ -53,46 +50,46 @@ def _node_set(nodes: Iterable[NodeId]) -> frozenset[NodeId]:
 
 @attrs.frozen
 class Configuration:
-    """Who is in a group: the voters, in two halves while joint, and the learners. Equal as sets.
+    """A group's voters (old and new, during joint consensus) and learners.
 
     Raises:
-        ConfigError: the sets contradict each other, or a node id or replica number is impossible.
+        ConfigError: the sets are inconsistent, or a node id or replica number is invalid.
     """
 
     voters: frozenset[NodeId] = attrs.field(converter=_node_set)
-    """The voters; while joint, the incoming half."""
+    """The voters. In a joint configuration, the new voters."""
 
     outgoing: frozenset[NodeId] = attrs.field(default=frozenset(), converter=_node_set)
-    """While joint, the old half of the voters; empty otherwise."""
+    """In a joint configuration, the old voters. Otherwise empty."""
 
     learners: frozenset[NodeId] = attrs.field(default=frozenset(), converter=_node_set)
-    """Members that receive the log and do not vote."""
+    """Members that receive the log but do not vote."""
 
     learners_next: frozenset[NodeId] = attrs.field(default=frozenset(), converter=_node_set)
-    """Voters of the outgoing half that become learners when that half is dropped."""
+    """Old voters that become learners when the group leaves the joint configuration."""
 
-    # NB: a dict that belongs to this object, and that no code writes to. It is left out of the
-    # hash, because a dict has none.
+    # NB: this object owns the dict, and nothing mutates it. It is excluded from the hash because
+    # dicts are unhashable.
     replicas: Mapping[NodeId, EntryId] = attrs.field(factory=dict, hash=False)
-    """The replica number of each member. A member left out at construction gets `NOTHING`: it is a
-    member since bootstrap.
+    """Each member's replica number. Members omitted at construction get `NOTHING`, which marks an
+    initial member.
     """
 
     index: Index = attrs.field(default=0, eq=False)
-    """The index of the entry that put this configuration in force; 0: it is the group's first one.
-    A change is compared with it (`ChangeMembers.expect`).
+    """The index of this configuration's log entry, or 0 for the initial configuration.
+    `ChangeMembers.expect` is compared with it.
     """
 
     founders: frozenset[NodeId] = attrs.field(default=frozenset(), converter=_node_set, eq=False)
-    """The voters that began the group, which never change. Empty: this is not known."""
+    """The group's initial voters, which never change. Empty if unknown."""
 
-    # NB: nearly all groups of a node share few configurations, so what each replica looks up for
-    # each message is here.
+    # NB: per-message lookups are precomputed here because a node's groups share a few
+    # configurations.
     members_by_id: Mapping[NodeId, Member] = attrs.field(init=False, eq=False, repr=False)
     """All members, in id order."""
     genesis: int = attrs.field(init=False, eq=False, repr=False)
-    """A checksum of the founders, which every `Member` of the group has; 0: they are not known. It
-    is never 1, which has a meaning of its own on the disk.
+    """A checksum of the initial voters, carried by every `Member` of the group, or 0 if they are
+    unknown. Never 1, which is reserved in the disk format.
     """
     _voter_ids: tuple[NodeId, ...] = attrs.field(init=False, eq=False, repr=False)
 
@@ -111,8 +108,8 @@ class Configuration:
             )
         if not self.replicas.keys() <= members:
             raise ConfigError(
-                f"replica numbers for nodes {sorted(self.replicas.keys() - members)}, which are no"
-                " members"
+                f"replica numbers for nodes {sorted(self.replicas.keys() - members)}, which are"
+                " not members"
             )
         replicas = {
             node_id: EntryId(*self.replicas.get(node_id, NOTHING)) for node_id in sorted(members)
@@ -127,10 +124,10 @@ class Configuration:
 
     @classmethod
     def bootstrap(cls, voters: Iterable[NodeId]) -> Configuration:
-        """Make the configuration of a group that begins, with these voters and no other members.
+        """Return a new group's initial configuration, with these voters and no learners.
 
         Raises:
-            ConfigError: there are no voters, or a node id is impossible.
+            ConfigError: there are no voters, or a node id is invalid.
         """
         voters = frozenset(voters)
         if not voters:
@@ -142,27 +139,27 @@ class Configuration:
         return bool(self.outgoing)
 
     def members(self) -> tuple[NodeId, ...]:
-        """All members, in id order."""
+        """Return the ids of all members, in order."""
         return tuple(self.members_by_id)
 
     def voter_ids(self) -> tuple[NodeId, ...]:
-        """The voters of both halves, in id order."""
+        """Return the ids of all voters, both old and new, in order."""
         return self._voter_ids
 
     def is_voter(self, node_id: NodeId) -> bool:
-        """Tell whether the node votes in either half."""
+        """Return whether the node is a voter, either old or new."""
         return node_id in self.voters or node_id in self.outgoing
 
     def member(self, node_id: NodeId) -> Member:
-        """Return a member with its present replica number.
+        """Return a member with its current replica number.
 
         Raises:
-            KeyError: the node is no member.
+            KeyError: the node is not a member.
         """
         return self.members_by_id[node_id]
 
     def __str__(self) -> str:
-        """Read as ``(1 2 3)``, or ``(1 2 3)&(1 2) learners (4) next (5)``."""
+        """Format as ``(1 2 3)`` or ``(1 2 3)&(1 2) learners (4) next (5)``."""
         text = _listed(self.voters)
         if self.outgoing:
             text += f"&{_listed(self.outgoing)}"
@@ -188,25 +185,21 @@ _MEMBER: Final = struct.Struct("<IQQ")
 
 
 class BadConfigurationError(Exception):
-    """These bytes are no configuration. The error does not say where they are from: the caller that
-    read them knows.
-    """
+    """The bytes are not a valid configuration. The caller should add where they came from."""
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """Encode a configuration: the payload of its log entry, and part of what the storage keeps of a
-    group.
+    """Encode a configuration, for its log entry and for the group metadata in storage.
 
-    All numbers are little-endian::
+    All integers are little-endian::
 
-        8 bytes       the index of the entry that put it in force; 0: the group's first one
-        five times    2 bytes count, then 4 bytes for each node id, ascending:
-                      the voters, the outgoing half, the learners, those that become learners,
-                      the founders
-        each member   ascending: 4 bytes node id, then its replica number:
-                      8 bytes term, 8 bytes index
+        8 bytes       the index of its log entry; 0 for the initial configuration
+        five sets     a 2-byte count, then 4 bytes per node id, ascending:
+                      voters, outgoing, learners, learners_next, founders
+        each member   ascending: a 4-byte node id, then its replica number as
+                      an 8-byte term and an 8-byte index
 
-    There is one encoding of each configuration, and no other is accepted.
+    The encoding is canonical, and the decoder accepts no other.
     """
     groups = (
         configuration.voters,
@@ -225,10 +218,10 @@ def encode_configuration(configuration: Configuration) -> bytes:
 
 
 def decode_configuration(data: bytes) -> Configuration:
-    """Read what `encode_configuration` wrote.
+    """Decode the output of `encode_configuration`.
 
     Raises:
-        BadConfigurationError: `encode_configuration` did not write these bytes.
+        BadConfigurationError: the bytes are malformed or not canonical.
     """
     try:
         (index,), offset, halves = _INDEX.unpack_from(data), _INDEX.size, []
@@ -246,7 +239,7 @@ def decode_configuration(data: bytes) -> Configuration:
     except (struct.error, ConfigError) as error:
         raise BadConfigurationError(f"not a configuration: {error}") from None
     if encode_configuration(configuration) != data:
-        raise BadConfigurationError("a configuration that is encoded otherwise than it would be")
+        raise BadConfigurationError("the configuration is not canonically encoded")
     return configuration
 
 
@@ -258,7 +251,7 @@ def _decode_nodes(data: bytes, offset: int) -> tuple[frozenset[NodeId], int]:
 
 @attrs.frozen
 class Target:
-    """The voters and the learners that a group shall have when a change is complete.
+    """The voters and learners that a group will have when a change is complete.
 
     Raises:
         ConfigError: a node is in both sets.
@@ -275,30 +268,30 @@ class Target:
 
     @classmethod
     def of(cls, configuration: Configuration) -> Target:
-        """Return where a configuration leads if no other change is asked for."""
+        """Return the membership that a configuration ends in if no further change is requested."""
         return cls(configuration.voters, configuration.learners | configuration.learners_next)
 
 
 def next_configuration(
     configuration: Configuration, target: Target, added_by: EntryId
 ) -> Configuration:
-    """Return the configuration to append next on the way to the target.
+    """Return the next configuration to append in order to reach the target.
 
-    - The target is in force already: `configuration` itself.
-    - At most one voter differs: the target.
-    - More voters differ: the joint configuration that leads to the target.
-    - `configuration` is joint, and leads to this same target: the target.
+    - If the target is already in effect: `configuration` itself.
+    - If at most one voter differs: the target.
+    - If more voters differ: the joint configuration that leads to the target.
+    - If `configuration` is joint and leads to the same target: the target.
 
     `Target.of(result)` is always the target.
 
     Args:
-        configuration: the one in force.
-        added_by: the position that the entry of this step will have. New members get it as their
-            replica number.
+        configuration: the current configuration.
+        added_by: the position that the new entry will have. It becomes the replica number of new
+            members.
 
     Raises:
         ChangeRefusedError: ``removes_all_voters``, or ``joint_in_progress`` with another target.
-        ConfigError: the id of a node is impossible.
+        ConfigError: a node id is invalid.
     """
     if configuration.is_joint:
         if target != Target.of(configuration):
@@ -312,8 +305,8 @@ def next_configuration(
 
 
 def simple(configuration: Configuration, target: Target, added_by: EntryId) -> Configuration:
-    """Return the target, reached directly. At most one voter may differ; any number of learners
-    may.
+    """Return the target as a single-step change. At most one voter may differ, and any number of
+    learners.
 
     Raises:
         ChangeRefusedError: ``joint_in_progress``, ``removes_all_voters`` or ``needs_joint``.
@@ -333,17 +326,16 @@ def simple(configuration: Configuration, target: Target, added_by: EntryId) -> C
 
 
 def enter_joint(configuration: Configuration, target: Target, added_by: EntryId) -> Configuration:
-    """Return the joint configuration on the way to the target. Both halves must agree until it is
-    left.
+    """Return the joint configuration that leads to the target.
 
-    A voter that shall become a learner goes on voting in the outgoing half, and becomes a learner
-    only when that half is dropped.
+    A voter that is being demoted keeps voting in the outgoing half, and becomes a learner only when
+    the group leaves the joint configuration.
 
     Raises:
         ChangeRefusedError: ``already_joint``, ``no_voters_to_join_from`` or ``removes_all_voters``.
     """
     if configuration.is_joint:
-        raise ChangeRefusedError("already_joint", f"{configuration} is joint already")
+        raise ChangeRefusedError("already_joint", f"{configuration} is already joint")
     if not configuration.voters:
         raise ChangeRefusedError(
             "no_voters_to_join_from", "a configuration without voters cannot become joint"
@@ -357,8 +349,8 @@ def enter_joint(configuration: Configuration, target: Target, added_by: EntryId)
 
 
 def leave_joint(configuration: Configuration, at: EntryId) -> Configuration:
-    """Return what is left when the entry `at` drops the outgoing half. This step adds no members,
-    so it makes no replica numbers.
+    """Return the configuration for the entry `at`, which ends joint consensus. This step adds no
+    members, so it assigns no replica numbers.
 
     Raises:
         ChangeRefusedError: ``not_joint``.
@@ -380,8 +372,8 @@ def leave_joint(configuration: Configuration, at: EntryId) -> Configuration:
 
 
 def _with_replicas(to: Configuration, before: Configuration, added_by: EntryId) -> Configuration:
-    """Give each member of `to` its replica number. A node that was a member keeps its number, even
-    if it changes from voter to learner or back.
+    """Assign replica numbers to the members of `to`. Existing members keep theirs, even if they are
+    promoted or demoted.
     """
     replicas = {node_id: before.replicas.get(node_id, added_by) for node_id in to.members()}
     return attrs.evolve(to, replicas=replicas, index=added_by.index, founders=before.founders)
@@ -394,25 +386,25 @@ def _check_voters_left(target: Target) -> None:
 
 def _joint_in_progress(configuration: Configuration) -> ChangeRefusedError:
     return ChangeRefusedError(
-        "joint_in_progress", f"a change is under way: {configuration} has yet to be left"
+        "joint_in_progress", f"a membership change is in progress: {configuration} is still joint"
     )
 
 
 class VoteResult(Enum):
-    """How a vote stands."""
+    """The current outcome of a vote."""
 
     WON = "won"
     LOST = "lost"
-    """The answers that are still missing cannot win it."""
+    """The outstanding responses can no longer produce a majority."""
     PENDING = "pending"
 
 
-# NB: called for every acknowledgement. The cases of one and of three voters are written out, which
-# takes a third of the time of the general case.
+# NB: called for every acknowledgement. The special cases for one and three voters take a third of
+# the time of the general case.
 def majority_index(voters: Collection[NodeId], values: Mapping[NodeId, int]) -> int:
-    """Return the largest value such that a majority of `voters` holds at least that value.
+    """Return the largest value that a majority of `voters` has reached.
 
-    A voter missing in `values` holds 0. Without voters there is no bound: `NEVER`.
+    Voters missing from `values` count as 0. With no voters, the result is `NEVER`.
     """
     get = values.get
     count = len(voters)
@@ -422,19 +414,19 @@ def majority_index(voters: Collection[NodeId], values: Mapping[NodeId, int]) -> 
         if low > high:
             low, high = high, low
         last = get(three, 0)
-        return low if last <= low else last if last < high else high  # noqa: FURB136 - a call costs as much as all the rest
+        return low if last <= low else last if last < high else high  # noqa: FURB136 - a call would double the cost
     if count == 1:
         (one,) = voters
         return get(one, 0)
     if not count:
         return NEVER
-    # In ascending order, `count // 2 + 1` values are at this place or behind it: a majority.
+    # In ascending order, `count // 2 + 1` values (a majority) are at or after this position.
     return sorted([get(voter, 0) for voter in voters])[(count - 1) // 2]
 
 
 def joint_index(configuration: Configuration, values: Mapping[NodeId, Index]) -> Index:
-    """Return the largest index that a quorum of `configuration` has reached; `NEVER` if there is no
-    voter.
+    """Return the largest index that a quorum of `configuration` has reached, or `NEVER` if it has
+    no voters.
     """
     if not configuration.outgoing:
         return majority_index(configuration.voters, values)
@@ -444,10 +436,9 @@ def joint_index(configuration: Configuration, values: Mapping[NodeId, Index]) ->
 
 
 def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> VoteResult:
-    """Return how a vote stands: `votes` maps each node that has answered to whether it granted its
-    vote.
+    """Tally a vote. `votes` maps each node that has responded to whether it granted its vote.
 
-    Joint: won when both halves have won, lost as soon as one half has lost.
+    A joint vote is won when both halves are won, and lost as soon as either is lost.
     """
     result = _half_result(configuration.voters, votes)
     if not configuration.outgoing:
@@ -461,8 +452,8 @@ def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> V
 
 
 def has_quorum(configuration: Configuration, nodes: Iterable[NodeId]) -> bool:
-    """Tell whether these nodes could elect a leader, or commit an entry. False if there is no
-    voter.
+    """Return whether these nodes are enough to elect a leader or commit an entry. False if the
+    configuration has no voters.
     """
     return (
         bool(configuration.voter_ids())
@@ -482,6 +473,5 @@ def _half_result(voters: Collection[NodeId], votes: Mapping[NodeId, bool]) -> Vo
             refused += 1
     if not voters or 2 * granted > len(voters):
         return VoteResult.WON
-    # If the number of voters is even, refusals by one half of them lose the vote: the rest is no
-    # majority.
+    # With an even number of voters, rejections from exactly half already rule out a majority.
     return VoteResult.LOST if 2 * refused >= len(voters) else VoteResult.PENDING

@@ -1,4 +1,4 @@
-"""Keeps custom storages working that were written against b8069af."""
+"""Deprecated names that keep older custom storage implementations working."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from ._configuration import Configuration
 from ._outline import Outline
 
 Terms = Outline
-"""The former name of `Outline`, from before it held the configurations."""
+"""Deprecated alias of `Outline`."""
 
 
 class DeprecatedDurableMembers:
-    """Former fields of `Durable`, which are now in its outline."""
+    """Deprecated fields of `Durable`, forwarded to `Durable.outline`."""
 
     __slots__ = ()
 
@@ -33,7 +33,7 @@ class DeprecatedDurableMembers:
 def merge_outline(
     terms: Outline, configurations: Sequence[tuple[Index, Configuration]] | None
 ) -> Outline:
-    """Combine the former arguments `terms` and `configurations` of `Durable`."""
+    """Build an outline from the deprecated `terms` and `configurations` arguments of `Durable`."""
     if configurations is None:
         return terms
     return Outline(terms.start, terms.runs, terms.last_index, configurations, terms.time)

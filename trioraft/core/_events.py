@@ -1,12 +1,10 @@
-"""What comes out of a core, and what goes into it.
+"""The outputs and inputs of the core.
 
-A turn of a core ends in one `Ready`. Each field of it says before or after what it is carried out.
-`CoreStatus` describes a replica for observers.
+The output is a `Ready`, whose fields each state when they must be processed. `CoreStatus` describes
+a replica for monitoring.
 
-Everything that can happen to a replica is an event, one class for each kind. Messages (`_messages`)
-are events too. Each event is stepped with `now`; nothing else changes a core.
-
-The file has the output first, then the events, and last their union, `Event`.
+The inputs are events, one class per kind; messages from peers (`_messages`) are events too. The
+core's state changes only when it is stepped with an event and the current time.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from ._messages import Entry, EntryKind, InstallSnapshot, Message
 
 
 class Role(Enum):
-    """What a replica is at the moment."""
+    """A replica's current Raft role."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -33,7 +31,7 @@ class Role(Enum):
 
 @attrs.frozen
 class HardState:
-    """Term and vote. They are one record, because neither means anything without the other."""
+    """The current term and vote, which must be persisted together."""
 
     term: Term = 0
     vote: NodeId | None = None
@@ -42,7 +40,7 @@ class HardState:
 
 @attrs.frozen
 class RoleChange:
-    """The role, the term or the known leader differs from what the last `RoleChange` said."""
+    """The role, term or known leader has changed since the previous `RoleChange`."""
 
     role: Role
     term: Term
@@ -51,157 +49,151 @@ class RoleChange:
 
 @attrs.frozen
 class Relief:
-    """The state machine of this leader hangs, so leadership is being handed over to a voter whose
-    state machine is ahead.
+    """This leader's state machine has stalled, so it is transferring leadership to a voter that has
+    applied more.
     """
 
     target: NodeId
     since: Millis
-    """When the machine last did something, or was given work after it had none."""
+    """When the state machine last made progress, or received work after being idle."""
 
 
 @attrs.frozen
 class Mismatch:
-    """This replica and that of another node take nothing from each other, because they cannot
-    belong together.
+    """This replica and a peer's are incompatible, and ignore each other's messages.
+
+    The causes are a different genesis, implausibly distant terms, or a node that rejoins while its
+    former replica is still a member.
     """
 
     node_id: NodeId
     """The other node."""
     text: str
-    """What does not fit, and the way out."""
+    """A description of the problem and its remedy."""
     until: Millis
-    """Until when that counts, if it is not found again."""
+    """When this report expires, unless the mismatch is detected again."""
 
 
 @attrs.frozen
 class LoadEntries:
-    """Entries are needed that are on this replica's disk and not in its memory. Answered by one
-    `EntriesLoaded`.
-    """
+    """A request to read evicted entries from the local disk. Completed by one `EntriesLoaded`."""
 
     reader: NodeId | None
-    """The member that the entries are for; None: they are to be applied here."""
+    """The member that the entries will be sent to, or None if they will be applied locally."""
     first: Index
     last: Index
-    """The last entry that is needed. All entries up to here are committed, or this replica leads;
-    and they were durable when they left memory.
+    """The last index needed. Unless this replica is the leader, all entries up to it are committed.
+    They were durable when they were evicted.
     """
     bytes_max: int
-    """Payload bytes to read at most; at least one entry is read."""
+    """Maximum payload to read. At least one entry is always read."""
 
 
 @attrs.frozen
 class SendSnapshot:
-    """A member needs entries that the log no longer has, or a new state for its machine
-    (`StateWanted`): stream the snapshot to it. Answered by one `SnapshotSent`.
+    """A request to stream the snapshot to a member that needs compacted entries or has diverged
+    (`StateWanted`). Completed by one `SnapshotSent`.
     """
 
     target: Member
     term: Term
-    """The leader's term, which each piece of the stream names."""
+    """The leader's term, which every chunk of the stream carries."""
     at: EntryId
-    """The newest snapshot of this replica. If a newer one is taken meanwhile, that one may be sent
-    instead.
-    """
+    """This replica's latest snapshot. If a newer one is taken meanwhile, it may be sent instead."""
 
 
 @attrs.frozen
 class Compaction:
-    """The beginning of the log is cut off."""
+    """A request to discard a prefix of the log."""
 
     snapshot: EntryId
-    """The newest snapshot, which is durable. Older ones are needed only by streams that still read
-    them.
+    """The latest snapshot, which is durable. Older ones are needed only by transfers that are still
+    reading them.
     """
     start: EntryId
-    """Entries at or below this position will not be asked for again; never beyond `snapshot`."""
+    """Entries at or below this position will not be requested again. Never above `snapshot`."""
     commit: Index
-    """What is known to be committed: a hint for the next start."""
+    """The commit index, stored as a hint for the next startup."""
 
 
-# NB: not frozen, for speed, because one is built each turn. Its holder treats it as immutable.
+# NB: not frozen, because one is built for every batch of steps. Treat it as immutable.
 @attrs.define
 class Ready:
-    """The output of one turn. The caller that takes it carries out all of it, exactly once."""
+    """The output of a batch of steps. The caller must process all of it, exactly once."""
 
     sequence: int = 0
-    """The number under which `hard_state`, `me`, `install` and `entries` are to be written; 0 when
+    """The sequence number of the write of `hard_state`, `me`, `install` and `entries`, or 0 if
     there is nothing to write.
     """
 
     hard_state: HardState | None = None
-    """To write, together with `entries`, as one unit."""
+    """Write atomically with `entries`."""
 
     me: Member | None = None
-    """To write, together with `hard_state`: this replica under the replica number that it has just
-    learned.
-    """
+    """Write together with `hard_state`: this replica's identity with its new replica number."""
 
     install: InstallSnapshot | None = None
-    """To write, before `entries`: the log begins behind this snapshot, which is on the disk
-    already, whole and durable. If the log held the last entry of the snapshot, with the same term,
-    the entries behind it stay. Otherwise the log is empty afterwards.
+    """Write before `entries`: the log now starts after this snapshot, whose file is already
+    complete and durable. If the log contains the snapshot's last entry with the same term, the
+    entries after it are kept. Otherwise the log becomes empty.
     """
 
     entries: tuple[Entry, ...] = ()
-    """To write. The first entry replaces everything at and above its index."""
+    """Write to the log. The first entry replaces everything at and above its index."""
 
     messages: tuple[Message, ...] = ()
-    """To send at once, in this order. These messages promise nothing about this replica's disk
-    (dissertation 10.2.1).
-    """
+    """Send immediately, in order. These do not depend on the local write (dissertation 10.2.1)."""
 
     after_write: tuple[Message, ...] = ()
-    """To send only after *every* write of this group up to now, this Ready's included, is durable:
-    these messages promise that it is.
+    """Send only after *every* write of this group so far, including this Ready's, is durable. These
+    messages assert that it is.
     """
 
     restore: EntryId | None = None
-    """To apply, before `committed`: replace the state of the machine by this snapshot, whose
-    install is durable. `Applied` tells the core when that is done.
+    """Restore the state machine from this snapshot before applying `committed`. Its installation is
+    durable. Step `Applied` when done.
     """
 
     committed: tuple[Entry, ...] = ()
-    """To apply, in this order, now or later: these entries are committed, and durable here.
-    `Applied` tells the core when they are applied.
+    """Apply in order, possibly later. These entries are committed and locally durable. Step
+    `Applied` when done.
     """
 
     loads: tuple[LoadEntries, ...] = ()
-    """To read from this replica's log, now or later."""
+    """Read from the local log, possibly later."""
 
     compaction: Compaction | None = None
-    """To tell the storage, some time after `entries` were handed to it."""
+    """Pass to storage at any time after `entries`."""
 
     send_snapshots: tuple[SendSnapshot, ...] = ()
-    """To stream, now or later."""
+    """Start these snapshot transfers, possibly later."""
 
     accepted: tuple[tuple[Any, EntryId], ...] = ()
-    """Proposals and changes of members whose entries are now in this leader's log, by token, with
-    the position of the entry; not committed yet.
+    """The token and log position of each proposal or membership change that this leader has
+    appended. They are not committed yet.
     """
 
     answered: tuple[tuple[Any, Any], ...] = ()
-    """Other requests that are done, by token, with their results."""
+    """The token and result of each other request that has completed."""
 
     refused: tuple[tuple[Any, RaftError], ...] = ()
-    """Requests that failed, by token, with the reason. A refused proposal is in no log. A change of
-    members may have come half-way, as its error says.
+    """The token and error of each failed request. A rejected proposal is not in any log. A
+    membership change may be partly done, in which case its error says so.
     """
 
     relief: Relief | None = None
-    """To tell to observers."""
+    """Report to observers."""
 
     mismatches: tuple[Mismatch, ...] = ()
-    """To tell to observers now and then: while it lasts, each is found again and again."""
+    """Report to observers with rate limiting: a mismatch is detected repeatedly while it lasts."""
 
     role_change: RoleChange | None = None
-    """To tell to observers, after everything else."""
+    """Report to observers, after everything else."""
 
 
 @attrs.frozen
 class CoreStatus:
-    """The state of a replica at one moment."""
+    """A point-in-time view of a replica's state."""
 
     role: Role
     term: Term
@@ -209,94 +201,82 @@ class CoreStatus:
     """The node voted for in `term`, or None."""
     leader: NodeId | None
     start: EntryId
-    """The log begins behind this position."""
+    """The position just before the first entry of the log."""
     last: EntryId
     snapshot: EntryId
-    """The newest snapshot on this replica's disk; 0@0: there is none."""
+    """The latest snapshot on this replica's disk, or 0@0 if there is none."""
     memory_bytes: int
-    """Roughly the memory that entries take, in bytes."""
+    """Approximate memory used by entries, in bytes."""
     persisted_index: Index
     commit_index: Index
     me: Member
-    """This node with its replica number. The number is `NOTHING` also while the replica has not
-    learned it yet.
-    """
+    """This node and its replica number. The number is also `NOTHING` while it is still unknown."""
     configuration: Configuration
-    """The configuration in force."""
+    """The latest configuration in the log."""
     is_removed: bool
-    """This replica was told, or knows by its log, that it is no longer in the group."""
+    """Whether this replica knows, from a peer or from its log, that it was removed."""
     transfer_target: NodeId | None
-    """Leader only: the node that leadership is being handed over to."""
+    """Leader only: the target of the leadership transfer in progress."""
     match: dict[NodeId, Index]
-    """Leader only: up to which index each member is known to hold the log durably. Empty in other
-    roles.
-    """
+    """Leader only: each member's match index. Empty in other roles."""
     applied: dict[NodeId, Index]
-    """Leader only: how far the state machine of each other member was when the member last told.
-    Empty in other roles.
-    """
+    """Leader only: the applied index that each other member last reported. Empty in other roles."""
     mismatches: dict[NodeId, str]
-    """Why this replica and those of these nodes take nothing from each other."""
+    """The text of each current `Mismatch`, by node."""
 
 
 @attrs.define
 class TimePassed:
-    """`now` has reached the core's `deadline`, or may have. Harmless when early."""
+    """`now` may have reached the core's `deadline`. Stepping this early is harmless."""
 
 
 @attrs.define
 class Propose:
-    """Append a command. Answered by `token` in `Ready.accepted` or `Ready.refused` of the next
-    Ready.
-    """
+    """Append a command. The next Ready has `token` in `accepted` or `refused`."""
 
     token: Any
-    """Anything by which the caller recognises the answer; the core never looks into it."""
+    """An opaque value by which the caller identifies the result."""
     payload: bytes
     kind: EntryKind = EntryKind.COMMAND
 
 
 @attrs.define
 class ChangeMembers:
-    """Change who is in the group, in one step or in several. The leader takes each step when the
-    previous one is committed.
+    """Change the group's membership, in one or more steps. The leader starts each step when the
+    previous one is committed. New voters that are not yet members join as learners, and are
+    promoted when they have caught up.
 
-    Answered once:
+    Resolved exactly once, in:
 
-    - By `Ready.accepted`, when the last entry, which reaches the target, is in the log.
-    - By `Ready.answered`, with the index of the configuration, if that is the target already.
-    - By `Ready.refused`.
-
-    Nodes that shall vote and are no members yet become learners first, and vote when they have
-    caught up.
+    - `Ready.accepted`, when the entry with the target configuration is appended;
+    - `Ready.answered`, with the configuration's index, if it already equals the target; or
+    - `Ready.refused`.
     """
 
     token: Any
     target: Target
     expect: Index | None = None
-    """The `Configuration.index` that the caller goes by. The change is refused if another
-    configuration is in force. None: any configuration will do.
-    """
+    """Reject the change unless this is the current `Configuration.index`. None skips the check."""
 
 
 @attrs.define
 class TransferLeadership:
-    """Hand leadership over. Answered once: by `Ready.answered` (None) when this replica no longer
-    leads, or by `Ready.refused`.
+    """Transfer leadership. Resolved exactly once: in `Ready.answered` (with None) when this replica
+    is no longer the leader, or in `Ready.refused`.
     """
 
     token: Any
     target: NodeId | None = None
-    """None: the voter that is live and could answer first."""
+    """None picks the live voter that could start serving requests soonest."""
 
 
 @attrs.define
 class Read:
-    """Ask from which index on a state shows everything that was acknowledged before now
-    (dissertation 6.4). One event asks for many callers.
+    """Request a read index (dissertation 6.4): state applied up to that index reflects every write
+    acknowledged so far. One event serves many callers.
 
-    Each token is answered once: by `Ready.answered` (the index), after a quorum has confirmed that
-    this replica leads; or by `Ready.refused`.
+    Each token is resolved exactly once: in `Ready.answered` (with the index) after a quorum has
+    confirmed this leader, or in `Ready.refused`.
     """
 
     tokens: list[Any]
@@ -318,60 +298,60 @@ class Applied:
 
 @attrs.define
 class EntriesLoaded:
-    """The answer to a `LoadEntries`: exactly one for each, possibly late."""
+    """The result of a `LoadEntries`. There is exactly one per load, and it may arrive late."""
 
     load: LoadEntries
     entries: tuple[Entry, ...]
-    """The entries from `load.first` on, without a hole: as many as fit the limits of the load, and
-    at least one. Empty: the log no longer has them.
+    """Consecutive entries from `load.first`: as many as fit the load's limits, and at least one.
+    Empty if the log no longer has them.
     """
 
 
 @attrs.define
 class SnapshotTaken:
-    """A snapshot is on this replica's disk, whole and durable: the log may be cut behind it."""
+    """A complete snapshot is durable on the local disk, so the log can be compacted."""
 
     at: EntryId
-    """The last entry whose effect is in the snapshot."""
+    """The last entry included in the snapshot."""
 
 
 @attrs.define
 class SnapshotSent:
-    """The answer to a `SendSnapshot`: exactly one for each."""
+    """The result of a `SendSnapshot`. There is exactly one per transfer."""
 
     target: Member
     at: EntryId
     """The snapshot that was sent."""
     arrived: bool
-    """The target has the whole snapshot, and answers by itself. False: the stream ended before
-    that, for any reason.
+    """True if the target received the whole snapshot; it then sends its own response. False if the
+    transfer ended early for any reason.
     """
 
 
 @attrs.define
 class WentAstray:
-    """The state of this replica's machine differs from that of a majority. It is to be replaced by
-    a member's state, also by a snapshot that brings the log nothing new.
+    """This replica's state machine has diverged from the majority. It must be replaced from another
+    member's snapshot, even one that adds nothing to the log.
 
-    This ends when a snapshot has been restored. Until then the replica does what a member must do,
-    but leads only if no other voter can.
+    Until a snapshot is restored, the replica remains a full member, but becomes leader only if no
+    other voter can.
     """
 
 
 @attrs.define
 class LeaderWanted:
-    """Callers wait for a leader. A replica that hears no leader, and may not campaign, asks the
-    voters whether there is one.
+    """Callers are waiting for a leader. A replica that has none and cannot campaign polls the
+    voters.
 
-    A learner has no other way to find out that a leader's `Attach` did not reach it, or that it was
-    removed and not told.
+    This is the only way for a learner to discover that it missed the leader's `Attach`, or its own
+    removal.
     """
 
 
 @attrs.define
 class StateWanted:
-    """A member whose state machine went astray wants the newest snapshot, while its log goes on.
-    Answered by the stream itself, or not at all.
+    """A diverged member requests the latest snapshot, while log replication to it continues. The
+    only response, if any, is the transfer itself.
     """
 
     target: Member
@@ -379,9 +359,7 @@ class StateWanted:
 
 @attrs.define
 class TrimMemory:
-    """The node's memory for logs is full: keep at most `bytes_max` bytes of entries that can be
-    read back.
-    """
+    """The node's log cache is full: keep at most `bytes_max` bytes of evictable entries."""
 
     bytes_max: int
 
@@ -395,21 +373,21 @@ class PeerDown:
 
 @attrs.define
 class PeerUp:
-    """The node is live again, or it has restarted without having been missed. A leader sends it
-    what it lacks.
+    """The node is live again, or it restarted without being seen as down. A leader sends it
+    whatever it is missing.
     """
 
     node_id: NodeId
     restarted: bool = True
-    """The node may be another process than before, which has forgotten every commit index. False
-    only if it is known to be the same process.
+    """The node may be a new process, which has lost its commit indexes. False only if it is known
+    to be the same process.
     """
 
 
 @attrs.define
 class Unreachable:
-    """Messages to the node may have been lost (queue overflow, connection broken): go back to
-    probing it.
+    """Messages to the node may have been lost to a queue overflow or a broken connection. The
+    leader goes back to probing it.
     """
 
     node_id: NodeId
@@ -417,8 +395,8 @@ class Unreachable:
 
 @attrs.define
 class DiskSpace:
-    """The node's log is full, or has space again. While it is full, this replica does not append,
-    vote or campaign; a leader steps down.
+    """The node's disk has become full, or has space again. While it is full, the replica does not
+    append, vote or campaign, and a leader steps down.
     """
 
     available: bool
@@ -426,15 +404,13 @@ class DiskSpace:
 
 @attrs.define
 class Campaign:
-    """Start a pre-vote round now, regardless of the clock. Peers that hear a leader refuse it as
-    usual. For groups that have just begun, and for tests.
+    """Start a pre-vote immediately. Peers that have a leader reject it as usual. Used for newly
+    bootstrapped groups and in tests.
     """
 
 
 Request: TypeAlias = Propose | ChangeMembers | TransferLeadership
-"""A request that a caller waits for, by `token`. It is answered exactly once, unless the replica
-stops.
-"""
+"""A request identified by its `token`. It is resolved exactly once, unless the replica stops."""
 
 Event: TypeAlias = (
     Message

@@ -1,20 +1,18 @@
-"""The short way through the core, for what a busy group does nearly all the time: a leader appends
-commands, members acknowledge them, writes end, and entries are committed and applied.
+"""The fast path for steady-state replication: propose, append, acknowledge, persist, commit, apply.
 
-The long way (`Raft.step`, `Raft.take_ready`) asks of each event everything that might be the case.
-For an entry or two at a time, these questions cost far more than the entries. So there is a short
-way for a few kinds of events, which is open (`Replica.is_steady`) only while all the answers are
-known:
+The slow path (`Raft.step`, `Raft.take_ready`) checks every possible condition for every event. With
+only one or two entries per batch, those checks cost far more than the entries. The fast path
+handles a few event types without them, and is enabled (`Replica.is_steady`) only while their
+outcome is known:
 
-- Only the long way opens it, after a look at the whole state (`is_steady`).
-- An event of another kind closes it, and so does anything unusual about an event. That event then
-  takes the long way, and has changed nothing before.
-- A leader looks at the clock and at its own disk each time (`is_open`).
-- A member that is down does not close it: the short way sends nothing to that member.
+- Only the slow path enables it, after checking the whole state (`is_steady`).
+- Any other event type disables it, as does anything unusual about an event. That event has then
+  changed nothing, and takes the slow path.
+- A leader still checks its timers and its own disk every time (`is_open`).
+- A member that is down does not disable it; the fast path just skips that member.
 
-Both ways work on the same state, by the same functions where one of them does more than a few
-lines. For the same events they leave the same state, messages and writes: the simulator compares
-them.
+Both paths work on the same state and share any logic longer than a few lines. For the same events
+they must produce the same state, messages and writes, which the simulator verifies.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from typing import Any, Final
 
 from .._types import NEVER, NOTHING, EntryId, Index, Millis
 from ._events import Applied, Persisted, Propose
-from ._following import NEARLY, on_applied
+from ._following import APPLY_LAG_MAX, on_applied
 from ._messages import (
     CONFIGURATION,
     AppendEntries,
@@ -45,13 +43,11 @@ from ._replication import (
 from ._roles import Follower, Leader
 
 _new: Final = tuple.__new__
-"""Makes a named tuple in half the time that its class takes."""
+"""Builds a named tuple twice as fast as calling its class."""
 
 
 def is_steady(replica: Replica) -> bool:
-    """Whether a replica can take the short way. Everything that the core had to hand out has been
-    taken.
-    """
+    """Whether the replica can use the fast path. Pending output must have been taken."""
     state, log, applying = replica.state, replica.log, replica.applying
     if not (
         replica.has_place
@@ -73,21 +69,21 @@ def is_steady(replica: Replica) -> bool:
             and state.change is None
             and state.round is None
             and not state.reads
-            and log.commit_index > state.begins_behind
+            and log.commit_index > state.inherited_index
             and all(_is_settled(progress, log.evicted_index) for progress in state.members.values())
         )
     return (
         type(state) is Follower
         and state.leader is not None
         and state.is_attached
-        and not state.is_woken
+        and not state.is_leader_down
         and not replica.refused_rounds
         and not replica.has_stood_back
     )
 
 
 def _is_settled(progress: Progress, evicted: Index) -> bool:
-    """Whether a member gets each new entry from memory, or gets none until it answers a probe."""
+    """Whether a member is either replicating from memory or paused on an unanswered probe."""
     return progress.waiting or (
         progress.state is ProgressState.REPLICATE
         and progress.has_answered
@@ -97,11 +93,10 @@ def _is_settled(progress: Progress, evicted: Index) -> bool:
 
 
 def take(replica: Replica, events: Sequence[Any], now: Millis) -> int:
-    """Take events the short way, in order, until one has to take the long way. A leader looks at
-    the clock first.
+    """Handle events in order until one needs the slow path. A leader checks its timers first.
 
     Returns:
-        How many events were taken.
+        The number of events handled.
     """
     state, taken = replica.state, 0
     if not is_open(replica, now):
@@ -134,8 +129,8 @@ def take(replica: Replica, events: Sequence[Any], now: Millis) -> int:
 
 
 def _propose_all(replica: Replica, state: Leader, events: Sequence[Any]) -> bool:
-    """Append many commands, as `on_propose` does, with one look at the limits. False: there are
-    other events among them, or a limit is reached. Then nothing has changed.
+    """Append a batch of proposals like `on_propose`, checking the limits only once. Return False,
+    with nothing changed, if the batch has other events or exceeds a limit.
     """
     log, config, term = replica.log, replica.config, replica.ballot.term
     sizes = [len(event.payload) for event in events if type(event) is Propose]
@@ -156,8 +151,8 @@ def _propose_all(replica: Replica, state: Leader, events: Sequence[Any]) -> bool
 
 
 def is_open(replica: Replica, now: Millis) -> bool:
-    """Whether the short way is open now. A leader looks at the clock first, and closes it if there
-    was something to do.
+    """Whether the fast path is enabled. A leader first runs its timers, and re-evaluates the
+    conditions if any had expired.
     """
     state = replica.state
     if (
@@ -172,8 +167,8 @@ def is_open(replica: Replica, now: Millis) -> bool:
 
 
 def follows(replica: Replica, message: AppendEntries) -> bool:
-    """Whether a message brings entries that follow the last one, from the leader of this term, and
-    nothing unusual. Otherwise it has to take the long way.
+    """Whether a message is an ordinary append from the current leader that directly extends the
+    log. Anything else needs the slow path.
     """
     state, log, term = replica.state, replica.log, replica.ballot.term
     if (
@@ -197,13 +192,13 @@ def follows(replica: Replica, message: AppendEntries) -> bool:
 def append(
     replica: Replica, message: AppendEntries, now: Millis, sequence: int = 0
 ) -> AppendEntriesReply:
-    """Take entries that follow the last one, as `_following.on_append_entries` does. Return the
-    answer, which promises that all entries are durable.
+    """Append entries that passed `follows`, like `_following.on_append_entries`. Return the
+    response, which must not be sent until they are durable.
 
     Args:
-        sequence: numbers their write; 0: they are handed out later.
+        sequence: the sequence number of their write, or 0 if they will be submitted later.
     """
-    state: Follower = replica.state  # type: ignore[assignment]  # as `follows` has seen
+    state: Follower = replica.state  # type: ignore[assignment]  # checked by `follows`
     log, commit = replica.log, message.commit
     replica.now = state.last_heard = now
     state.election_deadline = now + replica.draw_timeout()
@@ -211,15 +206,15 @@ def append(
     last = log.last_index
     if commit > log.commit_index:
         log.commit_to(min(last, commit))
-    state.applied_told = applied = replica.applying.applied_index
+    state.applied_reported = applied = replica.applying.applied_index
     return AppendEntriesReply(
         replica.me, message.source, message.term, last, 0, NOTHING, log.commit_index, applied
     )
 
 
 def acknowledge(replica: Replica, message: AppendEntriesReply, now: Millis) -> bool:
-    """Count what a member holds durably, as `_replication.on_append_reply` does. False: the message
-    has to take the long way.
+    """Handle a successful append response, like `_replication.on_append_reply`. Return False if the
+    message needs the slow path.
     """
     state, source = replica.state, message.source
     if type(state) is not Leader:
@@ -241,8 +236,8 @@ def acknowledge(replica: Replica, message: AppendEntriesReply, now: Millis) -> b
 
 
 def persisted(replica: Replica, sequence: int) -> None:
-    """Note that all writes up to `sequence` are durable. A leader need not look at the clock for
-    that: what a majority holds durably is committed, however late it is counted.
+    """Record that all writes up to `sequence` are durable. A leader need not check its timers
+    first: an entry that a majority has is committed, however late it is counted.
     """
     state, log = replica.state, replica.log
     log.persisted(sequence)
@@ -251,8 +246,8 @@ def persisted(replica: Replica, sequence: int) -> None:
 
 
 def commit(replica: Replica, message: Committed, now: Millis) -> bool:
-    """Commit what the pulse says, as `_following.on_committed` does. False: the message has to take
-    the long way.
+    """Advance the commit index, like `_following.on_committed`. Return False if the message needs
+    the slow path.
     """
     state = replica.state
     if (
@@ -268,24 +263,27 @@ def commit(replica: Replica, message: Committed, now: Millis) -> bool:
 
 
 def note_applied(replica: Replica, index: Index, now: Millis) -> None:
-    """Note that the state machine has applied everything up to `index`. No snapshot is being
-    restored.
+    """Record that the state machine has applied everything up to `index`. No restore may be in
+    progress.
     """
     state, applying = replica.state, replica.applying
     applying.applied(index)
     if type(state) is Follower:
-        if index - state.applied_told > NEARLY:  # as `on_applied`, which seldom has to do anything
+        if (
+            index - state.applied_reported > APPLY_LAG_MAX
+        ):  # avoids the call, which rarely does anything
             on_applied(replica, state)
     elif type(state) is Leader:
         if applying.handed_index > index:
             state.watch_machine(now, replica.timing.election_timeout, is_busy=True)
-        else:  # NB: this is `watch_machine` written out, because it is needed after each turn.
+        else:  # NB: `watch_machine` inlined, because this runs after every batch.
             state.machine_due, state.has_asked_machines = NEVER, False
 
 
 def _send_new(replica: Replica, state: Leader, entries: tuple[Entry, ...]) -> bool:
-    """Send new entries to all members, as `_replication.send_appends` does. False: that has to do
-    it, because a member lacks more or has no room, or the entries do not fit into one message.
+    """Send new entries to all members, like `_replication.send_appends`. Return False if that
+    function is needed instead: a member is behind or has a full window, or the entries do not fit
+    in one message.
     """
     log, config, now = replica.log, replica.config, replica.now
     if not entries or len(entries) > config.append_entries_max:
@@ -297,7 +295,7 @@ def _send_new(replica: Replica, state: Leader, entries: tuple[Entry, ...]) -> bo
     for progress in members:
         if (progress.next != first or progress.window.is_full) and not progress.waiting:
             return False
-    # The entry before is of this term too: a leader is steady only when it has committed one.
+    # The previous entry has this term too: the fast path requires a commit in the current term.
     term, commit, last = replica.ballot.term, log.commit_index, log.last_index
     previous = _new(EntryId, (term, first - 1))
     for progress in members:
@@ -312,7 +310,9 @@ def _send_new(replica: Replica, state: Leader, entries: tuple[Entry, ...]) -> bo
 
 
 def take_messages(replica: Replica, entries: tuple[Entry, ...]) -> list[Message]:
-    """Hand out the messages that promise nothing. A leader sends its new `entries`."""
+    """Return the messages that need not wait for a write, including a leader's appends of its new
+    `entries`.
+    """
     state, messages = replica.state, replica.messages
     if type(state) is Leader and state.wants_append and not _send_new(replica, state, entries):
         send_appends(replica, state, replica.now)
@@ -322,22 +322,22 @@ def take_messages(replica: Replica, entries: tuple[Entry, ...]) -> list[Message]
 
 
 def take_committed(replica: Replica) -> tuple[Entry, ...]:
-    """Hand out the entries to apply next."""
+    """Return the next entries to apply."""
     state, applying, log = replica.state, replica.applying, replica.log
     committed: tuple[Entry, ...]
     if log.commit_index == applying.applied_index + 1 <= log.persisted_index:
-        committed = applying.take_one()  # the usual case where many groups are busy
+        committed = applying.take_one()  # the usual case with many busy groups
     else:
         config = replica.config
         committed = applying.take(config.apply_bytes_max, config.apply_entries_max)
     if type(state) is Leader and state.machine_due == NEVER and committed and state.members:
-        # NB: this is `watch_machine` written out, too.
+        # NB: `watch_machine` inlined.
         state.machine_moved_at = replica.now
         state.machine_due = replica.now + replica.timing.election_timeout
     return committed
 
 
 def trim_memory(replica: Replica) -> None:
-    """Drop entries from memory, as `Raft.take_ready` does at its end."""
+    """Evict entries, as `Raft.take_ready` does before it returns."""
     replica.trim_memory()
     replica.is_steady = is_steady(replica)

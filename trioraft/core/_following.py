@@ -1,25 +1,21 @@
-"""What a follower does: take what the leader of its term sends.
+"""How a follower handles messages from its leader.
 
-- Every replica follows the leader of the present term, candidates too (paper 5.2): a term has only
-  one leader.
-- A follower commits only entries that a message proves to equal the leader's log, and none beyond
-  them (paper figure 2).
-- Entries that are committed or cut off here equal the leader's; otherwise safety is lost. So a
-  message never changes them.
+- Every replica, including a candidate, follows the leader of the current term (paper 5.2).
+- A follower commits only entries that a message proves to match the leader's log (paper figure 2).
+- Committed and compacted entries must match the leader's, so no message ever changes them.
 
-Each answer says how far the state machine is. So the leader knows which voter could take its place
-and answer at once. The answer is made before the entries that its message commits are applied.
-Usually these are a few commands. If there were more, one more message follows when the state
-machine has caught up (`on_applied`).
+Every response carries the follower's applied index, so the leader knows which voters could take
+over and serve requests immediately. A response is built before the entries that its request commits
+are applied. If that leaves the reported index far behind, the follower sends an update once it has
+caught up (`on_applied`).
 
-**Attachments** replace a heartbeat for each group. With `Attach` a leader offers: "my node's pulse
-speaks for me". The attachment holds until either side takes it back with `Detach`: the leader when
-it steps down, the follower when it leaves by itself, because it campaigns or has learned of a
-higher term. The pulse carries these messages, and repeats each until it is acknowledged. So the
-pulse of a live node does not speak for a group that no longer leads or follows there.
+**Attachments** replace per-group heartbeats. With `Attach`, a leader asks a follower to treat its
+node's heartbeats as the group's. Either side ends the attachment with `Detach`: the leader when it
+steps down, the follower when it campaigns or learns of a higher term. Node heartbeats carry both
+messages and retransmit them until they are acknowledged. A live node therefore never keeps vouching
+for a replica that has stopped leading or following.
 
-The file has the messages of a leader first (`on_append_entries` to `on_committed`), then the
-follower's answers, then attachments. Snapshots are in `_snapshots`.
+Snapshot installation is in `_snapshots`.
 """
 
 from __future__ import annotations
@@ -41,16 +37,15 @@ from ._messages import (
 from ._replica import Replica
 from ._roles import Follower, Leader, RoleState, become_follower
 
-NEARLY: Final = 16
-"""How many commands a state machine may be behind and still count as level."""
+APPLY_LAG_MAX: Final = 16
+"""How many entries a state machine may lag and still count as caught up."""
 
 
 def follow(replica: Replica, leader: Member, now: Millis) -> Follower:
-    """Follow the leader of the present term, which has just sent a message, and start a new
-    election timeout.
+    """Follow the sender of a leader's message in the current term, and reset the election timer.
 
     Raises:
-        InvariantError: the term has another leader.
+        InvariantError: the term already has a different leader.
     """
     replica.refused_rounds, replica.has_stood_back = 0, False
     state = replica.state
@@ -64,7 +59,7 @@ def follow(replica: Replica, leader: Member, now: Millis) -> Follower:
         state.leader, replica.told_state = leader, None
     state.last_heard = now
     state.election_deadline = now + replica.draw_timeout()
-    state.is_woken = False
+    state.is_leader_down = False
     return state
 
 
@@ -73,11 +68,11 @@ def on_append_entries(
 ) -> None:
     follower = follow(replica, message.source, now)
     if not replica.has_space:
-        # No answer is sent: the leader would read a refusal as "my log differs".
+        # Do not respond: the leader would interpret a rejection as a log mismatch.
         replica.drop("disk full")
         return
     log, previous = replica.log, message.previous
-    # Leader completeness (paper 5.4): what is committed here is in the leader's log.
+    # Leader Completeness (paper 5.4): the leader's log has every committed entry.
     log.check_committed(previous)
     if not log.holds(previous) and previous.index > log.start.index:
         may_match = log.find_term(min(previous.index, log.last_index), previous.term)
@@ -98,7 +93,7 @@ def on_append_entries(
     replica.adopt_configuration()
     matched = previous.index + len(message.entries)
     log.commit_to(min(message.commit, matched))
-    applied = _told_applied(replica, follower)
+    applied = _report_applied(replica, follower)
     replica.promise(
         AppendEntriesReply(
             replica.me,
@@ -114,24 +109,26 @@ def on_append_entries(
 def on_heartbeat(replica: Replica, state: RoleState, message: Heartbeat, now: Millis) -> None:
     follower = follow(replica, message.source, now)
     binds = replica.bind(message.source, now) if message.round else 0
-    # The message names at most what this replica has acknowledged in this term. If that is beyond
-    # the end of the log, the log has lost acknowledged entries.
+    # The index is at most what this replica acknowledged in this term. If it is beyond the end of
+    # the log, acknowledged entries have been lost.
     replica.log.commit_to(message.commit)
-    greet(replica, follower, message.source, message.round, binds)
+    send_heartbeat_reply(replica, follower, message.source, message.round, binds)
 
 
 def on_committed(replica: Replica, state: RoleState, message: Committed, now: Millis) -> None:
-    """Commit what the pulse says. It names only what this replica has acknowledged in this term.
-    NB: pulses repeat it, so it does not prove that the sender still leads.
+    """Advance the commit index. It is at most what this replica acknowledged in this term.
+
+    NB: node heartbeats retransmit this message, so it does not prove that the sender is still the
+    leader.
     """
     replica.log.commit_to(message.index)
 
 
-def greet(
+def send_heartbeat_reply(
     replica: Replica, state: Follower, leader: Member, number: int = 0, binds: Millis = 0
 ) -> None:
-    """Tell the leader how far this replica is, in answer to the round of reads `number` (0: to
-    none), which binds this replica for `binds`.
+    """Report this replica's progress to the leader, in response to read round `number` (0 for none)
+    and with a lease promise of `binds`.
     """
     replica.send(
         HeartbeatReply(
@@ -140,53 +137,51 @@ def greet(
             replica.term,
             replica.log.commit_index,
             number,
-            _told_applied(replica, state),
+            _report_applied(replica, state),
             binds,
             replica.config.entry_bytes_max,
         )
     )
 
 
-def _told_applied(replica: Replica, state: Follower) -> Index:
-    # A state machine that went astray cannot answer, however much it has applied: it counts as 0.
-    state.applied_told = 0 if replica.is_astray else replica.applying.applied_index
-    return state.applied_told
+def _report_applied(replica: Replica, state: Follower) -> Index:
+    # A diverged state machine cannot serve requests, so it reports 0.
+    state.applied_reported = 0 if replica.is_astray else replica.applying.applied_index
+    return state.applied_reported
 
 
 def on_applied(replica: Replica, state: Follower) -> None:
-    """Tell the leader that the state machine has caught up, if the leader last heard that it was
-    far behind. No other event may make the leader ask.
+    """Tell the leader that the state machine has caught up, if the last report was far behind. The
+    leader might otherwise never ask.
     """
     applied = replica.applying.applied_index
     if (
         state.leader is not None
-        and applied - state.applied_told > NEARLY
+        and applied - state.applied_reported > APPLY_LAG_MAX
         and applied == replica.log.last_index
     ):
-        greet(replica, state, state.leader)
+        send_heartbeat_reply(replica, state, state.leader)
 
 
 def on_attach(replica: Replica, state: RoleState, message: Attach, now: Millis) -> None:
-    """Count on the pulse of the leader's node, and say so. The answer names the commit index: after
-    a restart the leader must tell it again.
+    """Attach to the leader and acknowledge it. The response carries the commit index, which the
+    leader must resend after a follower restarts.
     """
     follower = follow(replica, message.source, now)
     if not follower.is_attached:
         follower.is_attached = True
-        greet(replica, follower, message.source)
+        send_heartbeat_reply(replica, follower, message.source)
 
 
 def on_unreachable(replica: Replica, state: Follower, event: Unreachable, now: Millis) -> None:
-    """Repeat the answer to `Attach`, which may be lost: no other part of the protocol would repeat
-    it.
-    """
+    """Resend the response to `Attach`. It may have been lost, and nothing else would resend it."""
     if state.is_attached and state.leader is not None and state.leader.node_id == event.node_id:
-        greet(replica, state, state.leader)
+        send_heartbeat_reply(replica, state, state.leader)
 
 
 def on_detach(replica: Replica, state: Follower, message: Detach, now: Millis) -> None:
-    """Look for another leader: this one no longer leads. There is no leader to wait for. The delay
-    only keeps the followers from campaigning all at once.
+    """Prepare for an election, because the leader has stepped down. The delay only keeps the
+    followers from campaigning simultaneously.
     """
     if state.leader != message.source:
         return
@@ -196,13 +191,13 @@ def on_detach(replica: Replica, state: Follower, message: Detach, now: Millis) -
     state.election_deadline = now + replica.draw_delay(message.source.node_id)
 
 
-def on_mistaken_reply(
+def on_misdirected_reply(
     replica: Replica, state: RoleState, message: HeartbeatReply, now: Millis
 ) -> None:
-    """Detach a member that follows this replica, which has led this term and no longer leads.
+    """Detach a member that still follows this replica after it stepped down in the current term.
 
-    If this replica has not led this term, the reply is meant for the leader of this term: it
-    answers an old heartbeat that came late. That member must not be detached.
+    If this replica never led the current term, the message is a response to a delayed heartbeat
+    from an earlier term. Its sender follows the actual leader and must not be detached.
     """
     if replica.led_term == replica.term:
         replica.messages.append(Detach(replica.me, message.source, message.term))

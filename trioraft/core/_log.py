@@ -1,33 +1,27 @@
-"""The log of one replica: a window in memory over the log on its disk.
+"""A replica's Raft log: an in-memory suffix of the log on disk.
 
-The log begins behind `start`, the last entry that was cut off. `Outline` knows the term of each
-entry behind `start`, and which configuration is in force at which index. So the disk is not needed
-to tell whether two logs agree.
+The log starts after `start`, the last compacted entry. Its `Outline` has the term and configuration
+at every index, so comparing two logs never needs the disk.
 
-The entries themselves are in memory from some index on. Entries at or below `evicted_index` are
-only on the disk, and are read when they are needed (`Replica.load`)::
+Entries at or below `evicted_index` are only on disk, and are loaded on demand (`Replica.load`)::
 
     start <= evicted <= last        in memory: (evicted, last]
 
-Two more indexes tell how far the log has come. *Commit*: the entries up to here are on a majority,
-and can never change. *Persisted*: the entries up to here are on this replica's own disk. Either may
-be ahead of the other::
+The *commit* index covers entries that a majority has and that can never change. The *persisted*
+index covers entries that are durable on the local disk. Either may be ahead of the other::
 
     commit <= last     persisted <= last        evicted <= min(commit, persisted)
 
-The last relation may not hold after a start: entries that are on the disk, and not known to be
-committed, need not be in memory. How far the log is applied is known to `_replica.Applying`.
+The last relation may not hold after a restart, when entries that are not known to be committed may
+be only on disk. The applied index is in `_replica.Applying`.
 
-What is persisted is told by write sequences, and never by positions. An entry counts only when the
-*last* write that touched its index is complete. Position and term alone can return: 2@1 is written,
-replaced by 2@2, and written again by a re-elected leader. The completion of the first write would
-then vouch for the third. A snapshot that is installed touches its own index.
+Durability is tracked by write sequence number, never by log position. An entry is persisted only
+when the *last* write that touched its index has completed. A position can recur: 2@1 is written,
+overwritten by 2@2, and written again by a re-elected leader. The completion of the first write must
+not be mistaken for that of the third. Installing a snapshot counts as a write to its index.
 
-Sizes are kept as running totals. So it costs a subtraction or a bisection to cut a message or a
-portion to apply, or to tell how much is uncommitted, for any number of entries.
-
-The file has the sizes of evicted entries first (`LogSize`), then `Log`, and last what a replica
-finds on its disk when it starts (`Durable`, `open_log`).
+Payload sizes are kept as prefix sums, so slicing a batch or measuring the uncommitted bytes takes
+one bisection or subtraction, regardless of the number of entries.
 """
 
 from __future__ import annotations
@@ -49,10 +43,10 @@ from ._messages import CONFIGURATION, Entry, configuration_in, outline_of
 from ._outline import Outline
 
 _STEP: Final = 64 << 10
-"""Bytes between two marks, as long as there are few marks."""
+"""The minimum step: the bytes between two marks in a small log."""
 _STEPS: Final = 64
-"""The number of steps in a log that is larger than this many steps of `_STEP` bytes: its steps are
-longer. Any three marks in a row span more than one step.
+"""A log larger than this many minimum steps uses longer steps, to keep this count. Any three
+consecutive marks span more than one step.
 """
 _MARKS_MAX: Final = 4 * _STEPS
 
@@ -60,7 +54,7 @@ _MARKS_MAX: Final = 4 * _STEPS
 class Mark(NamedTuple):
     entry: Index
     total: int
-    """Bytes from some point on, up to the end of that entry."""
+    """The prefix sum of payload bytes up to and including that entry."""
 
 
 _entry, _total = itemgetter(0), itemgetter(1)  # of a mark
@@ -68,21 +62,22 @@ _first = itemgetter(1)  # of a write
 
 
 class LogSize:
-    """The sizes of the entries in ``(start, evicted]`` of a log, which are not in memory.
+    """Estimates the sizes of a log's evicted entries, ``(start, evicted]``.
 
-    `Log` has running totals for the entries in memory. For entries that leave memory, only *marks*
-    stay: an index, and the total up to there. Two neighbouring marks are at most one step apart, or
-    there is a single entry between them. So a size that is counted from the mark at or below an
-    index is too large by less than a step, and never too small.
+    `Log` has exact prefix sums for the entries in memory. For evicted entries, only a sample of
+    them is kept, called *marks*. Adjacent marks are at most one *step* or a single entry apart. A
+    size measured from the mark at or below an index is therefore never too small, and too large by
+    less than a step.
 
-    A step is 64 KiB, or a 64th of the bytes between the first mark and the last, if that is more.
-    Marks are thinned out when there are too many. So a log of any size has only a few marks, and a
-    log that has never let go of an entry has none.
+    A step is 64 KiB, or 1/64 of the bytes between the first and last mark if that is more. Marks
+    are thinned out when there are too many, so a log of any size has few marks, and a log that has
+    never evicted an entry has none.
 
-    Of the entries that a start found on the disk and did not load, only the size of all together is
-    known. Each of them counts as if all had the same size.
+    For entries that were found on disk at startup and not loaded, only the total size is known.
+    They are assumed to be equally large.
 
-    Totals are 0 where memory began, and negative before.
+    Prefix sums are 0 at the point where the in-memory log initially started, and negative before
+    it.
     """
 
     __slots__ = ("_count", "_first", "_marks", "_size")
@@ -90,37 +85,37 @@ class LogSize:
     def __init__(self, start: Index, evicted: Index, size: int) -> None:
         """
         Args:
-            size: bytes of the entries in ``(start, evicted]``; 0: not known.
+            size: the bytes of the entries in ``(start, evicted]``, or 0 if unknown.
         """
         self._first, self._count = evicted, evicted - start
         self._size = size if evicted > start else 0
-        # NB: a list only once it has a mark: a node has very many logs that never get that far.
+        # NB: the list is allocated lazily, because a node has very many logs that never evict.
         self._marks: list[Mark] | tuple[()] = ()
 
     def evict(self, evicted: Index, totals: Sequence[int], count: int) -> None:
-        """Note that the next `count` entries leave memory.
+        """Record that the next `count` entries are being evicted.
 
         Args:
-            evicted: the last entry that left memory before.
-            totals: the total up to the end of that entry, and of each entry that follows it.
+            evicted: the last previously evicted index.
+            totals: the prefix sums for that entry and each one after it.
         """
         marks = self._marks = self._marks or [Mark(evicted, totals[0])]
         while True:
             entry, total = marks[-1]
-            # The next mark is as far on as a step goes, but at least one entry. NB: a step may have
-            # become shorter since the last mark.
+            # Place the next mark up to one step further, but at least one entry. NB: the step may
+            # have shrunk since the last mark.
             place = max(
                 bisect_right(totals, total + self._step(), hi=count + 1) - 1, entry - evicted + 1, 0
             )
             if place >= count:
-                break  # entries that leave memory later may still be within the step
+                break  # entries evicted later may still fall within this step
             marks.append(Mark(evicted + place, totals[place]))
         if len(marks) > _MARKS_MAX:
             self._thin_out(marks)
 
     def truncate(self, last_index: Index) -> None:
-        """Forget the sizes of entries above `last_index`, which are replaced. Only entries that a
-        start found can be: those that have left memory since are committed.
+        """Forget the sizes of the truncated entries above `last_index`. Only entries found at
+        startup can be truncated here, since entries evicted later are committed.
         """
         if last_index < self._first:
             kept = self._count - (self._first - last_index)
@@ -128,15 +123,13 @@ class LogSize:
             self._first, self._count = last_index, kept
 
     def cut(self, start: Index) -> None:
-        """Forget the marks that are needed only for entries at or below `start`: these entries are
-        cut off.
-        """
+        """Drop the marks that only the compacted entries at or below `start` need."""
         if self._marks:
             del self._marks[: max(bisect_right(self._marks, start, key=_entry) - 1, 0)]
 
     def total_at(self, index: Index) -> int:
-        """The total up to an entry, or less. So the size of what is behind the entry is never
-        counted too small.
+        """Return a lower bound on the prefix sum at `index`, so that the size of the entries after
+        it is never underestimated.
         """
         if index < self._first:
             return (index - self._first) * self._size // self._count
@@ -144,8 +137,8 @@ class LogSize:
         return self._marks[place - 1].total if place else 0
 
     def find(self, total: int) -> Index | None:
-        """The first entry at which `total_at` is at least `total`, as if no entry had been cut off;
-        None: the total is beyond all marks.
+        """Return the first index at which `total_at` is at least `total`, ignoring compaction.
+        Return None if `total` is beyond all marks.
         """
         if total > 0:
             place = bisect_left(self._marks, total, key=_total)
@@ -160,8 +153,8 @@ class LogSize:
         )
 
     def _thin_out(self, marks: list[Mark]) -> None:
-        """Keep only as many marks as are needed: neighbours are at most one step apart, or have a
-        single entry between them.
+        """Keep only the marks needed for adjacent ones to be at most one step or a single entry
+        apart.
         """
         step = self._step()
         kept = marks[:1]
@@ -172,18 +165,18 @@ class LogSize:
 
 
 UNBOUNDED = 1 << 62
-"""As a limit: there is none."""
+"""A limit that is never reached."""
 
 _NO_MEMBERS: Final = Configuration(())
 
 _OVERHEAD = 300
-"""Bytes that an entry in memory takes beyond its payload, which is in memory twice: alone and in
-the record of the entry. Measured, roughly.
+"""Approximate measured memory overhead per entry, in bytes. It excludes the payload, which is held
+twice: on its own and in the entry's record.
 """
 
 
 class Log:
-    """The entries in ``(start.index, last_index]``, and how far they have come."""
+    """The entries in ``(start.index, last_index]``, with the commit and persisted indexes."""
 
     __slots__ = (
         "_entries",
@@ -210,17 +203,17 @@ class Log:
         commit: Index = 0,
         size: int = 0,
     ) -> None:
-        """Start from what the disk holds. All of it is persisted.
+        """Start from the log on disk, all of which is persisted.
 
         Args:
-            entries: the end of the log, as far as it is in memory.
-            outline: that of the whole log; None: `entries` are the whole log.
-            first: the configuration in force where the log begins, if the outline does not say.
-            commit: known to be committed. Entries that were cut off are committed in any case.
-            size: bytes of the whole log, roughly; 0: not known.
+            entries: the suffix of the log that is in memory.
+            outline: the outline of the whole log, or None if `entries` is the whole log.
+            first: the configuration at the start of the log, used if the outline lacks it.
+            commit: a known commit index. Compacted entries are always committed.
+            size: the approximate size of the whole log in bytes, or 0 if unknown.
 
         Raises:
-            InvariantError: the arguments contradict each other.
+            InvariantError: the arguments are inconsistent.
         """
         self.outline = outline = outline_of(entries) if outline is None else outline.copy()
         start, last = outline.start, outline.last
@@ -232,39 +225,38 @@ class Log:
         if self.evicted_index < start.index or not self.agrees(self.evicted_index + 1, entries):
             shown = ", ".join(map(str, entries[:20]))
             raise InvariantError(
-                f"the log on the disk is {start}..{last}, and these entries are not its end:"
-                f" {shown}"
+                f"the log on disk is {start}..{last}, but does not end with these entries: {shown}"
             )
         if commit > last.index:
             raise InvariantError(
-                f"the disk says that {commit} is committed, but the log ends with {last}: entries"
+                f"the stored commit index is {commit}, but the log ends with {last}: entries"
                 " have been lost"
             )
         self.commit_index: Index = max(commit, start.index)
         self._entries: list[Entry] = list(entries)
-        # The payload bytes of everything before entry i in memory, counted from some point on. This
-        # list is one longer than that of the entries.
+        # Prefix sums: element i is the payload size of everything before in-memory entry i, from an
+        # arbitrary origin. One element longer than `_entries`.
         self._totals: list[int] = [0, *accumulate(len(entry.payload) for entry in entries)]
         self.memory_bytes = 0
-        """Roughly the memory that entries take, in bytes."""
+        """Approximate memory used by entries, in bytes."""
         self._measure_memory()
         self._evicted_size = LogSize(
             start.index, self.evicted_index, max(size - self._totals[-1], 0)
         )
         self.has_unwritten = False
-        """Entries, or an installed snapshot, have not been handed out to be written."""
+        """There are entries or an installed snapshot that have not been put into a Ready."""
         self._unwritten: Index = self.last_index + 1
         self.persisted_index: Index = self.last_index
-        # (sequence, first index) of each write that is not known to be durable, oldest first.
+        # (sequence, first index) of each write in flight, oldest first.
         self._writes: list[tuple[int, Index]] = []
-        # The index of a snapshot that is installed and not yet handed out to be written; 0: none.
+        # The index of an installed snapshot that has not been put into a Ready, or 0.
         self._installing: Index = 0
 
-    # What it holds
+    # Queries
 
     @property
     def start(self) -> EntryId:
-        """The log begins behind this position."""
+        """The position just before the first entry."""
         return self.outline.start
 
     @property
@@ -273,16 +265,14 @@ class Log:
         return self.outline.last
 
     def holds(self, position: EntryId) -> bool:
-        """Whether the log agrees with a leader's up to this position (paper 5.3: equal index and
-        term mean equal logs up to there).
+        """Whether the log contains this position, and therefore matches the leader's log up to it
+        (Log Matching, paper 5.3).
         """
         index = position.index
         return 0 <= index <= self.last_index and self.outline.at(index) == position.term
 
     def agrees(self, first: Index, entries: Sequence[Entry]) -> bool:
-        """Whether these are the entries of this log from `first` on. False if `first` is not behind
-        the start of the log.
-        """
+        """Whether `entries` match this log from index `first` on. False if `first` is compacted."""
         at = self.outline.at
         return first > self.outline.start_index and all(
             entry.index == index and entry.term == at(index)
@@ -290,14 +280,14 @@ class Log:
         )
 
     def entry_at(self, index: Index) -> Entry:
-        """The entry at `index`, which is in memory."""
+        """Return the entry at `index`, which must be in memory."""
         return self._entries[index - self.evicted_index - 1]
 
     def slice(
         self, first: Index, bytes_max: int, entries_max: int = UNBOUNDED
     ) -> tuple[tuple[Entry, ...], int]:
-        """Cut entries from `first` on, as many as fit into both limits but at least one; return
-        them and their size.
+        """Return entries from `first` on, and their payload size: as many as fit both limits, but
+        at least one.
 
         Raises:
             InvariantError: `first` is not in memory.
@@ -305,7 +295,7 @@ class Log:
         low = first - self.evicted_index - 1
         if low < 0:
             raise InvariantError(
-                f"entry {first} is not in memory, which begins behind {self.evicted_index}"
+                f"entry {first} is not in memory, which starts after {self.evicted_index}"
             )
         totals = self._totals
         high = low + 1
@@ -322,18 +312,18 @@ class Log:
         self.memory_bytes = 2 * size + _OVERHEAD * len(self._entries)
 
     def size_of_last(self, count: int) -> int:
-        """Payload of the last `count` entries, which are in memory."""
+        """Return the payload size of the last `count` entries, which must be in memory."""
         return self._totals[-1] - self._totals[-1 - count]
 
-    def bytes_behind(self, index: Index) -> int:
-        """Payload of all entries behind `index`. Where entries are not in memory, the result is
-        rather too large than too small (`LogSize`).
+    def bytes_after(self, index: Index) -> int:
+        """Return the payload size of all entries after `index`. It may be an overestimate if some
+        are evicted (`LogSize`).
         """
         return self._totals[-1] - self._size_to(index)
 
     def first_within(self, end: Index, bytes_max: int) -> Index:
-        """The first index behind which, up to `end`, there is at most `bytes_max` of payload, as
-        exactly as `LogSize` can tell.
+        """Return the lowest index such that ``(index, end]`` holds at most `bytes_max` of payload,
+        to the precision of `LogSize`.
         """
         total = self._size_to(end) - bytes_max
         index = self._evicted_size.find(total)
@@ -352,24 +342,22 @@ class Log:
 
     @property
     def is_configuration_committed(self) -> bool:
-        """Whether the newest configuration is known to be committed."""
+        """Whether the latest configuration is known to be committed."""
         return self.outline.configurations[-1][0] <= self.commit_index
 
     @property
     def uncommitted_bytes(self) -> int:
-        """Payload that waits to be committed. Entries that a start found on the disk and did not
-        load do not count.
-        """
+        """The payload size of uncommitted entries, excluding any not loaded at startup."""
         return self._totals[-1] - self._total_to(self.commit_index)
 
-    # How it grows
+    # Appending
 
     def append(self, entry: Entry) -> None:
-        """Add one entry at the end: a leader's own. If the last entry has a later time, the new one
-        gets that time.
+        """Append one of the leader's own entries. Its timestamp is raised to the previous entry's
+        if necessary.
         """
         outline = self.outline
-        if entry.time <= outline.time:  # NB: also if equal, so that the entries share one object
+        if entry.time <= outline.time:  # NB: also if equal, so the entries share one int object
             entry.time = outline.time
         if entry.term != outline.newest or entry.kind is CONFIGURATION:
             self._extend((entry,))
@@ -382,12 +370,11 @@ class Log:
         outline.time, self.has_unwritten = entry.time, True
 
     def extend(self, entries: Sequence[Entry], sequence: int = 0) -> None:
-        """Add entries at the end that have the term of the last one, and no configuration among
-        them.
+        """Append entries that have the same term as the last entry and contain no configuration.
 
         Args:
-            sequence: the entries are handed out at once, as the write of that number; 0: they wait
-                for `take_unwritten`.
+            sequence: the sequence number of their write if the caller submits it directly, or 0 to
+                leave them for `take_unwritten`.
         """
         totals = self._totals
         total = before = totals[-1]
@@ -406,15 +393,15 @@ class Log:
             self.has_unwritten = True
 
     def merge(self, previous: EntryId, entries: Sequence[Entry]) -> None:
-        """Make the log agree with entries that follow `previous`, which the log holds or has cut
-        off. Entries that agree already stay untouched.
+        """Merge a leader's entries that follow `previous`, which must be in the log or compacted.
+        Matching entries are kept, and the log is truncated at the first conflict.
 
         Raises:
-            InvariantError: an entry that is committed here would be replaced, and nothing has been
-                changed; or a configuration among the entries is not readable.
+            InvariantError: a committed entry would be overwritten (the log is then unchanged), or a
+                configuration entry cannot be decoded.
         """
         if previous.index != self.last_index:
-            # What was cut off is committed, so it is equal.
+            # Compacted entries are committed, so they match.
             entries = entries[max(self.outline.start_index - previous.index, 0) :]
             conflict = self.find_conflict(entries)
             if conflict == 0:
@@ -425,8 +412,8 @@ class Log:
         self._extend(entries)
 
     def find_conflict(self, entries: Sequence[Entry]) -> Index:
-        """The first index at which consecutive entries differ from the log or go beyond it; 0 if
-        the log holds them all.
+        """Return the first index at which consecutive `entries` conflict with the log or extend it,
+        or 0 if the log contains them all.
         """
         at = self.outline.at
         for entry in entries:
@@ -435,10 +422,10 @@ class Log:
         return 0
 
     def find_term(self, index: Index, term: Term) -> Index:
-        """The largest index up to `index` with a term of at most `term`. An index outside the log
-        is returned as it is.
+        """Return the largest index <= `index` whose term is <= `term`. An index outside the log is
+        returned unchanged.
 
-        With this, leader and follower each skip a whole divergent term per rejection (paper 5.3,
+        This lets both leader and follower skip a whole conflicting term per rejection (paper 5.3,
         last paragraphs).
         """
         return (
@@ -448,11 +435,10 @@ class Log:
         )
 
     def check_committed(self, position: EntryId) -> None:
-        """Refuse a leader that has a different entry where this replica knows an entry to be
-        committed.
+        """Verify that a position in the leader's log does not conflict with a committed entry.
 
         Raises:
-            InvariantError: names both entries.
+            InvariantError: it conflicts. The message names both entries.
         """
         index = position.index
         if (
@@ -473,7 +459,7 @@ class Log:
         del self._entries[keep:]
         del self._totals[keep + 1 :]
         self._measure_memory()
-        # Entries that a start found on the disk can be cut off without being in memory.
+        # Entries found on disk at startup can be truncated without being in memory.
         self.evicted_index = min(self.evicted_index, index - 1)
         self._evicted_size.truncate(index - 1)
         self.outline.truncate(index - 1)
@@ -505,10 +491,10 @@ class Log:
     def _total_to(self, index: Index) -> int:
         return self._totals[max(index - self.evicted_index, 0)]
 
-    # How it gets to disk
+    # Persistence
 
     def take_unwritten(self, sequence: int) -> tuple[Entry, ...]:
-        """Hand out the entries that are neither on the disk nor on their way to it, as write number
+        """Return the entries that have not been submitted to storage yet, and record them as write
         `sequence`.
         """
         self.has_unwritten = False
@@ -523,7 +509,7 @@ class Log:
         return entries
 
     def persisted(self, sequence: int) -> None:
-        """Note that all writes up to `sequence` are durable."""
+        """Record that all writes up to `sequence` are durable."""
         writes = self._writes
         if writes and writes[-1][0] <= sequence and not self._installing:
             writes.clear()
@@ -539,15 +525,13 @@ class Log:
         writing = map(_first, self._writes)
         self.persisted_index = min(self._unwritten, self._installing or NEVER, *writing) - 1
 
-    # How it commits
+    # Commitment
 
     def commit_to(self, index: Index) -> None:
-        """Note that entries up to `index` are committed. An index below the known one changes
-        nothing.
+        """Advance the commit index to `index`. A lower index is ignored.
 
         Raises:
-            InvariantError: the log ends before `index`: entries that this replica once had are
-                gone.
+            InvariantError: `index` is beyond the end of the log, so this replica has lost entries.
         """
         if index <= self.commit_index:
             return
@@ -558,15 +542,14 @@ class Log:
             )
         self.commit_index = index
 
-    # How it gets shorter
+    # Eviction and compaction
 
     def evict(self, bytes_max: int) -> None:
-        """Let entries leave memory until it holds at most `bytes_max`, the oldest first, as far as
-        they can be read back.
+        """Evict the oldest entries until at most `bytes_max` bytes are in memory, if possible.
 
-        Entries that are not durable cannot be read back. Entries that are not committed may be
-        replaced, on the disk too. A quarter of `bytes_max` more than needed leaves memory, so that
-        a log that grows entry by entry does not move its list each time.
+        Only durable, committed entries are evicted: others cannot be read back, or may be
+        overwritten on disk. An extra quarter of `bytes_max` is evicted, so that a steadily growing
+        log does not shift its list on every append.
         """
         if self.memory_bytes <= bytes_max:
             return
@@ -579,7 +562,7 @@ class Log:
         self._evict_to(min(self.evicted_index + count, self.commit_index, self.persisted_index))
 
     def compact(self, index: Index) -> None:
-        """Cut off the entries at or below `index`. Entries that are cut off already stay so."""
+        """Discard the entries at or below `index`. Does nothing if they are already compacted."""
         self.outline.compact(index)
         self._forget_to(index)
 
@@ -588,14 +571,13 @@ class Log:
         self._evicted_size.cut(index)
 
     def install(self, at: EntryId, configuration: Configuration, time: Millis = 0) -> None:
-        """Begin the log behind a snapshot. If the log holds `at`, the entries that follow it stay
+        """Start the log after a snapshot. If the log contains `at`, the entries after it are kept
         (paper 7).
 
-        The snapshot goes beyond what is committed here, unless it is to replace the state of a
-        machine that went astray.
+        The snapshot is beyond the commit index, unless it repairs a diverged state machine.
 
         Raises:
-            InvariantError: the log holds `at`, with another configuration.
+            InvariantError: the log contains `at` with a different configuration.
         """
         if self.holds(at):
             mine = self.outline.configuration_at(at.index)
@@ -628,41 +610,39 @@ class Log:
 
 @attrs.frozen(kw_only=True)
 class Durable(DeprecatedDurableMembers):
-    """What a replica finds on its disk when it starts."""
+    """The persisted state that a replica starts from."""
 
     hard_state: HardState = HardState()
 
     entries: Sequence[Entry] = ()
-    """The end of the log, as far as it is in memory; it may be empty. Other entries are asked for
-    when they are needed.
+    """The suffix of the log to keep in memory, which may be empty. Earlier entries are loaded on
+    demand.
     """
 
     outline: Outline = attrs.field(
         default=attrs.Factory(lambda durable: outline_of(durable.entries), takes_self=True)
     )
-    """That of the whole log. May be left out if `entries` begin with the first entry that there
-    ever was. The replica does not change this object.
+    """The outline of the whole log. It may be omitted if `entries` starts at index 1. The replica
+    does not modify it.
     """
 
     log_bytes: int = attrs.field(default=0, eq=False)
-    """What the log takes on the disk, roughly. Entries that are not in memory count as if all had
-    the same size. 0: not known, so they count as nothing.
+    """The approximate size of the log on disk, or 0 if unknown. Entries that are not in memory are
+    assumed to share it equally.
     """
 
     largest_write: int = attrs.field(default=0, eq=False)
-    """No entry takes more bytes than this, except for entries that were written long ago. 0: not
-    known.
-    """
+    """An upper bound in bytes on the size of recently written entries, or 0 if unknown."""
 
     snapshot: EntryId = NOTHING
-    """The newest snapshot on the disk; 0@0: there is none. Never before ``outline.start``, so the
-    snapshot contains what was cut off.
+    """The latest snapshot on disk, or 0@0 if there is none. It is never before ``outline.start``,
+    so it covers all compacted entries.
     """
 
     commit: Index = 0
-    """Known to be committed: a hint, which may be too low."""
+    """A lower bound on the commit index."""
 
-    # The arguments `terms` and `configurations`, which `outline` has replaced.
+    # The deprecated arguments `terms` and `configurations`; use `outline` instead.
     _terms: Outline | None = attrs.field(default=None, kw_only=True, eq=False, repr=False)
     _configurations: Sequence[tuple[Index, Configuration]] | None = attrs.field(
         default=None, kw_only=True, eq=False, repr=False
@@ -676,26 +656,26 @@ class Durable(DeprecatedDurableMembers):
 
 
 def open_log(first: Configuration, durable: Durable, applied: Index) -> Log:
-    """Make the log from what is on the disk and in the state machine.
+    """Build the log from the persisted state.
 
     Args:
-        first: the group's first configuration.
-        applied: the last entry that the state machine has applied.
+        first: the group's initial configuration.
+        applied: the state machine's applied index.
 
     Raises:
-        InvariantError: disk and state machine contradict each other.
+        InvariantError: the log, the snapshot and the state machine are inconsistent.
     """
     outline, snapshot = durable.outline, durable.snapshot
     if not outline.start.index <= snapshot.index <= outline.last_index:
         raise InvariantError(
-            f"the newest snapshot on the disk is {snapshot}, but the log goes from {outline.start}"
+            f"the latest snapshot on disk is {snapshot}, but the log goes from {outline.start}"
             f" to {outline.last}"
         )
     if outline.at(snapshot.index) != snapshot.term:
         raise InvariantError(
-            f"the newest snapshot on the disk is {snapshot}, but the log has term"
+            f"the latest snapshot on disk is {snapshot}, but the log has term"
             f" {outline.at(snapshot.index)} there"
         )
-    # What is in the machine or in a snapshot was committed, even if the hint is lower.
+    # Anything applied or in a snapshot is committed, even if the stored commit index is lower.
     commit = max(durable.commit, applied, snapshot.index)
     return Log(durable.entries, outline, first=first, commit=commit, size=durable.log_bytes)

@@ -1,43 +1,38 @@
-"""How a leader changes who is in a group, and how a replica learns that it was removed.
+"""Membership changes, removed replicas, and validation of a message's sender and target.
 
-**Changes** are made step by step. Each step is an entry of the log, with the configuration that
-`next_configuration` or `leave_joint` computes. A node votes only once it has caught up with the
-log. Otherwise a member that never starts could cost the group its quorum (dissertation 4.2.1). So a
-change may take several steps. The leader takes each when the one before is committed:
+**Changes.** Each step of a change is a configuration entry computed by `next_configuration` or
+`leave_joint`. A node becomes a voter only after it has caught up, so that a node which never starts
+cannot cost the group its quorum (dissertation 4.2.1). The leader takes each step when the previous
+one is committed:
 
-1. nodes that are to vote and are no members yet become learners; all else stays;
-2. when all nodes that are to vote have caught up, the target comes into force; if more than one
-   voter differs, a joint configuration comes first;
-3. the joint configuration is left for the target, by the next leader too (`leave_committed_joint`).
+1. New voters that are not yet members are added as learners.
+2. When they have all caught up, the target configuration is appended, or a joint configuration if
+   more than one voter changes.
+3. The joint configuration is replaced by the target, if necessary by the next leader
+   (`leave_committed_joint`).
 
-Between the steps, the leader's state holds a `Change`. It is refused half-way if a node that is to
-vote is silent for ten election timeouts. While that node is up, catching up may take any time. The
-leader waits neither for nodes that stay learners nor for removed ones.
+Between steps, the leader's state holds a `Change`. It fails if a new voter is unresponsive for ten
+election timeouts; a responsive one may take any time to catch up. The leader does not wait for
+nodes that remain learners or are being removed.
 
-**Removed replicas.** A removed replica may not have heard of its removal, because it gets no more
-entries. So a replica that knows of the removal tells it (`Removed`), when the removed one asks for
-votes or believes that it leads. Nothing else in that message counts, not even its term
-(dissertation 4.2.3).
+**Removed replicas.** A removed replica receives no more entries, so it may not learn of its
+removal. When it requests votes or acts as leader, any replica that knows of the removal responds
+with `Removed` and ignores the message, including its term (dissertation 4.2.3).
 
-- Only a committed removal is told: one that may be rolled back must not silence a voter.
-- A member that may lag behind the entry that added a replica does not tell it either: replica
-  numbers say which is older.
+- Only a committed removal is reported, since one that may be rolled back must not silence a voter.
+- A member that may not have seen the entry that added a replica does not report it as removed.
+  Replica numbers show which came first.
 
-A replica that is out of the group (`Replica.is_out`) ignores everything that is meant for its
-number, and asks for nothing. It comes back when a leader calls it by a higher number: then its node
-was added again. Its disk keeps what it promised before, so it still keeps those promises; but no
-member counts them for the new number. The new number is durable before anything is promised under
-it.
+A replica that is out of the group (`Replica.is_out`) ignores messages for its number and sends no
+requests. If its node is added again, a leader addresses it by a higher number, which it adopts and
+persists before making any promise under it. It still honors the votes and acknowledgements on its
+disk, but no member counts them for the new number.
 
-**Two groups of one name.** A majority of its `members` begins a group, so it can be begun twice,
-with other members. The genesis in each `Member` tells the two apart. A replica takes nothing from
-another group, not even a term. It answers how its own group was begun and asks the same
-(`OtherGroup`), so that both sides can tell their users. The same message answers a leader that has
-a replica as a member which joins anew, under the number of its former replica.
-
-The file has the first step and its checks, the further steps (`continue_change` to `step_aside`),
-the check of source and target that messages pass (`admits_members`), with what sets two replicas
-apart, and last how a removal is told and received (`tell_removed`, `on_removed`).
+**Different groups with the same id.** Bootstrapping a group takes only a majority of its `members`,
+so the same id can be bootstrapped twice with different members. The genesis in each `Member`
+distinguishes the two. A replica accepts nothing from the other group, not even a term. The two
+exchange their initial voters (`OtherGroup`), so that both can report the problem. A rejoining
+replica sends the same message to a leader that still addresses it by its former number.
 """
 
 from __future__ import annotations
@@ -55,7 +50,7 @@ from ._configuration import (
     next_configuration,
     simple,
 )
-from ._election import best_voter, call_election, give_up
+from ._election import abort_transfer, best_voter, send_timeout_now
 from ._events import ChangeMembers
 from ._messages import (
     AppendEntries,
@@ -75,22 +70,22 @@ from ._progress import Progress
 from ._replica import Replica
 from ._roles import Change, Leader, RoleState, become_follower, new_progress
 
-_PATIENCE = 10
-"""How many election timeouts a change waits for a node that is to vote and is silent."""
+_LEARNER_TIMEOUTS = 10
+"""How many election timeouts a change waits for an unresponsive new voter."""
 
 
 def on_change_members(replica: Replica, state: Leader, event: ChangeMembers, now: Millis) -> None:
-    """Take the first step of a change, or refuse the change before anything is in the log."""
+    """Take the first step of a membership change, or reject it without appending anything."""
     target, configuration = event.target, replica.configuration
     try:
         _check_ready(replica, state, event)
-        # An impossible target is refused before the first step, even if several steps lead to it.
+        # Reject an invalid target up front, even if reaching it would take several steps.
         next_configuration(configuration, target, _next_entry(replica))
         for node_id in sorted(target.voters & configuration.learners):
-            # A replica that did not belong here may have joined meanwhile. That is soon known.
-            was_apart = replica.mismatches.pop(node_id, None) is not None
-            error = _hindrance(replica, state.members[node_id], now)
-            if error is not None and not was_apart:
+            # A mismatched replica may have rejoined since. If not, that is soon detected again.
+            had_mismatch = replica.mismatches.pop(node_id, None) is not None
+            error = _promotion_error(replica, state.members[node_id], now)
+            if error is not None and not had_mismatch:
                 raise error
     except RaftError as error:
         replica.refused.append((event.token, error))
@@ -113,50 +108,57 @@ def _check_ready(replica: Replica, state: Leader, event: ChangeMembers) -> None:
     log, configuration = replica.log, replica.configuration
     if event.expect not in (None, configuration.index):
         text = (
-            f"the configuration is that of entry {configuration.index}, not {event.expect}:"
+            f"the current configuration has index {configuration.index}, not {event.expect}:"
             f" {configuration}"
         )
         raise ChangeRefusedError("stale_expect", text)
     if state.change is not None:
         raise ChangeRefusedError(
-            "change_pending", f"the members are changing to {state.change.target}: ask again"
+            "change_pending",
+            f"a membership change to {state.change.target} is in progress; retry later",
         )
     if configuration.is_joint:
         raise ChangeRefusedError(
-            "joint_in_progress", f"the change before has yet to leave {configuration}: ask again"
+            "joint_in_progress",
+            f"the previous change is still in joint configuration {configuration}; retry later",
         )
     if log.outline.at(log.commit_index) != replica.term:
-        # Otherwise two leaders could each change a configuration that the other one does not know
+        # Otherwise two leaders could each make a change that the other does not know about
         # (raft-dev, July 2015).
         raise ChangeRefusedError(
-            "term_not_begun", f"nothing of term {replica.term} is committed yet: ask again"
+            "term_not_begun", f"no entry of term {replica.term} is committed yet; retry later"
         )
     if state.transfer is not None:
         raise ChangeRefusedError(
             "change_pending",
-            f"leadership is being handed over to node {state.transfer.target}: ask again",
+            f"a leadership transfer to node {state.transfer.target} is in progress; retry later",
         )
     if not log.is_configuration_committed:
         pending = log.outline.configurations[-1][0]
         raise ChangeRefusedError(
-            "change_pending", f"the change before, entry {pending}, is not committed yet: ask again"
+            "change_pending",
+            f"the previous change, entry {pending}, is not committed yet; retry later",
         )
 
 
-def _hindrance(replica: Replica, progress: Progress, now: Millis) -> ChangeRefusedError | None:
-    """Return why a learner cannot vote yet; None: it can."""
+def _promotion_error(
+    replica: Replica, progress: Progress, now: Millis
+) -> ChangeRefusedError | None:
+    """Return the reason why a learner cannot be promoted yet, or None if it can."""
     text = replica.mismatch_with(progress.member.node_id, now)
     if text is not None:
-        return ChangeRefusedError("mismatch", f"{text}. The node stays a learner: ask again then")
+        return ChangeRefusedError(
+            "mismatch", f"{text}. The node remains a learner; retry afterwards"
+        )
     if _heard_until(replica, progress, replica.timing.election_timeout, now) <= now:
         return _silent(progress)
     match, last = progress.match, replica.log.last_index
-    # A member that has acknowledged nothing in this term may not be there at all, even if the log
-    # is short.
+    # A member that has acknowledged nothing in this term may not exist at all, however short the
+    # log is.
     if match == 0 or match + replica.config.promotion_lag_max < last:
         text = (
-            f"node {progress.member.node_id} holds {match} of {last} entries: it stays a learner;"
-            " ask again when it has caught up"
+            f"node {progress.member.node_id} has {match} of {last} entries and remains a learner;"
+            " retry when it has caught up"
         )
         return ChangeRefusedError("learner_behind", text)
     return None
@@ -164,35 +166,33 @@ def _hindrance(replica: Replica, progress: Progress, now: Millis) -> ChangeRefus
 
 def _silent(progress: Progress) -> ChangeRefusedError:
     text = (
-        f"node {progress.member.node_id} does not answer; is it up, is its address right, and was"
-        " the group added there? It stays a learner: ask again then"
+        f"node {progress.member.node_id} is not responding and remains a learner: check that it"
+        " is running, that its address is correct and that it has added the group, then retry"
     )
     return ChangeRefusedError("learner_silent", text)
 
 
 def _heard_until(replica: Replica, progress: Progress, patience: Millis, now: Millis) -> Millis:
-    """Return until when a member counts as there, if it sends nothing more.
+    """Return until when a member counts as responsive if it sends nothing more.
 
-    A live node speaks for a member that has answered before. While a snapshot is on its way to a
-    member, the member counts as there: the end of the stream will be reported.
+    An attached member that has acknowledged entries is responsive while its node is live. So is a
+    member that is receiving a snapshot, because the end of the transfer is always reported.
     """
-    is_spoken_for = (
+    is_covered = (
         progress.match > 0
         and not progress.is_detached
         and now < replica.live_until(progress.member.node_id)
     )
-    return (now if is_spoken_for or progress.is_streaming else progress.contact) + patience
+    return (now if is_covered or progress.is_streaming else progress.contact) + patience
 
 
-# Steps
+# Later steps of a change
 
 
 def continue_change(replica: Replica, state: Leader, now: Millis) -> None:
-    """Take the next step of a change, if that is possible now; refuse the change if a node that is
-    to vote has been silent for too long.
+    """Take the next step of a change if possible, or fail it if a new voter has timed out.
 
-    Called when something was committed, when a member was heard, and when the change's deadline is
-    reached.
+    Called when the commit index advances, when a member responds, and at the change's deadline.
     """
     change = state.change
     if (
@@ -205,34 +205,36 @@ def continue_change(replica: Replica, state: Leader, now: Millis) -> None:
         state.members[node_id]
         for node_id in sorted(change.target.voters - replica.configuration.voters)
     ]
-    hindrances = [
-        error for progress in newcomers if (error := _hindrance(replica, progress, now)) is not None
+    errors = [
+        error
+        for progress in newcomers
+        if (error := _promotion_error(replica, progress, now)) is not None
     ]
-    if not hindrances:
+    if not errors:
         _go_towards_target(replica, state, change, now)
         return
-    patience = _PATIENCE * replica.timing.election_timeout
+    patience = _LEARNER_TIMEOUTS * replica.timing.election_timeout
     change.deadline, progress = min(
         ((_heard_until(replica, progress, patience, now), progress) for progress in newcomers),
         key=itemgetter(0),
     )
     state.due = min(state.due, change.deadline)
-    final = next((error for error in hindrances if error.kind == "mismatch"), None)
+    final = next((error for error in errors if error.kind == "mismatch"), None)
     if final is not None or now >= change.deadline:
         state.change = None
         replica.refused.append((change.token, final or _silent(progress)))
 
 
 def why_not_changed(replica: Replica, now: Millis) -> str | None:
-    """Say which node a change of members waits for, for callers that wait no longer. None: for
-    none.
+    """Explain which node a membership change is waiting for, for callers that time out. Return None
+    if it is not waiting for one.
     """
     state = replica.state
     if not isinstance(state, Leader) or state.change is None:
         return None
     newcomers = sorted(state.change.target.voters & replica.configuration.learners)
-    hindrances = (_hindrance(replica, state.members[node_id], now) for node_id in newcomers)
-    return next((str(error) for error in hindrances if error is not None), None)
+    errors = (_promotion_error(replica, state.members[node_id], now) for node_id in newcomers)
+    return next((str(error) for error in errors if error is not None), None)
 
 
 def _go_towards_target(replica: Replica, state: Leader, change: Change, now: Millis) -> None:
@@ -245,8 +247,8 @@ def _go_towards_target(replica: Replica, state: Leader, change: Change, now: Mil
 
 
 def leave_committed_joint(replica: Replica, state: Leader, now: Millis) -> None:
-    """Leave the joint configuration for the target, if the joint configuration is committed. Its
-    outgoing voters are no longer needed then.
+    """Leave the joint configuration if it is committed. The outgoing voters are then no longer
+    needed.
     """
     if replica.log.is_configuration_committed:
         at = _next_entry(replica)
@@ -255,27 +257,26 @@ def leave_committed_joint(replica: Replica, state: Leader, now: Millis) -> None:
 
 
 def _reached(replica: Replica, state: Leader, at: EntryId) -> None:
-    """Answer the caller of a change: the entry that reaches the target is in the log.
+    """Resolve the change request, now that the target configuration is in the log.
 
-    There is no caller if this leader found the joint configuration in its log, from a leader before
-    it.
+    There is no request if this leader inherited the joint configuration from its predecessor.
     """
     if state.change is not None:
         replica.accepted.append((state.change.token, at))
         state.change = None
 
 
-def step_aside(replica: Replica, state: Leader, now: Millis) -> None:
-    """Stop leading, because it is committed that this replica no longer votes. Until then it had to
-    lead (dissertation 4.2.2).
+def step_down(replica: Replica, state: Leader, now: Millis) -> None:
+    """Step down, because a configuration in which this replica is not a voter has committed. It had
+    to keep leading until then (dissertation 4.2.2).
 
-    The best voter is told to campaign, so that the group need not wait for an election timeout.
+    The best voter is sent `TimeoutNow`, so that the group does not wait for an election timeout.
     """
     best = best_voter(replica, state, now)
     if best is not None:
-        # NB: this message is sent before `become_follower` tells the members that this replica no
-        # longer leads. After that they would ignore the message.
-        call_election(replica, state, best)
+        # NB: send this before `become_follower` detaches the members, or the target would ignore
+        # it.
+        send_timeout_now(replica, state, best)
     become_follower(replica, replica.term, None, now)
 
 
@@ -286,7 +287,7 @@ def _next_entry(replica: Replica) -> EntryId:
 def append_configuration(
     replica: Replica, state: Leader, configuration: Configuration, now: Millis
 ) -> None:
-    """Append a configuration to the log, and put it in force."""
+    """Append a configuration entry, which takes effect immediately."""
     at, payload = _next_entry(replica), encode_configuration(configuration)
     time = now + state.time_offset
     replica.log.append(Entry(at.index, at.term, EntryKind.CONFIGURATION, payload, time))
@@ -299,8 +300,8 @@ def _adopt_members(replica: Replica, state: Leader, now: Millis) -> None:
     for member in replica.other_members():
         progress = before.pop(member.node_id, None)
         if progress is None or progress.member != member:
-            # The new member has an election timeout to answer, before it counts as missing from the
-            # quorum.
+            # A new member has one election timeout to respond before CheckQuorum counts it as
+            # inactive.
             progress = new_progress(replica, member, now)
             replica.mismatches.pop(member.node_id, None)
             state.match[member.node_id] = 0
@@ -309,50 +310,50 @@ def _adopt_members(replica: Replica, state: Leader, now: Millis) -> None:
     for node_id, progress in before.items():
         del state.match[node_id]
         replica.send(Detach(replica.me, progress.member, replica.term))
-    state.look_at_quorum()
+    state.recheck_quorum()
     state.wants_append = True
-    # The lease came from a quorum of the old configuration, which may be no quorum of the new one.
+    # The lease was granted by a quorum of the old configuration, which may not be one of the new.
     state.lease_until = 0
     if state.transfer is not None and state.transfer.target not in replica.configuration.voters:
         text = f"node {state.transfer.target} was removed or demoted meanwhile"
-        give_up(replica, state, TransferRefusedError("no_voter", text))
+        abort_transfer(replica, state, TransferRefusedError("no_voter", text))
 
 
 # Messages that only a leader sends.
 FROM_LEADERS: Final[frozenset[type]] = frozenset(
     {AppendEntries, Heartbeat, Committed, Attach, InstallSnapshot}
 )
-# Messages that ask for votes.
+# Messages that request votes.
 FOR_VOTES: Final[frozenset[type]] = frozenset({PreVote, RequestVote})
 
 
 def admits_members(replica: Replica, message: Any, kind: type, now: Millis) -> bool:
-    """Check the source and the target of a message; return whether to go on with its term.
+    """Validate a message's source and target, and return whether to go on to check its term.
 
-    A message that is not admitted is counted by its reason (`Replica.drop`).
+    Rejected messages are counted by reason (`Replica.drop`).
     """
     source, target = message.source, message.target
     if source.node_id == replica.me.node_id or target.node_id != replica.me.node_id:
         replica.drop("wrong target")
         return False
     if source.genesis != replica.me.genesis != 0:
-        _meet_other_group(replica, message, kind, now)
+        _on_other_group(replica, message, kind, now)
         return False
     is_superseded = kind is not Removed and replica.is_superseded(source)
-    # NB: a removed sender is told so even if its message names another replica number of this node,
-    # and even if this replica was removed itself. Perhaps each member that the sender knows has a
-    # new number by now, or none.
+    # NB: a removed sender is notified even if it addresses an outdated replica number, and even if
+    # this replica was removed too. Every member that the sender knows of may have been re-added or
+    # removed by now.
     asks = is_superseded or kind in FROM_LEADERS or kind in FOR_VOTES
     if asks and not replica.is_counted(source) and _is_known_removed(replica, source):
         replica.send(Removed(replica.me, source, replica.term, _committed(replica).index))
         replica.drop("removed source")
         return False
     if not replica.is_within_reach(message.term):
-        _meet_far_term(replica, source, message.term, now)
+        _on_distant_term(replica, source, message.term, now)
         if message.term > replica.term:
             return False
-        # A sender in a lower term is answered, so that it learns of it.
-    if target != replica.me and not _is_called_anew(replica, message, kind, now):
+        # A sender with a far lower term gets a response, so that it detects the mismatch too.
+    if target != replica.me and not _adopt_new_number(replica, message, kind, now):
         replica.drop("wrong target")
         return False
     if replica.is_out:
@@ -364,91 +365,89 @@ def admits_members(replica: Replica, message: Any, kind: type, now: Millis) -> b
     return True
 
 
-def _meet_other_group(replica: Replica, message: Any, kind: type, now: Millis) -> None:
-    """Take nothing from a replica of another group of the same name, and have both sides know how
-    the two groups were begun.
+def _on_other_group(replica: Replica, message: Any, kind: type, now: Millis) -> None:
+    """Drop a message from a different group with the same id, and exchange initial voters so that
+    both sides can report the mismatch.
     """
     node_id = message.source.node_id
-    # NB: not even a term is told: it would go from one group into the other.
+    # NB: never send a term here, or it would leak from one group into the other.
     replica.drop("other group")
     if kind is not OtherGroup:
-        _tell_group(replica, message.source, asks=True)
+        _send_other_group(replica, message.source, asks=True)
         return
     if message.asks:
-        _tell_group(replica, message.source, asks=False)
+        _send_other_group(replica, message.source, asks=False)
     if message.founders:
         text = (
-            f"node {node_id} has another group of the same name, begun with members"
-            f" {list(message.founders)}, and this one was begun with"
-            f" {sorted(replica.configuration.founders)}: they never become one. Choose the one to"
-            " keep, and copy the directories of the other, which holds what it acknowledged. Then,"
-            " on the nodes of the other, call remove_group with force=True, and add_group with"
-            " join=True. If neither has ever had a leader, remove both, and begin one with the same"
-            " members everywhere"
+            f"node {node_id} has a different group with the same id, bootstrapped with members"
+            f" {list(message.founders)}, and this one was bootstrapped with"
+            f" {sorted(replica.configuration.founders)}: they cannot be merged. Choose the one to"
+            " keep, and copy the directories of the other, which hold its acknowledged writes."
+            " Then, on the other group's nodes, call remove_group with force=True and add_group"
+            " with join=True. If neither has ever had a leader, remove both and bootstrap again"
+            " with the same members on every node"
         )
     elif node_id in replica.configuration.members_by_id:
-        text = _joins_anew(node_id)
+        text = _rejoin_message(node_id)
     else:
-        return  # it was left out meanwhile
-    _set_apart(replica, node_id, text, now)
+        return  # it has been removed meanwhile
+    _record_mismatch(replica, node_id, text, now)
 
 
-def _meet_far_term(replica: Replica, source: Member, term: Term, now: Millis) -> None:
-    """Have this side know that no elections lead from the term of one replica to that of the
-    other.
-    """
+def _on_distant_term(replica: Replica, source: Member, term: Term, now: Millis) -> None:
+    """Report a mismatch with a peer whose term is implausibly far from this replica's."""
     if term > replica.term:
         replica.drop("term out of reach")
     text = (
-        f"node {source.node_id} is in term {term} and this replica in term {replica.term}, and no"
-        " elections lead from one to the other. Replace the replica that differs from the majority:"
-        " leave its node out in change_membership. Once that has returned, it is not the last copy:"
-        " call remove_group and then add_group with join=True there, and name the node again"
+        f"node {source.node_id} is in term {term} and this replica in term {replica.term}, a gap"
+        " that elections cannot explain. Replace the replica that differs from the majority: remove"
+        " its node with change_membership. Once that has returned, it is not the last copy: call"
+        " remove_group and then add_group with join=True on that node, and add the node back"
     )
-    _set_apart(replica, source.node_id, text, now)
+    _record_mismatch(replica, source.node_id, text, now)
 
 
-def _set_apart(replica: Replica, node_id: NodeId, text: str, now: Millis) -> None:
-    """Note that this replica and that of another node take nothing from each other."""
+def _record_mismatch(replica: Replica, node_id: NodeId, text: str, now: Millis) -> None:
+    """Record a mismatch. A leader also stops counting the member as active."""
     replica.found_mismatch(node_id, text, now)
     state = replica.state
     if type(state) is not Leader:
         return
     if (progress := state.members.get(node_id)) is not None:
-        progress.detached()  # the pulse of its node does not speak for it
-        state.look_at_quorum()
+        progress.detached()  # its node heartbeats no longer count toward the quorum
+        state.recheck_quorum()
     continue_change(replica, state, now)
 
 
-def _joins_anew(node_id: NodeId) -> str:
+def _rejoin_message(node_id: NodeId) -> str:
     return (
-        f"node {node_id} joins the group anew, and the group still has its former replica as a"
-        " member: leave the node out in change_membership, then name it again"
+        f"node {node_id} is rejoining the group, and its former replica is still a member: remove"
+        " the node with change_membership, then add it back"
     )
 
 
-def _tell_group(replica: Replica, target: Member, *, asks: bool) -> None:
+def _send_other_group(replica: Replica, target: Member, *, asks: bool) -> None:
     founders = tuple(sorted(replica.configuration.founders))
     me = replica.me
-    target = target._replace(genesis=me.genesis)  # all members in a message are of one group
+    target = target._replace(genesis=me.genesis)  # all members in a message share one genesis
     replica.messages.append(OtherGroup(me, target, 0, asks, founders))
 
 
-def _is_called_anew(replica: Replica, message: Any, kind: type, now: Millis) -> bool:
-    """Return whether a leader calls this replica by a higher number, because it has added this node
-    again. The target of the message has another number than this replica's own.
+def _adopt_new_number(replica: Replica, message: Any, kind: type, now: Millis) -> bool:
+    """Handle a message addressed to a different replica number. Return True if a leader has
+    re-added this node and the replica has adopted the new, higher number.
 
-    A replica that believes that it is a member does not take over the number at once. It asks for a
-    pre-vote, and is told if it was removed.
+    A replica that still considers itself a member does not adopt the number yet. It sends a
+    pre-vote, and is told in response if it was removed.
     """
     me, leader, target = replica.me, message.source, message.target
-    # NB: a commit index may have waited on the pulse since before this replica was made.
+    # NB: a `Committed` may have been queued for retransmission since before this replica existed.
     if kind not in FROM_LEADERS or kind is Committed or target.replica.term > message.term:
         return False
     if target.replica <= me.replica:
         if replica.awaits_number:
-            _tell_group(replica, leader, asks=False)
-            replica.found_mismatch(leader.node_id, _joins_anew(me.node_id), now)
+            _send_other_group(replica, leader, asks=False)
+            replica.found_mismatch(leader.node_id, _rejoin_message(me.node_id), now)
         return False
     if not replica.has_place:
         become_follower(replica, replica.term, None, now)
@@ -456,32 +455,32 @@ def _is_called_anew(replica: Replica, message: Any, kind: type, now: Millis) -> 
         return True
     replica.send(PreVote(me, leader, replica.term + 1, replica.log.last))
     if kind is Attach:
-        # NB: the pulse delivers an `Attach` once, and has delivered this one. It must be delivered
-        # again when this replica has the new number, so take it back.
+        # NB: node heartbeats deliver an `Attach` only once. Detach, so that the leader sends it
+        # again after this replica has adopted the new number.
         replica.messages.append(Detach(replica.me, leader, replica.term))
     return False
 
 
 def _is_known_removed(replica: Replica, source: Member) -> bool:
-    """Return whether it is certain that `source` is not in the group: a configuration that is
-    committed here has removed it, or the entry that would add it can never be committed.
+    """Return whether `source` is certainly not a member: a committed configuration removed it, or
+    the entry that would add it can never commit.
     """
     known, log = _committed(replica), replica.log
-    # NB: the entry that would add a replica may be lost even if its index is above that of the
-    # committed configuration. An entry of an older term cannot follow one that is committed in a
+    # NB: the entry that adds a replica can be known to be lost even if its index is above the
+    # committed configuration's. An entry from an older term cannot follow a committed entry from a
     # newer term.
     is_decided = source.replica.index <= known.index or source.replica.term < log.outline.at(
         log.commit_index
     )
-    # The group's first configuration has removed no replica.
+    # The initial configuration cannot have removed a replica.
     return is_decided and known.index != 0 and known.replicas.get(source.node_id) != source.replica
 
 
-def tell_removed(replica: Replica) -> None:
-    """Tell the replicas that the newest configuration has removed, when it has just been committed.
+def notify_removed(replica: Replica) -> None:
+    """Notify the replicas that the newly committed configuration has removed.
 
-    They are told once. A voter that misses the message asks for votes, and is told then. A learner
-    that misses it asks when it has callers (`LeaderWanted`).
+    The message is sent once. A voter that misses it finds out when it campaigns, and a learner when
+    it has waiting callers (`LeaderWanted`).
     """
     outline = replica.log.outline
     index, newest = outline.configurations[-1]
@@ -496,8 +495,8 @@ def _committed(replica: Replica) -> Configuration:
 
 
 def on_removed(replica: Replica, state: RoleState, message: Removed, now: Millis) -> None:
-    """Step down from any role, and ask for nothing more. That is not durable: after a restart, this
-    replica is told again.
+    """Become a follower and stop sending requests. This is not persisted: after a restart, the
+    replica is notified again.
     """
     if message.index < replica.me.replica.index and message.term <= replica.me.replica.term:
         replica.drop("malformed")

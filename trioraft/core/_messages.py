@@ -1,19 +1,13 @@
-"""The entries of a replicated log, and the messages that replicas of one group send each other.
+"""Log entries, and the messages that the replicas of a group exchange.
 
-**Entries.** `Entry` is one entry. A piece of a log says by itself whether it is well-formed
-(`is_well_formed`), and which terms and configurations it has (`outline_of`).
+Each message is a class, named as in the paper where possible, with `source`, `target` and `term`.
+`source` and `target` are *members*: a node id plus a replica number. A message is dropped, before
+its term is considered, if its target is not the receiving replica or its source has been superseded
+by a newer replica (see `_membership.admits_members` for exceptions). `term` is the sender's term
+unless stated otherwise.
 
-**Messages.** There is one class for each message, in the words of the paper. Every message has
-`source`, `target` and `term`. `source` and `target` name *members* (node and replica number). A
-message is dropped before its term is looked at if its target is not the receiving replica, or if
-its source is an older replica than the one known (`_membership.admits_members` has the exceptions).
-`term` is the sender's term unless the message says otherwise.
-
-Delivery is at most once, in any order, unless a class says more. `DELIVERY` names the verb of the
-transport that carries each message.
-
-The parts, in this order: entries, then the messages of elections, of replication, of transfers and
-removals, of attachments, and of snapshots.
+Delivery is at most once and unordered, unless stated otherwise. `DELIVERY` maps each message to the
+transport method that sends it.
 """
 
 from __future__ import annotations
@@ -31,26 +25,25 @@ from ._outline import Outline
 
 
 class EntryKind(IntEnum):
-    """What an entry is for. The numbers are part of the wire and disk formats."""
+    """The type of an entry. The values are part of the wire and disk formats."""
 
     NOOP = 0
-    """Appended by each new leader: commits what earlier terms left uncommitted (paper 8,
-    dissertation 6.4).
+    """Appended by each new leader to commit entries from earlier terms (paper 8, dissertation 6.4).
     """
     COMMAND = 1
     """A command for the state machine."""
     CONFIGURATION = 2
-    """Who is in the group from this entry on (`encode_configuration`). In force as soon as the
-    entry is in a replica's log, committed or not.
+    """A new configuration (`encode_configuration`). It takes effect as soon as it is appended,
+    committed or not.
     """
     SESSION = 3
-    """The beginning or the end of a client's session, or a command of a session. The floors above
-    know the format of the payload.
+    """Opens or closes a client session, or carries a command in one. Higher layers define the
+    payload.
     """
 
 
-# NB: not frozen. A log holds very many of these, and a frozen class costs 2.5 times as much to
-# build. Two fields change after creation, each once: `time`, when the leader appends the entry, and
+# NB: not frozen, because a frozen class takes 2.5 times as long to build and logs hold very many
+# entries. Two fields are set once after creation: `time`, when the leader appends the entry, and
 # `record`, when the driver seals it.
 @attrs.define
 class Entry:
@@ -61,12 +54,12 @@ class Entry:
     kind: EntryKind
     payload: bytes
     time: Millis = attrs.field(default=0, eq=False, repr=False)
-    """When the leader appended the entry, in milliseconds since 1970 by the leader's clock. Never
-    less than the time of the entry before.
+    """When the leader appended the entry, in Unix milliseconds on the leader's clock. Never less
+    than the previous entry's time.
     """
     record: bytes = attrs.field(default=b"", eq=False, repr=False)
-    """The sealed form: the same bytes for disk and wire. Empty until the entry is sealed, which
-    only ever happens on the leader.
+    """The encoded, checksummed ("sealed") form, shared by disk and wire. Only the leader seals an
+    entry; until then this is empty.
     """
 
     @property
@@ -81,8 +74,8 @@ CONFIGURATION = EntryKind.CONFIGURATION
 
 
 def is_well_formed(previous: EntryId, entries: Sequence[Entry], term: Term) -> bool:
-    """Whether entries can follow `previous` in the log of a leader of `term`: there is no hole, no
-    term falls, and none is above `term`.
+    """Whether `entries` can follow `previous` in the log of the leader of `term`: indexes are
+    consecutive, and terms never decrease or exceed `term`.
     """
     if previous.index < 0 or (previous.index == 0) != (previous.term == 0):
         return False
@@ -92,20 +85,19 @@ def is_well_formed(previous: EntryId, entries: Sequence[Entry], term: Term) -> b
         if entry.index != index or entry.term < newest:
             return False
         newest = entry.term
-    # The first entry of a log follows no other one, and still has a term of at least 1.
+    # The first entry of a log has no predecessor, but its term must still be at least 1.
     return newest <= term and (not entries or entries[0].term > 0)
 
 
 def outline_of(entries: Sequence[Entry]) -> Outline:
-    """The outline of a log that has just these entries.
+    """Return the outline of a log that consists of exactly these entries.
 
     Raises:
-        InvariantError: the entries are not a log from its first entry on, or a configuration cannot
-            be read.
+        InvariantError: the entries are not a complete log, or a configuration cannot be decoded.
     """
     if not is_well_formed(NOTHING, entries, NEVER):
         raise InvariantError(
-            f"a log from disk has a hole or falling terms: {', '.join(map(str, entries[:20]))}"
+            f"the log on disk has a gap or decreasing terms: {', '.join(map(str, entries[:20]))}"
         )
     outline = Outline()
     for entry in entries:
@@ -117,11 +109,10 @@ def outline_of(entries: Sequence[Entry]) -> Outline:
 
 
 def configuration_in(entry: Entry) -> Configuration:
-    """The configuration in an entry of kind `CONFIGURATION`.
+    """Decode the configuration in a `CONFIGURATION` entry.
 
     Raises:
-        InvariantError: the configuration cannot be read, or names another index than that of the
-            entry.
+        InvariantError: the configuration is malformed, or its index is not the entry's.
     """
     try:
         configuration = decode_configuration(entry.payload)
@@ -129,67 +120,65 @@ def configuration_in(entry: Entry) -> Configuration:
         raise InvariantError(f"entry {entry}: {error}") from None
     if configuration.index != entry.index:
         raise InvariantError(
-            f"entry {entry}: a configuration that says it is that of index {configuration.index}"
+            f"entry {entry}: its configuration has a different index, {configuration.index}"
         )
     return configuration
 
 
 class Delivery(Enum):
-    """The four classes of messages, one verb of the transport each."""
+    """The four delivery classes. Each value is the name of a transport method."""
 
     VOTE = "send_vote"
     APPEND = "send_append_entries"
     PULSE = "send_heartbeat_batch"
     SNAPSHOT = "send_install_snapshot"
-    """Sent in pieces, which are no messages; see `InstallSnapshot`."""
+    """Streamed in chunks, which are not messages; see `InstallSnapshot`."""
 
 
 @attrs.define
 class PreVote:
-    """Would you vote for me? Sent to all voters before a campaign; changes nothing at the receiver
-    (dissertation 9.6).
+    """Asks a voter whether it would vote for the sender. Precedes every ordinary election and
+    changes no state at the receiver (dissertation 9.6).
     """
 
     source: Member
     target: Member
     term: Term
-    """The term that the sender would campaign in: its own plus one."""
+    """The term that the sender would campaign in: its current term plus one."""
     last: EntryId
     """The last entry of the sender's log."""
 
 
 @attrs.define
 class PreVoteReply:
-    """The answer to a `PreVote`. It promises nothing."""
+    """The response to a `PreVote`. It is not binding."""
 
     source: Member
     target: Member
     term: Term
-    """Granted: the term that was asked for. Refused: the term of the replying replica, so that a
-    sender in an older term catches up.
+    """If granted, the requested term. If rejected, the voter's own term, so that a stale sender
+    catches up.
     """
     granted: bool
 
 
 @attrs.define
 class RequestVote:
-    """Vote for me in `term`. Leaves only after the sender's own vote for that term is durable."""
+    """Requests a vote in `term`. Sent only after the candidate's vote for itself is durable."""
 
     source: Member
     target: Member
     term: Term
     last: EntryId
     transfer: bool = False
-    """The leader asked for this election (leadership transfer), so a voter grants it although it
-    has a leader (dissertation 3.10, 4.2.3).
+    """The election is part of a leadership transfer, so voters may grant it even though they have a
+    leader (dissertation 3.10, 4.2.3).
     """
 
 
 @attrs.define
 class RequestVoteReply:
-    """The answer to a `RequestVote`. If the vote is granted, it leaves only after the vote is
-    durable.
-    """
+    """The response to a `RequestVote`. A granted vote is sent only after it is durable."""
 
     source: Member
     target: Member
@@ -199,8 +188,8 @@ class RequestVoteReply:
 
 @attrs.define
 class AppendEntries:
-    """Entries that follow `previous`; a probe if there are none. Indexes are consecutive, terms
-    never fall, and no term is above `term`.
+    """Replicates the entries after `previous`; without entries, it is a probe. Indexes are
+    consecutive, and terms never decrease or exceed `term`.
     """
 
     source: Member
@@ -208,85 +197,82 @@ class AppendEntries:
     term: Term
     previous: EntryId
     commit: Index
-    """The leader's commit index. The receiver commits at most the entries that this message proves
-    to match.
+    """The leader's commit index. The receiver commits only entries that this message proves to
+    match.
     """
     entries: tuple[Entry, ...] = ()
 
 
 @attrs.define
 class AppendEntriesReply:
-    """The answer to an `AppendEntries` or an `InstallSnapshot`. If it accepts, it leaves only after
-    everything up to `match` is durable at the sender.
+    """The response to an `AppendEntries` or `InstallSnapshot`. A success is sent only after
+    everything up to `match` is durable.
     """
 
     source: Member
     target: Member
     term: Term
     match: Index
-    """Accepted: the sender's log equals the leader's up to this index. Refused: 0."""
+    """On success, the index up to which the follower's log matches the leader's. Otherwise 0."""
     rejected: Index = 0
-    """Refused: the index of the `previous` that did not match. Accepted: 0."""
+    """On rejection, the index of the `previous` that did not match. Otherwise 0."""
     hint: EntryId = NOTHING
-    """Refused: the last entry of the sender's log that may still match. It has the largest index <=
-    `rejected` with a term <= that of `previous`.
+    """On rejection, the follower's last entry that might match: the largest index <= `rejected`
+    whose term is <= the term of `previous`.
     """
     commit: Index = 0
-    """The sender's commit index, so that the leader knows which followers it still has to tell. 0
-    costs a heartbeat, nothing else.
+    """The follower's commit index, so the leader knows who still needs an update. Sending 0 is safe
+    and costs one extra heartbeat.
     """
     applied: Index = 0
-    """What the sender's machine had applied when the reply was made. Entries that the sender has
-    just learned to be committed are not among them.
+    """The follower's applied index when it built the response. This excludes the entries that the
+    request has just committed.
     """
 
 
 @attrs.define
 class Heartbeat:
-    """Tells a commit index, or asks for an answer. Sent on demand only: a group has no periodic
-    heartbeat of its own.
+    """Carries the commit index, or solicits a response. Sent only on demand: groups have no
+    periodic heartbeat.
     """
 
     source: Member
     target: Member
     term: Term
     commit: Index
-    """At most the index up to which the receiver is known to match."""
+    """Never above the receiver's match index."""
     round: int = 0
-    """The number of a round that confirms leadership (`_reads`), never used twice in a term; 0:
-    none.
+    """The read round that this heartbeat belongs to (`_reads`), unique within a term; 0 for none.
     """
 
 
 @attrs.define
 class HeartbeatReply:
-    """The answer to a `Heartbeat`. A follower also sends it unasked: when it is attached, when a
-    message to its leader may be lost, and when its machine has caught up.
+    """The response to a `Heartbeat`. A follower also sends one unprompted when it attaches, when a
+    message to its leader may have been lost, and when its state machine has caught up.
     """
 
     source: Member
     target: Member
     term: Term
     commit: Index
-    """The sender's commit index; 0 in an answer to a leader of an earlier term."""
+    """The sender's commit index; 0 in a response to a stale leader."""
     round: int = 0
-    """The round of the heartbeat that is answered; 0 if that heartbeat was of an earlier term."""
+    """The heartbeat's read round; 0 in a response to a stale leader."""
     applied: Index = 0
-    """What the sender's machine has applied by now."""
+    """The sender's applied index."""
     binds: Millis = 0
-    """For how long the sender elects no other leader, counted from when the round was asked (a
-    lease, `_reads`); 0: it promises nothing.
+    """The lease promise (`_reads`): for this long after the round was sent, the sender helps elect
+    no other leader. 0 for no promise.
     """
     entry_bytes_max: int = 0
-    """The largest command that the sender allows in its log; 0 in an answer to a leader of an
-    earlier term.
-    """
+    """The sender's maximum command size; 0 in a response to a stale leader."""
 
 
 @attrs.define
 class Committed:
-    """The entries up to `index` are committed, and the target holds them. The pulse carries this
-    message, repeats it and acknowledges it, so the target does not answer.
+    """The entries up to `index` are committed, and the target has them. Node heartbeats carry,
+    retransmit and acknowledge this message, so it has no response.
     """
 
     source: Member
@@ -297,10 +283,10 @@ class Committed:
 
 @attrs.define
 class TimeoutNow:
-    """Campaign now: the leader of `term` hands over to the target (dissertation 3.10).
+    """Tells the target to start an election immediately (dissertation 3.10).
 
-    In a transfer, the target has the leader's whole log. A leader that steps down because it was
-    removed picks the best voter that is live.
+    In a leadership transfer, the target has the leader's whole log. A leader that steps down after
+    its own removal picks the best live voter.
     """
 
     source: Member
@@ -310,40 +296,41 @@ class TimeoutNow:
 
 @attrs.define
 class Removed:
-    """The target is no longer in the group: the configuration at `index`, which is committed, does
-    not have that replica.
+    """Tells the target that it was removed: the committed configuration at `index` does not contain
+    it.
 
-    Sent when the removal is committed, and in answer to a message that only a member sends. The
-    receiver asks for nothing more, and deletes nothing.
+    Sent when the removal commits, and in response to messages that only a member may send. The
+    receiver stops sending requests but deletes nothing.
     """
 
     source: Member
     target: Member
     term: Term
-    """The sender's term; the receiver does not move on to it."""
+    """The sender's term. The receiver does not adopt it."""
     index: Index
 
 
 @attrs.define
 class OtherGroup:
-    """The target's message came from another group of the same name, or was meant for a member that
-    the sender is not. Tells how the sender's group was begun (`_membership`).
+    """Reports the sender's initial voters (`_membership`), in response to a message that came from
+    a different group with the same id or was addressed to a different replica.
     """
 
     source: Member
     target: Member
     term: Term
-    """0: the terms of two groups have nothing to do with each other."""
+    """Always 0, because the terms of different groups are unrelated."""
     asks: bool
-    """The receiver shall tell the same of its own group."""
+    """Requests an `OtherGroup` in return."""
     founders: tuple[NodeId, ...] = ()
-    """The voters that began the sender's group, ascending. Empty: the sender waits to join one."""
+    """The initial voters of the sender's group, ascending. Empty if the sender is waiting to join.
+    """
 
 
 @attrs.define
 class Attach:
-    """The sender leads in `term`: rely on the pulse of its node instead of heartbeats. The pulse
-    carries, repeats and acknowledges this message.
+    """Announces the sender as leader of `term`, and asks the target to treat its node heartbeats as
+    the group's heartbeats. Node heartbeats carry, retransmit and acknowledge this message.
     """
 
     source: Member
@@ -353,8 +340,8 @@ class Attach:
 
 @attrs.define
 class Detach:
-    """Rely on the pulse of the sender's node no longer. From a leader: it no longer leads in
-    `term`. From a follower: it has stopped, or it campaigns.
+    """Ends an attachment. From a leader: it no longer leads in `term`. From a follower: it has
+    stopped or is campaigning.
     """
 
     source: Member
@@ -364,7 +351,7 @@ class Detach:
 
 @attrs.define
 class AttachRefused:
-    """The answer to an `Attach` of an older term: `term` is the higher one."""
+    """The response to an `Attach` from a stale term. `term` is the newer term."""
 
     source: Member
     target: Member
@@ -373,23 +360,23 @@ class AttachRefused:
 
 @attrs.define
 class InstallSnapshot:
-    """Take this snapshot instead of a log that begins too late for you. Answered by an
+    """Installs a snapshot on a follower that needs compacted entries. The response is an
     `AppendEntriesReply`.
 
-    Never travels as one message. The leader's driver streams the file of the snapshot. The
-    receiver's driver makes this message of it once the whole file is on its disk, checked and
-    synced. A file that turns out to be of no use is deleted.
+    This is never sent as one message. The leader's driver streams the snapshot file, and the
+    receiver's driver builds the message once the whole file is verified and synced. A file that
+    turns out not to be needed is deleted.
     """
 
     source: Member
     target: Member
     term: Term
     at: EntryId
-    """The last entry whose effect is in the snapshot."""
+    """The last entry included in the snapshot."""
     configuration: Configuration
-    """The configuration at that entry, which may be older than the newest one."""
+    """The configuration as of that entry, which may not be the latest."""
     time: Millis = 0
-    """The time of that entry, or a later one."""
+    """The timestamp of that entry, or a later one."""
 
 
 Message: TypeAlias = (

@@ -1,17 +1,15 @@
-"""What is known of a whole log without its entries: which entry has which term, which configuration
-is in force at which index, and the time of the last entry. A replica and a storage both remember
-that.
+"""A log's metadata without its entries: the term and configuration at every index, and the last
+timestamp. Both the core and storage keep one.
 
-Terms change seldom, so a log is a few *runs* of entries of one term. The first index and the term
-of each run are all there is to remember. So a replica knows the term of every entry of its log,
-also of those that are only on its disk; and a storage knows the terms of every group.
+Terms rarely change, so a log consists of a few *runs* of entries with the same term, and only the
+first index and term of each run are stored. That is small enough to keep in memory for every group,
+including for entries that are only on disk.
 
-The entry before the first one is known too: `start` is the position of the last entry that was cut
-off, or 0@0.
+`start` is the position of the last compacted entry, or 0@0.
 
-A configuration is in force from the moment its entry is in the log, committed or not (dissertation
-4.1). When its entry is truncated, the configuration before it is in force again. The configuration
-that was in force where the log begins is always kept, however much is cut off.
+A configuration takes effect as soon as its entry is appended, committed or not (dissertation 4.1).
+Truncating the entry restores the previous configuration. Compaction always keeps the configuration
+in effect at `start`.
 """
 
 from __future__ import annotations
@@ -29,8 +27,8 @@ _index_of = itemgetter(0)
 
 
 class Outline:
-    """The terms of the entries in ``(start.index, last_index]`` and of `start` itself, and the
-    configurations among these entries.
+    """The terms of `start` and of the entries in ``(start.index, last_index]``, and the
+    configurations among those entries.
     """
 
     __slots__ = ("_firsts", "_terms", "configurations", "last_index", "newest", "time")
@@ -45,26 +43,25 @@ class Outline:
     ) -> None:
         """
         Args:
-            runs: first index and term of each run behind `start`, in order. A first run that has
-                the term of `start` itself may be left out.
-            last_index: where the log ends; None: with `start`.
-            configurations: the one in force at `start`, then those in the log behind it, each with
-                the index of its entry. The first one may be left out if it is the group's first
-                one.
+            runs: the first index and term of each run after `start`, in order. The first run may be
+                omitted if it has the term of `start`.
+            last_index: the last index of the log; None for an empty log.
+            configurations: (entry index, configuration) pairs: the one in effect at `start`, then
+                the later ones. The first may be omitted if it is the group's initial configuration.
             time: see the attribute.
 
         Raises:
-            InvariantError: the runs do not follow each other, or a term falls; or the
-                configurations are out of order, or go beyond the end of the log.
+            InvariantError: the runs are out of order or a term decreases, or the configurations are
+                out of order or beyond the end of the log.
         """
-        # The first run begins with `start` itself.
+        # The first run includes `start` itself.
         self._firsts: tuple[Index, ...] = (start.index,)
         self._terms: tuple[Term, ...] = (start.term,)
         self.last_index: Index = start.index if last_index is None else last_index
         for first, term in runs:
             if not self._firsts[-1] < first <= self.last_index or term < self._terms[-1]:
                 raise InvariantError(
-                    f"a run of term {term} from {first} does not fit behind term {self._terms[-1]}"
+                    f"a run of term {term} from {first} cannot follow term {self._terms[-1]}"
                     f" from {self._firsts[-1]}"
                 )
             self._firsts += (first,)
@@ -72,12 +69,12 @@ class Outline:
         self.newest: Term = self._terms[-1]
         """The term of the last entry."""
         self.configurations = tuple(configurations)
-        """Configurations by the index of their entry. The first one is in force where the log
-        begins, unless the group's first one is.
+        """(entry index, configuration) pairs. The first is the one in effect at `start`, which may
+        be omitted if it is the group's initial configuration.
         """
         self.time = time
-        """The time of the last entry, or a later one: a new leader goes on from there. The code
-        that adds entries sets it. It is not set back when entries are removed.
+        """The last entry's timestamp, or a later one; a new leader continues from it. Code that
+        appends entries sets it, and truncation does not lower it.
         """
         if self.configurations:  # most logs have none
             indexes = [*map(_index_of, self.configurations), self.last_index + 1]
@@ -88,7 +85,7 @@ class Outline:
                 )
 
     def copy(self) -> Outline:
-        # NB: `copy.copy` takes several times as long, and a start of a node copies thousands.
+        # NB: `copy.copy` is several times slower, and a node copies thousands at startup.
         twin = Outline.__new__(Outline)
         twin._firsts, twin._terms, twin.newest = self._firsts, self._terms, self.newest
         twin.last_index, twin.time = self.last_index, self.time
@@ -100,14 +97,14 @@ class Outline:
             return NotImplemented
         return all(getattr(self, name) == getattr(other, name) for name in self.__slots__)
 
-    __hash__ = None  # type: ignore[assignment]  # it changes
+    __hash__ = None  # type: ignore[assignment]  # mutable
 
     def __repr__(self) -> str:
         return f"Outline({self.start}, {self.runs}, {self.last_index}, {self.configurations})"
 
     @property
     def start(self) -> EntryId:
-        """The entry before the first one in the log; 0@0 if none was ever cut off."""
+        """The position just before the first entry; 0@0 if the log was never compacted."""
         return EntryId(self._terms[0], self._firsts[0])
 
     @property
@@ -120,16 +117,14 @@ class Outline:
 
     @property
     def runs(self) -> tuple[tuple[Index, Term], ...]:
-        """First index and term of each run. A first run that has the term of `start` itself is left
-        out.
-        """
+        """The first index and term of each run, omitting a first run with the term of `start`."""
         return tuple(zip(self._firsts[1:], self._terms[1:], strict=True))
 
     def at(self, index: Index) -> Term:
-        """The term of an entry; 0 before `start` and beyond the last entry."""
+        """Return the term at `index`, or 0 if it is before `start` or after the last entry."""
         if not self._firsts[0] <= index <= self.last_index:
             return 0
-        # Nearly all callers ask for the end of the log.
+        # Nearly all lookups are near the end of the log.
         return (
             self.newest
             if index >= self._firsts[-1]
@@ -137,8 +132,8 @@ class Outline:
         )
 
     def find(self, index: Index, term: Term) -> Index:
-        """The largest index up to `index` with a term of at most `term`; the index of `start` if
-        there is none behind it.
+        """Return the largest index <= `index` whose term is <= `term`, or the index of `start` if
+        there is none.
         """
         run = bisect_right(self._terms, term)
         if run == len(self._terms):
@@ -146,30 +141,30 @@ class Outline:
         return max(min(index, self._firsts[run] - 1), self._firsts[0])
 
     def configurations_since(self, index: Index) -> tuple[tuple[Index, Configuration], ...]:
-        """The configuration in force at `index`, and all that follow it. `index` is not before the
-        beginning of the log.
+        """Return the configuration in effect at `index` and all later ones. `index` must not be
+        before `start`.
         """
         place = bisect_right(self.configurations, index, key=_index_of)
         return self.configurations[max(place - 1, 0) :]
 
     def configuration_at(self, index: Index) -> Configuration:
-        """The configuration in force at `index`, which is not before the beginning of the log."""
+        """Return the configuration in effect at `index`, which must not be before `start`."""
         return self.configurations_since(index)[0][1]
 
     def configure(self, index: Index, configuration: Configuration) -> None:
-        """Note that the last entry, at `index`, puts a configuration in force."""
+        """Record that the last entry, at `index`, contains a configuration."""
         self.configurations = (*self.configurations, (index, configuration))
 
     def extend(self, last: Index, term: Term) -> None:
-        """Add entries of `term`, up to the index `last`.
+        """Append entries of `term` up to index `last`.
 
         Raises:
-            InvariantError: the log has an entry at `last` already, or the term falls.
+            InvariantError: the log already has an entry at `last`, or the term decreases.
         """
         if last <= self.last_index or term < self.newest:
             raise InvariantError(f"entries of term {term} up to {last} cannot follow {self.last}")
-        # NB: `start` has a run although its entry is not in the log. Entries that follow it with
-        # the same term belong to that run.
+        # NB: `start` has a run even though its entry is not in the log. Following entries with the
+        # same term belong to that run.
         if term > self.newest:
             self._firsts += (self.last_index + 1,)
             self._terms += (term,)
@@ -177,10 +172,10 @@ class Outline:
         self.last_index = last
 
     def truncate(self, last_index: Index) -> None:
-        """Cut off the entries above `last_index`, which is not below `start`."""
+        """Remove the entries above `last_index`, which must not be below `start`."""
         if not self._firsts[0] <= last_index:
             raise InvariantError(
-                f"a log that begins behind {self.start} cannot end with {last_index}"
+                f"a log that starts after {self.start} cannot end with {last_index}"
             )
         if last_index >= self.last_index:
             return
@@ -197,24 +192,24 @@ class Outline:
             )
 
     def compact(self, index: Index) -> None:
-        """Cut off the entries at or below `index`, which the log has. An index that is cut off
-        already changes nothing.
+        """Discard the entries at or below `index`, which must not be beyond the end of the log.
+        Does nothing if they are already compacted.
         """
         if index <= self._firsts[0]:
             return
         if index > self.last_index:
-            raise InvariantError(f"a log that ends with {self.last} cannot begin behind {index}")
+            raise InvariantError(f"a log that ends with {self.last} cannot be compacted to {index}")
         run = bisect_right(self._firsts, index) - 1
         self._firsts, self._terms = (index, *self._firsts[run + 1 :]), self._terms[run:]
         self.configurations = self.configurations_since(index)
 
     def install(self, at: EntryId, configuration: Configuration, time: Millis) -> bool:
-        """Begin behind a snapshot. If the log has the last entry of the snapshot, the entries
-        behind that one stay; otherwise the log is empty (paper 7, figure 13). Return whether it has
-        that entry.
+        """Start the log after a snapshot, and return whether the log contained the snapshot's last
+        entry. If so, the entries after it are kept; otherwise the log becomes empty (paper 7,
+        figure 13).
 
         Args:
-            time: that of the snapshot's last entry, or a later one.
+            time: the timestamp of the snapshot's last entry, or a later one.
         """
         self.time = max(self.time, time)
         has_entry = self.at(at.index) == at.term
@@ -227,7 +222,7 @@ class Outline:
         return has_entry
 
     def reset(self, start: EntryId) -> None:
-        """Remove all entries: the next one follows `start`."""
+        """Remove all entries. The next entry will follow `start`."""
         self.configurations = ()
         self._firsts, self._terms, self.newest = (start.index,), (start.term,), start.term
         self.last_index = start.index

@@ -1,29 +1,28 @@
-"""What a leader knows of one other member, and when it sends to that member again.
+"""The leader's per-member replication state and retransmission timer, modeled on etcd/raft's.
 
-`Window` bounds the appends in flight to one member. `Progress` is a state machine around it:
+`Window` limits the appends in flight to one member. `Progress` has three states:
 
 =============  ======================================  =============================================
-state          the leader believes                     it may send
+state          what the leader assumes                 what it may send
 =============  ======================================  =============================================
-``PROBE``      nothing about where the two logs part   one append, then it waits for the answer
-``REPLICATE``  that the logs agree up to ``next - 1``  appends without waiting, as the window allows
-``SNAPSHOT``   that the member needs entries that      no append, until the snapshot has arrived or
-               were cut off from the leader's log      is lost
+``PROBE``      the point where the logs match is       one append at a time
+               unknown
+``REPLICATE``  the logs match up to ``next - 1``       pipelined appends, limited by the window
+``SNAPSHOT``   the member needs compacted entries      no appends until the transfer ends
 =============  ======================================  =============================================
 
-There is no periodic heartbeat. Instead, a member *owes* the leader an acknowledgement of each
-entry, and word that it knows the commit index, unless the pulse has told it. `resend_at` is when
-the leader sends again if that does not come. A member whose node is down owes nothing for now: the
-leader sends what the member lacks when the node is back. When no member owes anything, the leader
-has no such deadline at all.
+Groups have no periodic heartbeat. Instead, the leader expects a member to acknowledge every entry,
+and to confirm the commit index unless a node heartbeat delivers it. It retransmits at `resend_at`
+if that has not happened. There is no timer for a member whose node is down; the leader resumes when
+the node is back. When no acknowledgement is outstanding, the leader has no retransmission timers.
 
-The methods of `Progress` say what happened. Only they change its state. None of them sends: the
-functions at the end of this file, `_replication` and `_snapshots` do.
+Only the methods of `Progress` change its state, and none of them sends a message. Sending is done
+by the functions at the end of this module, by `_replication` and by `_snapshots`.
 
 Invariants:
 
 - ``match < next``;
-- ``match`` never falls, because what a member has acknowledged is durable there;
+- ``match`` never decreases, because acknowledged entries are durable;
 - the window is empty unless the state is `REPLICATE`;
 - ``waiting`` is false unless the state is `PROBE`;
 - ``pending_snapshot`` is 0, and ``is_streaming`` is false, unless the state is `SNAPSHOT`.
@@ -49,20 +48,19 @@ if TYPE_CHECKING:
 
 @attrs.define
 class Window:
-    """The appends in flight to one member, oldest first, bounded in messages and in bytes.
+    """The appends in flight to one member, oldest first (etcd/raft's ``Inflights``).
 
-    The window is full when it holds `count_max` appends or at least `bytes_max` bytes (0: no bound
-    in bytes). The last append may overshoot `bytes_max`: otherwise an append larger than the whole
-    window could never be sent. `bytes` is always the sum of the appends in the window.
+    The window is full at `count_max` appends or `bytes_max` bytes (0 for no byte limit). The last
+    append may exceed `bytes_max`, or an append larger than the whole window could never be sent.
     """
 
     count_max: int
     bytes_max: int = 0
     bytes: int = attrs.field(default=0, init=False)
-    """Payload in flight."""
+    """The total payload of the appends in the window."""
     is_full: bool = attrs.field(init=False)
-    # NB: a list, not a deque. An empty deque takes 0.7 KiB, and every idle group of the node holds
-    # a window for each member.
+    # NB: a list, because an empty deque takes 0.7 KiB and every idle group has one window per
+    # member.
     _sent: list[tuple[Index, int]] = attrs.field(factory=list, init=False)
 
     @is_full.default
@@ -71,14 +69,14 @@ class Window:
 
     @property
     def count(self) -> int:
-        """How many appends are in flight."""
+        """The number of appends in flight."""
         return len(self._sent)
 
     def add(self, last_index: Index, size: int) -> None:
-        """Count an append up to `last_index` as in flight.
+        """Add an append that ends at `last_index`.
 
         Raises:
-            InvariantError: the window is full, or the append does not end behind the one before.
+            InvariantError: the window is full, or the append does not end after the previous one.
         """
         if self.is_full:
             raise InvariantError(
@@ -94,7 +92,7 @@ class Window:
         self.is_full = len(self._sent) >= self.count_max or 0 < self.bytes_max <= self.bytes
 
     def free_to(self, index: Index) -> None:
-        """Forget every append that ends at or below `index`: these appends have arrived."""
+        """Remove the acknowledged appends: those that end at or below `index`."""
         if not self._sent or self._sent[-1][0] <= index:
             self._sent.clear()
             self.bytes, self.is_full = 0, self.count_max == 0
@@ -110,7 +108,7 @@ class Window:
             self.is_full = 0 < self.bytes_max <= self.bytes
 
     def reset(self) -> None:
-        """Forget all appends: what was in flight counts as lost."""
+        """Remove all appends, treating them as lost."""
         self.free_to(NEVER)
 
 
@@ -120,13 +118,13 @@ class ProgressState(Enum):
     SNAPSHOT = "snapshot"
 
 
-_REPLICATE: Final = ProgressState.REPLICATE  # NB: needed for each message; a look-up takes longer
+_REPLICATE: Final = ProgressState.REPLICATE  # NB: saves an enum lookup per message
 
 
 @attrs.define(eq=False)
 class Progress:
-    """What a leader knows of one other member. It begins as `PROBE`, with nothing known to match,
-    and the first probe starts at the end of the leader's log.
+    """The leader's view of one other member. It starts in `PROBE` with a match index of 0, probing
+    at the end of the leader's log.
     """
 
     member: Member
@@ -137,93 +135,85 @@ class Progress:
     window: Window
     """The appends in flight."""
     contact: Millis = LONG_AGO
-    """When the last message of this term came from the member."""
+    """When the member last sent a message in this term."""
 
     state: ProgressState = ProgressState.PROBE
     next: Index = attrs.Factory(lambda self: self._log.last_index + 1, takes_self=True)
     """The first index of the next append."""
     match: Index = 0
-    """The member's log is known to equal the leader's up to this index, durably."""
+    """The member's log is known to match the leader's, durably, up to this index."""
     waiting: bool = False
-    """`PROBE`: no further probe is sent before an answer has come, or `resend_at`."""
+    """In `PROBE`: a probe is in flight, and no other is sent until a response or `resend_at`."""
     resend_at: Millis = NEVER
-    """When an answer of the member is overdue and the leader sends again; NEVER: no answer is
-    awaited.
-    """
+    """When to retransmit, or NEVER if no response is outstanding."""
     patience: Millis = attrs.Factory(
         lambda self: self._timing.election_timeout // 2, takes_self=True
     )
-    """For how long the leader waits for an answer. It is twice as long as the last answer took, but
-    from E/2 to 2E. NB: what is late on a busy node must not be sent again, or the node would get
-    busier by it.
+    """The retransmission timeout: twice the last response time, clamped to [E/2, 2E]. NB: it adapts
+    because retransmitting to a node that is merely slow would add to its load.
     """
     asked_at: Millis = NEVER
-    """Since when entries are on their way to the member that it has yet to acknowledge; NEVER:
-    there are none.
-    """
+    """Since when unacknowledged entries have been in flight, or NEVER if there are none."""
 
     has_answered: bool = False
-    """The member has answered in this term, under this replica number, since its node was
+    """The member has responded in this term, under this replica number, since its node last
     started.
     """
     is_detached: bool = False
-    """The member does not rely on this node's pulse, so the pulse of the member's node does not
-    speak for it.
+    """The member is not attached, so its node heartbeats do not show that it follows this leader.
     """
     commit_sent: Index = 0
-    """The highest commit index in a message to the member."""
+    """The highest commit index sent to the member."""
     commit_known: Index = 0
-    """The commit index that the member last told."""
+    """The commit index that the member last reported."""
     applied: Index = 0
-    """How far the member's state machine was when the member last told."""
+    """The applied index that the member last reported."""
     round_heard: int = 0
-    """The newest round of reads that the member has answered."""
+    """The latest read round that the member has acknowledged."""
     binds: Millis = 0
-    """For how long that answer binds the member (`HeartbeatReply.binds`)."""
+    """The duration of the lease promise in that acknowledgement (`HeartbeatReply.binds`)."""
     entry_bytes_max: int = NEVER
-    """The largest command that the member allows in its log. Before it has told, any size counts as
-    allowed.
-    """
+    """The member's maximum command size; unlimited until it has reported one."""
 
     pending_snapshot: Index = 0
-    """`SNAPSHOT`: the index of the snapshot that was sent."""
+    """In `SNAPSHOT`: the index of the snapshot that was sent."""
     is_streaming: bool = False
-    """`SNAPSHOT`: a snapshot is on its way. Nothing is repeated meanwhile, because the end of the
-    stream will be reported.
+    """In `SNAPSHOT`: the transfer is running. Nothing is retransmitted meanwhile, because its end
+    is always reported.
     """
     streams_failed: int = 0
-    """Snapshots in a row that did not arrive."""
+    """The number of consecutive failed snapshot transfers."""
     holds_log: bool = False
-    """The log is not cut behind the snapshot that the member was sent, until the member has caught
-    up.
+    """Compaction keeps the entries after the snapshot sent to this member until it has caught up.
     """
 
     @property
     def is_paused(self) -> bool:
-        """Whether no append with entries may be sent now."""
+        """Whether appends with entries are currently blocked."""
         if self.state is ProgressState.REPLICATE:
             return self.window.is_full
         return self.waiting or self.state is ProgressState.SNAPSHOT
 
     @property
-    def is_owing(self) -> bool:
-        """Whether the member has yet to say that it has all entries and knows the commit index."""
+    def has_unacknowledged(self) -> bool:
+        """Whether the member has yet to acknowledge an entry or the commit index."""
         return self.match < self._log.last_index or self.commit_known < self._log.commit_index
 
     def is_live(self, now: Millis) -> bool:
-        """Whether messages can reach the member: it has sent one within E, or its node is live."""
+        """Whether the member is reachable: it sent a message within E, or its node is live."""
         return now < self.contact + self._timing.election_timeout or now < self._liveness.get(
             self.member.node_id, LONG_AGO
         )
 
-    # What the leader sends
+    # Sending
 
     def sent(self, last_index: Index, size: int, now: Millis) -> None:
-        """Note that an append of `size` payload bytes, which ends at `last_index`, was sent.
+        """Record an append of `size` payload bytes that ends at `last_index`.
 
-        - `REPLICATE`: `next` moves on at once, because the append will probably arrive
-          (dissertation 10.2.1). An append without entries is not counted.
-        - `PROBE`: `next` stays, and the leader waits for the answer, with or without entries.
+        - `REPLICATE`: `next` advances optimistically (dissertation 10.2.1). An empty append does
+          not count against the window.
+        - `PROBE`: `next` is unchanged, and the leader waits for the response, even to an empty
+          append.
 
         Raises:
             InvariantError: the member is paused.
@@ -245,74 +235,76 @@ class Progress:
             told = last_index
         if told > self.commit_sent:
             self.commit_sent = told
-        if self.resend_at == NEVER and not self.is_streaming:  # as `_expect_answer`
+        if self.resend_at == NEVER and not self.is_streaming:  # `_start_retry_timer`, inlined
             self.resend_at = now + self.patience
 
     def sent_commit(self, commit: Index, now: Millis) -> None:
-        """Note that a heartbeat has told the member the commit index."""
+        """Record that a heartbeat carried the commit index to the member."""
         self.commit_sent = max(self.commit_sent, commit)
-        self._expect_answer(now)
+        self._start_retry_timer(now)
 
-    def sent_commit_by_pulse(self, commit: Index) -> None:
-        """Note that the pulse tells the member the commit index. The pulse repeats it until it has
-        arrived, so the member counts as one that knows it.
+    def sent_commit_by_node_heartbeat(self, commit: Index) -> None:
+        """Record that a node heartbeat will carry the commit index. Its delivery is reliable, so
+        the member counts as knowing it.
         """
         self.commit_sent = self.commit_known = commit
-        if not self.is_owing:
+        if not self.has_unacknowledged:
             self.resend_at = NEVER
 
-    def _expect_answer(self, now: Millis) -> None:
+    def _start_retry_timer(self, now: Millis) -> None:
         if self.resend_at == NEVER and not self.is_streaming:
             self.resend_at = now + self.patience
 
     def retry(self, now: Millis) -> bool:
-        """Return whether to send again now, because `resend_at` is reached or the node is back.
+        """Return whether to retransmit now. Called at `resend_at` and when the member's node comes
+        back.
 
-        Nothing is sent to a member that owes nothing. Nor is anything sent while a snapshot is on
-        its way to the member, or while messages cannot reach it.
+        Returns False if nothing is outstanding, a snapshot transfer is running, or the member is
+        unreachable.
         """
         self.resend_at = NEVER
         if self.is_streaming:
             return False
-        if not self.is_owing:
+        if not self.has_unacknowledged:
             self.waiting = False
             return False
         if not self.is_live(now):
             self._pause()
             return False
-        # NB: a member that has all entries is only told the commit index. So the next entry need
-        # not wait for the answer.
+        # NB: a member that has all entries needs only the commit index. It keeps its state, so that
+        # the next entry need not wait for a response.
         if self.match < self._log.last_index:
             self._probe_again()
         self.waiting = False
-        self._expect_answer(now)
+        self._start_retry_timer(now)
         return True
 
     def retry_soon(self, now: Millis) -> None:
-        """Send again after H, if the answer has not come by then. Not at once: otherwise a full
-        queue would be filled again and again.
+        """Retransmit after H unless a response arrives. An immediate retry would keep refilling a
+        full queue.
         """
         self.resend_at = min(self.resend_at, now + self._timing.heartbeat_interval)
 
-    # What the member says
+    # Responses
 
     def heard(self, now: Millis) -> None:
-        """Note that the member has answered in this term."""
+        """Record that the member has responded in this term."""
         self.contact = now
         self.has_answered, self.is_detached = True, False
-        if self.resend_at == NEVER and self.is_owing:
-            self._expect_answer(now)
+        if self.resend_at == NEVER and self.has_unacknowledged:
+            self._start_retry_timer(now)
 
     def acknowledged(self, match: Index, commit: Index = 0, applied: Index = 0) -> bool:
-        """Note that the member holds everything up to `match`; return whether that is news.
+        """Record that the member has everything up to `match`, and return whether its match index
+        advanced.
 
-        An answer without news leaves the state: the late answer to an earlier append must not count
-        as the answer to the present probe. With news, the leader resumes from `match` if its log
-        still has the next entry.
+        If it did not, the state is unchanged: a late response to an earlier append must not count
+        as the response to the current probe. If it did, replication resumes from `match`, provided
+        that the log still has the next entry.
 
         Args:
-            commit, applied: how far the member was when it made the answer. The answer has waited
-                for a write, so it may be older than the last one.
+            commit, applied: the member's indexes when it built the response. The response waited
+                for a write, so they may be older than those already reported.
         """
         if commit > self.commit_known:
             self.commit_known = commit
@@ -333,46 +325,44 @@ class Progress:
         elif self.state is ProgressState.PROBE or match >= self._log.start.index:
             self.become_replicate()
         elif match >= self.pending_snapshot:
-            # The log has been cut behind the snapshot meanwhile: the member needs a newer one.
+            # The log has been compacted past that snapshot, so the member needs a newer one.
             self.become_probe()
         if self.holds_log and match >= self._log.commit_index:
             self.holds_log = False
         return True
 
     def rejected(self, index: Index, hint_index: Index) -> bool:
-        """Note that the member's log does not match at `index`; return whether the rejection is
-        genuine. The leader then probes from an earlier `next`.
+        """Handle a log mismatch at `index`, and return whether the rejection is current. If so, the
+        leader probes from an earlier `next`.
 
-        A rejection that is not genuine is ignored: it is the late answer to an append that has been
-        overtaken. That is so for
+        A stale rejection, of an append that has been superseded, is ignored. A rejection is stale
+        if:
 
-        - a rejection at or below `match`, because a member cannot take back what it has
-          acknowledged;
-        - the rejection of an index that no append since the last change of state can have asked
-          about.
+        - it is at or below `match`, since a member cannot retract an acknowledgement; or
+        - no append since the last state change can have had that index as its ``previous``.
 
         Args:
-            index: that of the ``previous`` that did not match.
-            hint_index: the largest index at which the two logs may still agree, as far as the
-                member can tell.
+            index: the index of the ``previous`` that did not match.
+            hint_index: the largest index at which the logs may still match, according to the
+                member.
         """
         if index <= self.match or index >= self.next:
             return False
         if self.state is ProgressState.REPLICATE:
-            # Only `match` is certain: any of the appends behind it may be the one that was lost.
+            # Only `match` is certain, since any append after it may be the one that was lost.
             self.become_probe()
             return True
         if self.state is ProgressState.SNAPSHOT or index != self.next - 1:
             return False
-        # `next` never moves above `index`, even if the hint is higher: each probe must make
+        # Never move `next` above `index`, even if the hint is higher: every probe must make
         # progress.
         self.next = max(min(index, hint_index + 1), self.match + 1)
         self.waiting = False
         return True
 
     def told(self, commit: Index, applied: Index) -> bool:
-        """Note how far the member is, as the answer to a heartbeat says; return whether the member
-        has forgotten a higher commit index. It has been restarted then, and must be told again.
+        """Record the indexes in a heartbeat response, and return whether the member's commit index
+        went backwards. If so, it has restarted and must be sent the commit index again.
         """
         has_forgotten = commit < self.commit_known
         if has_forgotten:
@@ -381,48 +371,52 @@ class Progress:
         return has_forgotten
 
     def settle(self, now: Millis) -> None:
-        """After an answer, wait for what the member still owes."""
+        """After a response, start or stop the retransmission timer according to what is
+        outstanding.
+        """
         log = self._log
-        if self.match < log.last_index or self.commit_known < log.commit_index:  # as `is_owing`
+        if (
+            self.match < log.last_index or self.commit_known < log.commit_index
+        ):  # = `has_unacknowledged`
             if self.resend_at == NEVER:
-                self._expect_answer(now)
+                self._start_retry_timer(now)
         else:
             self.resend_at = NEVER
             self.waiting = False
 
-    # What becomes of the member's node
+    # Node liveness
 
     def detached(self, now: Millis = LONG_AGO) -> None:
-        """Note that the pulse of the member's node does not speak for the member.
+        """Record that the member is not attached, so its node heartbeats no longer count for it.
 
         Args:
-            now: given if the member itself has said so.
+            now: the current time, if the member itself sent `Detach`.
         """
         self.is_detached = True
         self.contact = max(self.contact, now)
 
     def unreachable(self, now: Millis) -> None:
-        """Note that messages to the member may be lost, and repeat them soon. A member that owes
-        nothing has lost nothing.
+        """Schedule an early retransmission because messages may have been lost. Does nothing if no
+        acknowledgement is outstanding.
         """
-        if self.is_streaming or not self.is_owing:
+        if self.is_streaming or not self.has_unacknowledged:
             return
-        # NB: a member that has all entries has lost none, so the next entry need not wait.
+        # NB: a member that has all entries has lost none, so pipelining can continue.
         if self.state is ProgressState.REPLICATE and self.match < self._log.last_index:
             self.become_probe()
             self.waiting = True
         self.retry_soon(now)
 
     def went_down(self, now: Millis) -> None:
-        """Note that the member's node is down: send nothing more until it is back, or until the
-        member sends a message.
+        """Pause replication because the member's node is down, until it is back or the member sends
+        a message.
         """
         if not (self.is_streaming or self.is_live(now)):
             self._pause()
 
     def came_back(self, *, restarted: bool) -> None:
-        """Note that the member's node is up again. After a restart, the member has forgotten what
-        is not on its disk.
+        """Record that the member's node is up again. If it restarted, the member has lost its
+        volatile state.
         """
         self.is_detached = False
         if restarted:
@@ -438,15 +432,15 @@ class Progress:
     # Snapshots
 
     def probe_at_end(self) -> None:
-        """Probe at the end of the log, before a snapshot is sent."""
+        """Probe at the end of the log before resorting to a snapshot."""
         self.next = self._log.last_index + 1
 
-    def snapshot_left(self, index: Index) -> None:
-        """Note that the snapshot at `index` is on its way. No appends are sent until it has
-        arrived.
+    def snapshot_started(self, index: Index) -> None:
+        """Record that a transfer of the snapshot at `index` has started. Appends pause until it
+        ends.
 
         Raises:
-            InvariantError: the member holds everything up to `index` already.
+            InvariantError: the member already has everything up to `index`.
         """
         if index <= self.match:
             raise InvariantError(
@@ -458,26 +452,24 @@ class Progress:
         self.resend_at = self.asked_at = NEVER
 
     def state_sent(self) -> None:
-        """Note that a snapshot is on its way that the member has asked for. It replaces the state
-        of the member's state machine, and not its log, so appends go on.
+        """Record that a repair snapshot is being sent. It replaces the member's state but not its
+        log, so appends continue.
         """
         self.is_streaming = self.state is ProgressState.SNAPSHOT
 
     def snapshot_arrived(self, index: Index, now: Millis) -> None:
-        """Note that the member has received a whole snapshot, which may be newer than the one that
-        was meant. The member has yet to say what it holds.
+        """Record that the member has received a complete snapshot, possibly newer than the
+        requested one. Its response is still outstanding.
         """
         if self.state is ProgressState.SNAPSHOT:
             self.is_streaming = False
             self.streams_failed = 0
             self.pending_snapshot = max(self.pending_snapshot, index)
             self.next = self.pending_snapshot + 1
-            self._expect_answer(now)
+            self._start_retry_timer(now)
 
     def snapshot_failed(self, now: Millis) -> None:
-        """Note that the snapshot did not arrive: probe from `match` again, after a pause that grows
-        with each failure.
-        """
+        """Record a failed transfer, and probe from `match` again with exponential backoff."""
         self.holds_log = False
         if self.state is not ProgressState.SNAPSHOT:
             return
@@ -489,21 +481,21 @@ class Progress:
             self.resend_at = now + min(pause, self._timing.election_timeout)
             self.streams_failed += 1
 
-    # Changes of state
+    # State transitions
 
     def become_probe(self) -> None:
-        """Go back to probing, behind `match` or behind the snapshot that was sent. All appends
-        behind `match` count as lost.
+        """Resume probing after `match` or the snapshot that was sent. Appends in flight are treated
+        as lost.
         """
         self._enter(ProgressState.PROBE, max(self.match, self.pending_snapshot) + 1)
 
     def become_replicate(self) -> None:
-        """Send without waiting from `match` on: the logs agree up to there."""
+        """Start pipelining after `match`."""
         self._enter(ProgressState.REPLICATE, self.match + 1)
 
     def _probe_again(self) -> None:
-        # NB: a member that is being probed already keeps its `next`. A new leader that started
-        # again from `match` would send all the entries that the member has.
+        # NB: a member that is already being probed keeps its `next`. A new leader that restarted
+        # from `match`, which is 0, would resend every entry that the member has.
         if self.state is not ProgressState.PROBE:
             self.become_probe()
 
@@ -519,8 +511,8 @@ class Progress:
 
 
 def send_commit(replica: Replica, progress: Progress, number: int = 0) -> Index:
-    """Send one heartbeat, as part of the round of reads `number` (0: of none); return the commit
-    index that it tells. That is at most what the member is known to hold.
+    """Send a heartbeat for read round `number` (0 for none), and return the commit index that it
+    carries, which is capped at the member's match index.
     """
     commit = min(replica.log.commit_index, progress.match)
     replica.send(Heartbeat(replica.me, progress.member, replica.term, commit, number))
@@ -528,6 +520,6 @@ def send_commit(replica: Replica, progress: Progress, number: int = 0) -> Index:
 
 
 def attach(replica: Replica, progress: Progress) -> None:
-    """Offer this node's pulse to a member again. The heartbeat makes the member answer."""
+    """Send `Attach` again, with a heartbeat to solicit a response."""
     replica.send(Attach(replica.me, progress.member, replica.term))
     send_commit(replica, progress)

@@ -1,31 +1,30 @@
-"""Reads that show everything acknowledged before them (dissertation 6.4), and leases (6.4.1).
+"""Linearizable reads with ReadIndex (dissertation 6.4) and with leases (6.4.1).
 
-**Rounds.** A leader may have been replaced without knowing it. So before it answers a read, it asks
-the voters in a *round* of heartbeats whether it still leads. A voter that answers was in no later
-term when it was asked. So when a quorum has answered, no leader of a later term had committed
-anything before the round was sent. These rules follow:
+**Read rounds.** A leader may have been deposed without knowing it, so it confirms its leadership
+with a *round* of heartbeats before serving reads. A voter that responds was not in a later term
+when the heartbeat arrived. Once a quorum has responded, no later leader can have committed anything
+before the round was sent. It follows that:
 
-- A round answers only reads that came before it was sent. All later reads wait for the next round
-  together.
-- No two rounds have the same number. Otherwise a late answer to an older round could confirm a
-  leader that has been replaced since.
-- The index of a round is the leader's commit index. That is the group's commit index only once an
-  entry of the leader's own term is committed, so reads wait until then.
-- The configuration in force when the answers are counted decides what a quorum is. In a joint
-  configuration both halves need one. A sole voter is its own quorum.
+- A round serves only reads that arrived before it was sent. Later reads are batched into the next
+  round.
+- Round numbers are unique, or a late response to an old round could confirm a deposed leader.
+- The read index is the leader's commit index. That is up to date only after an entry of the
+  leader's own term has committed, so reads wait until then.
+- The quorum is that of the configuration in effect when responses are counted. A joint
+  configuration needs both majorities, and a sole voter is its own quorum.
 
-One round is in flight at a time. It is sent again to the live voters that have not answered, until
-a quorum has answered, or until the leader finds that it has lost its quorum.
+One round is in flight at a time. It is retransmitted to live voters that have not responded, until
+a quorum responds or the leader steps down.
 
-**Leases.** A *lease* is the time for which such answers hold. With `GroupConfig.lease_reads`, a
-voter that answers helps no other replica to lead for E (`Timing.election_timeout`), counted from
-when it was asked. Nodes may have different settings, so each answer says for how long it binds its
-sender, and the lease is as long as a quorum is bound. The leader counts from when it sent the
-round, which was earlier, and counts somewhat less, because clocks differ. A voter keeps its promise
-over a restart, also under new settings. A lease ends with the role and with the configuration
-that gave it. It does not count while leadership is being handed over. There is no lease in a term
-in which the leader has told a voter to campaign: votes for that election are given in spite of all
-leases, and may be asked for late.
+**Leases.** With `GroupConfig.lease_reads`, a voter that responds to a round promises not to help
+elect another leader for E (`Timing.election_timeout`) after it received the heartbeat. It keeps
+that promise across a restart, even with new settings. Settings may differ between nodes, so each
+response states its duration, and the lease lasts as long as a quorum's promises do. The leader
+measures from when it sent the round, which is earlier, and subtracts a margin for clock drift.
+
+A lease ends when the role or the configuration changes, and is suspended during a leadership
+transfer. After sending `TimeoutNow`, the leader has no lease for the rest of the term: that
+election overrides all promises and may start arbitrarily late.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ from ._progress import Progress, send_commit
 from ._replica import Replica
 from ._roles import Leader, ReadRound, RoleState
 
-# How many reads may wait for the next round. The round in flight may hold as many.
+# Maximum reads waiting for the next round. The round in flight may hold as many again.
 READS_MAX = 65536
 
 
@@ -57,24 +56,24 @@ def on_read(replica: Replica, state: Leader, event: Read, now: Millis) -> None:
         want_round(state)
 
 
-def refuse_read(replica: Replica, state: RoleState, event: Read, now: Millis) -> None:
+def reject_read(replica: Replica, state: RoleState, event: Read, now: Millis) -> None:
     replica.refused += [(token, NotLeaderError(replica.leader)) for token in event.tokens]
 
 
 def _has_begun(replica: Replica) -> bool:
-    """Return whether the commit index is known to be the group's: an entry of the present term is
-    committed.
+    """Return whether an entry of the current term is committed, so that the commit index is known
+    to be up to date.
     """
     return replica.log.outline.at(replica.log.commit_index) == replica.term
 
 
 def want_round(state: Leader) -> None:
-    """Begin a round with the next Ready, if reads wait for one and no round is in flight."""
+    """Start a round with the next Ready if reads are waiting and no round is in flight."""
     state.wants_round = state.round is None and bool(state.reads)
 
 
 def begin_round(replica: Replica, state: Leader, now: Millis) -> None:
-    """Send a round for all reads that have come so far."""
+    """Start a round for all waiting reads."""
     replica.rounds += 1
     state.round = ReadRound(replica.rounds, replica.log.commit_index, now, now, state.reads)
     state.reads = []
@@ -83,14 +82,13 @@ def begin_round(replica: Replica, state: Leader, now: Millis) -> None:
 
 
 def check_round(replica: Replica, state: Leader, now: Millis) -> None:
-    """Send the round in flight again to the voters that have not answered, when that is due."""
+    """Retransmit the current round to voters that have not responded, if that is due."""
     if state.round is not None and now >= state.round.resend_at:
         _ask(replica, state, state.round, now)
 
 
 def _ask(replica: Replica, state: Leader, current: ReadRound, now: Millis) -> None:
-    # NB: the configuration may have changed since the last answer came, so that no more answers are
-    # needed.
+    # NB: after a configuration change, the responses so far may already be a quorum.
     if _confirm(replica, state, current):
         return
     for node_id, progress in state.members.items():
@@ -103,9 +101,11 @@ def _ask(replica: Replica, state: Leader, current: ReadRound, now: Millis) -> No
     current.resend_at = now + replica.timing.heartbeat_interval
 
 
-def on_answer(replica: Replica, state: Leader, progress: Progress, message: HeartbeatReply) -> None:
-    """Note that a member has answered a round. If that completes a quorum, answer the reads of the
-    round in flight.
+def on_round_reply(
+    replica: Replica, state: Leader, progress: Progress, message: HeartbeatReply
+) -> None:
+    """Record a member's response to a round, and resolve the round's reads if it completes a
+    quorum.
     """
     if message.round > replica.rounds:
         replica.drop("impossible round")
@@ -117,9 +117,7 @@ def on_answer(replica: Replica, state: Leader, progress: Progress, message: Hear
 
 
 def _confirm(replica: Replica, state: Leader, current: ReadRound) -> bool:
-    """Answer the reads of the round in flight if a quorum has answered the round; return whether it
-    has.
-    """
+    """Resolve the current round's reads if a quorum has responded, and return whether it has."""
     heard = {node_id: progress.round_heard for node_id, progress in state.members.items()}
     heard[replica.me.node_id] = current.number
     if joint_index(replica.configuration, heard) < current.number:
@@ -131,7 +129,7 @@ def _confirm(replica: Replica, state: Leader, current: ReadRound) -> bool:
         for node_id, progress in state.members.items()
         if progress.round_heard == current.number
     }
-    binds[replica.me.node_id] = NEVER  # a leader that helps another one to lead has no lease
+    binds[replica.me.node_id] = NEVER  # a leader gives up its lease before it helps elect another
     lease = joint_index(replica.configuration, binds) * (100 - replica.config.lease_drift_percent)
     state.lease_until = current.sent_at + lease // 100
     want_round(state)
@@ -139,7 +137,7 @@ def _confirm(replica: Replica, state: Leader, current: ReadRound) -> bool:
 
 
 def take_reads(state: Leader, is_overdue: Callable[[Any], bool]) -> list[Any]:
-    """Forget the reads whose callers no longer wait; return their tokens."""
+    """Remove abandoned reads and return their tokens."""
     overdue = [token for token in state.waiting_reads() if is_overdue(token)]
     if overdue:
         state.reads = [token for token in state.reads if not is_overdue(token)]
@@ -149,11 +147,11 @@ def take_reads(state: Leader, is_overdue: Callable[[Any], bool]) -> list[Any]:
 
 
 def lease_until(replica: Replica, state: Leader) -> Millis:
-    """Return until when no other replica can lead, by this node's clock.
+    """Return until when no other replica can become leader, on this node's clock.
 
-    0: that is not known. `NEVER`: this replica is the sole voter.
+    Returns 0 if there is no lease, and `NEVER` for a sole voter.
     """
-    if not replica.config.lease_reads or state.transfer is not None or state.has_called_election:
+    if not replica.config.lease_reads or state.transfer is not None or state.has_sent_timeout_now:
         return 0
     if replica.is_sole_voter:
         return NEVER if _has_begun(replica) else 0

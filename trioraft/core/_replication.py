@@ -1,20 +1,17 @@
-"""What a leader does: take proposals, send its log, count which members have it, and commit.
+"""Log replication on the leader: accepting proposals, sending entries, and committing.
 
-- Entries are appended one by one, but sent once a turn: hundreds of proposals of one turn make one
-  message for each follower.
-- Sending does not wait for the leader's own disk (dissertation 10.2.1). The leader counts itself
-  once its own write is done, like the other members.
-- The commit index travels with the next appends. The next pulse of the node tells it to the members
-  that no append has told by then (`tell_commits`). So one frame tells it for all groups, and a slow
-  group does not send more messages than a quick one.
-- A leader needs an active quorum (CheckQuorum, dissertation 6.2). A member is active while it sends
-  messages itself, or while the pulse of its node speaks for it.
-- Entries that have left memory are read from the disk, by `LoadEntries`, before they are sent.
+- Entries are appended one at a time but sent once per Ready, so hundreds of proposals become one
+  message per follower.
+- The leader sends entries in parallel with writing them to its own disk (dissertation 10.2.1). It
+  counts toward the quorum once its write is durable, like any other member.
+- The commit index is piggybacked on the next append. If there is none, the next node heartbeat
+  carries it (`tell_commits`). One frame thus serves all groups, and a lightly loaded group needs no
+  extra messages.
+- A leader steps down without an active quorum (CheckQuorum, dissertation 6.2). A member is active
+  if it has recently sent a message, or if it is attached and its node is live.
+- Evicted entries are read from disk (`LoadEntries`) before they are sent.
 
-The file follows an entry: proposals, sending, answers, committing. Then come the nodes of the other
-members (`on_detach` to `on_unreachable`), what a leader does when it looks at the clock
-(`check_leader`), and entries that are not in memory (`on_entries_loaded`). `_progress` says what is
-known of each member, and when something is repeated.
+`_progress` has the per-member state and the retransmission rules.
 """
 
 from __future__ import annotations
@@ -25,10 +22,10 @@ from typing import Final, TypeAlias
 from .._errors import BusyError, EntryTooLargeError, InvariantError
 from .._types import LONG_AGO, NEVER, EntryId, Index, Member, Millis, NodeId
 from ._configuration import joint_index
-from ._election import call_if_level, check_machine, check_transfer
+from ._election import check_machine, check_transfer, transfer_if_caught_up
 from ._events import EntriesLoaded, PeerDown, PeerUp, Propose, TrimMemory, Unreachable
 from ._log import Log
-from ._membership import continue_change, leave_committed_joint, step_aside, tell_removed
+from ._membership import continue_change, leave_committed_joint, notify_removed, step_down
 from ._messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -38,31 +35,31 @@ from ._messages import (
     HeartbeatReply,
 )
 from ._progress import Progress, ProgressState, attach, send_commit
-from ._reads import check_round, on_answer, want_round
+from ._reads import check_round, on_round_reply, want_round
 from ._replica import Replica
 from ._roles import Leader, RoleState, become_follower
 from ._snapshots import send_snapshot
 
-Cut: TypeAlias = tuple[EntryId, tuple[Entry, ...], int]
-"""Consecutive entries, with the position before them, and the bytes of their payloads."""
+LogSlice: TypeAlias = tuple[EntryId, tuple[Entry, ...], int]
+"""The position before a slice of the log, its entries, and their payload size."""
 
 _new: Final = tuple.__new__
-"""Makes a named tuple in half the time that its class takes."""
+"""Builds a named tuple twice as fast as calling its class."""
 
-_PROBE: Final = ProgressState.PROBE  # NB: needed for each answer; a look-up takes longer
+_PROBE: Final = ProgressState.PROBE  # NB: saves an enum lookup per response
 
 # Proposals
 
 
 def on_propose(replica: Replica, state: Leader, event: Propose, now: Millis) -> None:
     if state.transfer is not None:
-        replica.refused.append((event.token, BusyError("leadership is being handed over")))
+        replica.refused.append((event.token, BusyError("a leadership transfer is in progress")))
         return
     size, log = len(event.payload), replica.log
     if size > state.entry_bytes_max and (text := _why_too_large(replica, state, size)) is not None:
         replica.refused.append((event.token, EntryTooLargeError(text)))
         return
-    if log.last_index > log.commit_index and (text := _why_no_room(replica, size)) is not None:
+    if log.last_index > log.commit_index and (text := _why_over_limit(replica, size)) is not None:
         replica.refused.append((event.token, BusyError(text)))
         return
     term = replica.ballot.term
@@ -72,8 +69,8 @@ def on_propose(replica: Replica, state: Leader, event: Propose, now: Millis) -> 
     state.wants_append = True
 
 
-def _why_no_room(replica: Replica, size: int) -> str | None:
-    """Say why a command of `size` bytes must wait until others are committed; None: it need not."""
+def _why_over_limit(replica: Replica, size: int) -> str | None:
+    """Return why a command of `size` bytes exceeds the limits on uncommitted entries, or None."""
     log, config = replica.log, replica.config
     waiting = log.uncommitted_bytes
     if waiting and waiting + size > config.uncommitted_bytes_max:
@@ -85,7 +82,9 @@ def _why_no_room(replica: Replica, size: int) -> str | None:
 
 
 def _why_too_large(replica: Replica, state: Leader, size: int) -> str | None:
-    """Say which member does not allow a command of `size` bytes; None: all allow it by now."""
+    """Return which member's size limit a command of `size` bytes exceeds, or None if the limits
+    have since been raised.
+    """
     limits = {replica.me.node_id: (own := replica.config.entry_bytes_max)}
     limits |= {node_id: progress.entry_bytes_max for node_id, progress in state.members.items()}
     node_id, least = min(limits.items(), key=itemgetter(1))
@@ -95,18 +94,18 @@ def _why_too_large(replica: Replica, state: Leader, size: int) -> str | None:
     text = f"a command of {size} bytes is larger than entry_bytes_max of node {node_id} ({least})"
     if own <= least:
         return text
-    return f"{text}; node {replica.me.node_id}, which leads, allows {own}: set all nodes alike"
+    return f"{text}; the leader, node {replica.me.node_id}, allows {own}: use one value everywhere"
 
 
 # Sending
 
 
 def send_appends(replica: Replica, state: Leader, now: Millis) -> None:
-    """Send every follower what its window allows."""
+    """Send each follower as many entries as its window allows."""
     state.wants_append = False
     log, config = replica.log, replica.config
-    # Followers with the same `next` get the same entries, cut from the log once.
-    cuts: dict[Index, Cut] = {}
+    # Followers with the same `next` share one slice of the log.
+    cuts: dict[Index, LogSlice] = {}
     for progress in state.members.values():
         while progress.next <= log.last_index and not progress.is_paused:
             first = progress.next
@@ -123,9 +122,9 @@ def send_appends(replica: Replica, state: Leader, now: Millis) -> None:
             and progress.state is ProgressState.PROBE
             and not progress.waiting
         ):
-            # There is no entry left to send, but the member has not acknowledged the last ones. It
-            # may be a new member, or have received a snapshot that ends the log. An empty append
-            # asks what it has.
+            # There is nothing left to send, but the member has not acknowledged the last entries.
+            # It may be new, or have received a snapshot that covers the whole log. Probe it with an
+            # empty append.
             send_append(replica, progress, (_before(log, progress.next), (), 0), now)
 
 
@@ -134,8 +133,8 @@ def _before(log: Log, first: Index) -> EntryId:
 
 
 def _fetch(replica: Replica, progress: Progress, now: Millis) -> None:
-    """Have the entries read that a member needs next and that are not in memory. If the log no
-    longer has them, send the snapshot.
+    """Load the evicted entries that a member needs next, or send a snapshot if they have been
+    compacted.
     """
     if not progress.is_live(now):
         return
@@ -144,8 +143,8 @@ def _fetch(replica: Replica, progress: Progress, now: Millis) -> None:
         if progress.has_answered:
             send_snapshot(replica, progress)
         else:
-            # A replica that joins or comes back learns its number from a message, not from a
-            # stream. And the member may have more entries than this leader assumes.
+            # A joining or rejoining replica learns its number from a message, not from a snapshot
+            # transfer. It may also have more entries than this leader assumes.
             progress.probe_at_end()
     elif node_id not in replica.loading:
         replica.load(
@@ -156,8 +155,8 @@ def _fetch(replica: Replica, progress: Progress, now: Millis) -> None:
         )
 
 
-def send_append(replica: Replica, progress: Progress, cut: Cut, now: Millis) -> None:
-    """Send a member the entries that it needs next."""
+def send_append(replica: Replica, progress: Progress, cut: LogSlice, now: Millis) -> None:
+    """Send a slice of the log to a member."""
     previous, entries, size = cut
     term, commit = replica.ballot.term, replica.log.commit_index
     replica.send(AppendEntries(replica.me, progress.member, term, previous, commit, entries))
@@ -165,7 +164,7 @@ def send_append(replica: Replica, progress: Progress, cut: Cut, now: Millis) -> 
 
 
 def retry(replica: Replica, state: Leader, progress: Progress, now: Millis) -> None:
-    """Repeat one message to a member whose answer has not come, if messages can reach it."""
+    """Retransmit to a member whose response is overdue, if it is reachable."""
     if progress.retry(now):
         if progress.match < replica.log.last_index:
             state.wants_append = True
@@ -173,14 +172,14 @@ def retry(replica: Replica, state: Leader, progress: Progress, now: Millis) -> N
             progress.sent_commit(send_commit(replica, progress), now)
 
 
-# Answers
+# Responses
 
 
 def _heard(replica: Replica, state: Leader, source: Member, now: Millis) -> Progress | None:
-    """Note that a member has answered in this term.
+    """Record that a member has responded in this term.
 
     Returns:
-        What is known of the member; None if the sender is not a member by that replica number.
+        The member's progress, or None if the sender is not a member with that replica number.
     """
     progress = state.find(source)
     if progress is None:
@@ -202,8 +201,8 @@ def on_append_reply(
         return
     log = replica.log
     if message.rejected:
-        # The two logs agree at most up to this index (paper 5.3): between it and the follower's
-        # hint, this log has only terms above that of the hint.
+        # The logs can match at most up to this index (paper 5.3). From there to the follower's
+        # hint, the leader's entries all have higher terms than the hint.
         hint = log.find_term(message.hint.index, message.hint.term)
         if progress.rejected(message.rejected, hint):
             state.wants_append = True
@@ -217,18 +216,18 @@ def on_append_reply(
 def acknowledged(
     replica: Replica, state: Leader, progress: Progress, message: AppendEntriesReply, now: Millis
 ) -> None:
-    """Count what a member holds durably."""
+    """Process a successful append response, and advance the commit index if possible."""
     log, match = replica.log, message.match
     if progress.acknowledged(match, message.commit, message.applied):
         state.match[message.source.node_id] = match
         if progress.next <= log.last_index or progress.state is _PROBE:
             state.wants_append = True
         if state.transfer is not None:
-            call_if_level(replica, state, progress, now)
+            transfer_if_caught_up(replica, state, progress, now)
         if match > log.commit_index:
             advance_commit(replica, state, now)
         if progress.commit_sent < match and progress.commit_sent < log.commit_index:
-            # NB: a slow member was not told when the others were: it did not hold the entry yet.
+            # NB: a slow member missed the commit notification, because it lacked the entry then.
             replica.has_commit_to_tell = True
     if state.change is not None:
         continue_change(replica, state, now)
@@ -247,7 +246,7 @@ def on_heartbeat_reply(
         progress.entry_bytes_max = message.entry_bytes_max
         state.entry_bytes_max = min(state.entry_bytes_max, message.entry_bytes_max)
     if message.round:
-        on_answer(replica, state, progress, message)
+        on_round_reply(replica, state, progress, message)
     if state.change is not None:
         continue_change(replica, state, now)
     progress.settle(now)
@@ -257,11 +256,11 @@ def on_heartbeat_reply(
 
 
 def advance_commit(replica: Replica, state: Leader, now: Millis) -> None:
-    """Commit what a quorum holds durably, if its last entry is of this term."""
+    """Commit up to the highest index that a quorum has durably, if it is from the current term."""
     log = replica.log
     index = joint_index(replica.configuration, state.match)
-    # Paper 5.4.2: entries of earlier terms are never committed by counting replicas. They are
-    # committed together with the first entry of the leader's own term.
+    # Paper 5.4.2: entries from earlier terms are never committed by counting replicas. They commit
+    # together with the first entry of the leader's own term.
     before = log.commit_index
     if index > before and log.outline.at(index) == replica.ballot.term:
         log.commit_to(index)
@@ -272,16 +271,16 @@ def advance_commit(replica: Replica, state: Leader, now: Millis) -> None:
             leave_committed_joint(replica, state, now)
             return
         if before < log.outline.configurations[-1][0] <= index:
-            tell_removed(replica)
+            notify_removed(replica)
             if not replica.can_campaign:
-                step_aside(replica, state, now)
+                step_down(replica, state, now)
                 return
         if state.change is not None:
             continue_change(replica, state, now)
 
 
 def count_own_write(replica: Replica, state: Leader, now: Millis) -> None:
-    """Count the leader's own disk like that of any other member, after a write is done."""
+    """Update the leader's own match index after a local write has become durable."""
     log = replica.log
     state.match[replica.me.node_id] = log.persisted_index
     if log.persisted_index > log.commit_index:
@@ -289,9 +288,11 @@ def count_own_write(replica: Replica, state: Leader, now: Millis) -> None:
 
 
 def tell_commits(replica: Replica, now: Millis) -> list[Committed]:
-    """Return what the next pulse has to tell: the commit index, for each live member that no append
-    has told it. A member is told at most what it is known to hold. If that is less,
-    `has_commit_to_tell` stays true.
+    """Return the commit notifications for the next node heartbeat: one for each live member that
+    has not been sent the commit index.
+
+    Each is capped at the member's match index. If that is below the commit index,
+    `has_commit_to_tell` stays set.
     """
     replica.has_commit_to_tell = False
     state, commit = replica.state, replica.log.commit_index
@@ -304,38 +305,38 @@ def tell_commits(replica: Replica, now: Millis) -> list[Committed]:
             continue
         index = min(commit, progress.match)
         if known < index:
-            progress.sent_commit_by_pulse(index)
+            progress.sent_commit_by_node_heartbeat(index)
             told.append(Committed(replica.me, progress.member, replica.ballot.term, index))
         if index < commit:
             replica.has_commit_to_tell = True
     return told
 
 
-# Nodes of the other members
+# Node liveness and timers
 
 
 def on_detach(replica: Replica, state: Leader, message: Detach, now: Millis) -> None:
-    """Note that a member no longer counts on this node's pulse. From now on only its own messages
-    speak for it, not the pulse of its node.
+    """Record that a member has detached. From now on only its own messages keep it active, not its
+    node heartbeats.
     """
     progress = state.find(message.source)
     if progress is None:
         replica.drop("stranger")
     else:
         progress.detached(now)
-        state.look_at_quorum()
+        state.recheck_quorum()
 
 
 def on_peer_down(replica: Replica, state: Leader, event: PeerDown, now: Millis) -> None:
-    """Stop sending to the member, and remember what it lacks."""
-    state.look_at_quorum()
+    """Pause replication to the member, keeping its progress."""
+    state.recheck_quorum()
     progress = state.members.get(event.node_id)
     if progress is not None:
         progress.went_down(now)
 
 
 def on_peer_up(replica: Replica, state: Leader, event: PeerUp, now: Millis) -> None:
-    """Send the member what it lacks. If the member has lost nothing, a quiet group stays quiet."""
+    """Send the member whatever it is missing. If that is nothing, an idle group stays idle."""
     progress = state.members.get(event.node_id)
     if progress is None:
         return
@@ -353,16 +354,15 @@ def on_unreachable(replica: Replica, state: Leader, event: Unreachable, now: Mil
 
 
 def check_leader(replica: Replica, state: Leader, now: Millis) -> bool:
-    """Do what is due: step down without a quorum (dissertation 6.2) or without a working disk; then
-    repeat what was not answered. Return whether there was anything to do.
+    """Run the leader's timers, and return whether any had expired.
 
-    `Leader.due` is a lower bound of all points in time at which there is something to do. Before
-    that, `Raft.step` only looks at the leader's own disk.
+    The leader steps down if it has lost its quorum (dissertation 6.2) or its disk has stalled.
+    Otherwise it retransmits overdue requests. Until `Leader.due`, `Raft.step` checks only the disk.
     """
     state.follow_clock(replica.clock.offset, now)
-    if now >= replica.liveness.get(replica.me.node_id, NEVER):  # as `is_own_disk_moving`
-        # The other voters would elect a new leader. But this replica, as leader, would call them
-        # back, and they would wait for what it can never confirm.
+    if now >= replica.liveness.get(replica.me.node_id, NEVER):  # `is_own_disk_moving`, inlined
+        # The other voters would try to elect a new leader, but this one would keep reattaching them
+        # without ever being able to make progress.
         become_follower(replica, replica.term, None, now)
         return True
     if now >= state.quorum_until:
@@ -387,24 +387,20 @@ def check_leader(replica: Replica, state: Leader, now: Millis) -> bool:
 
 
 def leader_deadline(replica: Replica, state: Leader, now: Millis) -> Millis:
-    """Return when the leader must look at the clock next; NEVER while all live members know
-    everything.
-    """
+    """Return when to check the leader's timers next; NEVER if all live members are current."""
     liveness = replica.liveness
     for node_id, progress in state.members.items():
         if progress.is_detached or liveness.get(node_id, LONG_AGO) <= now:
             quorum_until = _quorum_until(replica, state, now, expect_down=True)
             return min(quorum_until, _next_point(state))
-    return _next_point(state)  # the node reports it when one of the live peers goes down
+    return _next_point(state)  # a `PeerDown` event reports any loss of a live peer
 
 
 def _next_point(state: Leader) -> Millis:
-    """Return the next point in time at which there is something to repeat or to give up. The
-    quorum is not part of this.
-    """
+    """Return the earliest retransmission or timeout deadline, excluding the quorum check."""
     points = [state.machine_due]
     for progress in state.members.values():
-        points.append(progress.resend_at)  # noqa: PERF401  # cheaper than a generator, for few members
+        points.append(progress.resend_at)  # noqa: PERF401  # faster than a generator here
     if state.transfer is not None:
         points += (state.transfer.deadline, state.transfer.resend_at)
     if state.round is not None:
@@ -418,8 +414,8 @@ def _quorum_until(replica: Replica, state: Leader, now: Millis, *, expect_down: 
     """Return until when a quorum counts as active.
 
     Args:
-        expect_down: the node reports it when one of its live peers goes down (`PeerDown`), so live
-            peers need no deadline here.
+        expect_down: treat live peers as active indefinitely, because a `PeerDown` event will report
+            any change.
     """
     until: dict[NodeId, Millis] = {replica.me.node_id: NEVER}
     for node_id, progress in state.members.items():
@@ -434,12 +430,12 @@ def _quorum_until(replica: Replica, state: Leader, now: Millis, *, expect_down: 
 def on_entries_loaded(
     replica: Replica, state: RoleState, event: EntriesLoaded, now: Millis
 ) -> None:
-    """Take entries that were read from the disk, which may come late.
+    """Handle entries loaded from disk, which may arrive late.
 
-    A piece is used at once, for the reader that asked for it, or not at all: no piece is kept. The
-    log says by index and term whether the piece is still what is needed, so it does not matter how
-    the replica has changed meanwhile. Each reader (this replica's state machine, or a member) has
-    one piece on its way at a time.
+    They are used immediately for the reader that requested them, or discarded; they are never
+    cached. Index and term show whether they are still the right entries, so intervening state
+    changes do not matter. Each reader (the local state machine or a member) has at most one load in
+    progress.
     """
     load = event.load
     if replica.loading.get(load.reader) != load:
@@ -457,8 +453,7 @@ def on_entries_loaded(
 
 def _send_loaded(replica: Replica, state: Leader, event: EntriesLoaded, now: Millis) -> None:
     log, load, entries = replica.log, event.load, event.entries
-    # Even if this piece turns out to be of no use, there is more to do: the next piece must be
-    # asked for, or this one again.
+    # Even if these entries are stale, the next load must be requested, or this one repeated.
     state.wants_append = True
     progress = state.members.get(load.reader or 0)
     if (
@@ -472,20 +467,17 @@ def _send_loaded(replica: Replica, state: Leader, event: EntriesLoaded, now: Mil
         size = sum(len(entry.payload) for entry in entries)
         send_append(replica, progress, (_before(log, load.first), entries, size), now)
     elif load.first <= replica.snapshot.index:
-        # The storage has cut these entries off already; it may have cut off more than this replica
-        # knows.
+        # Storage has already compacted these entries; it may be ahead of the core in that.
         send_snapshot(replica, progress)
     else:
         wanted = EntryId(log.outline.at(load.first), load.first)
         raise InvariantError(
-            f"entry {wanted} is in the log behind the snapshot {replica.snapshot}, but its disk"
+            f"entry {wanted} is in the log after the snapshot {replica.snapshot}, but its disk"
             " does not have it"
         )
 
 
 def on_trim_memory(replica: Replica, state: RoleState, event: TrimMemory, now: Millis) -> None:
-    """Drop entries from memory down to the node's limit. Entries that must stay for now are dropped
-    later, when that is possible.
-    """
+    """Evict entries down to the node's limit. Any that must stay for now are evicted later."""
     replica.memory_bytes_max = min(replica.memory_bytes_max, event.bytes_max)
     replica.trim_memory()

@@ -1,13 +1,9 @@
-"""The term, the vote and the role of a replica, and the changes from one role to another.
+"""A replica's term, vote and role, and the transitions between roles.
 
-The file has three parts:
-
-1. `Ballot`: the term and the vote, and whether they are durable.
-2. What a replica knows only while it has a role: one class for each role, and the parts of a
-   leader's state.
-3. `become_follower` to `become_leader`: the changes of role. Each makes a new role object, so
-   nothing of an old role is left behind. Before that, it tells the nodes that relied on the old
-   role, and answers the requests that waited for it.
+`Ballot` holds the term and vote and tracks their durability. Each role is a class that holds the
+state which exists only in that role. The `become_*` functions create a new role object, so no state
+leaks from the old role. Before that, they detach the old role's peers and resolve its pending
+requests.
 """
 
 from __future__ import annotations
@@ -33,29 +29,29 @@ if TYPE_CHECKING:
     from ._replica import Replica
 
 _TERM_MAX: Final = (1 << 63) - 1
-"""The largest number in a message. `_raft` says why elections do not get there."""
+"""The largest integer that a message can carry. `_raft` explains why terms never reach it."""
 
 
 class Ballot:
-    """The term of one replica, its vote in that term, and whether both are durable.
+    """A replica's current term and vote, and whether they are durable.
 
-    Term and vote are one record (paper 5.2): a vote means nothing without its term. Two rules hold:
+    They are persisted as one record (paper 5.2), under two rules:
 
-    - no message tells another node a term that is not durable here;
+    - no message reveals a term that is not locally durable;
     - no vote counts before it is durable, not even a candidate's vote for itself.
     """
 
     __slots__ = ("_sequence", "has_unwritten", "is_durable", "term", "vote")
 
     def __init__(self, durable: HardState, last: EntryId) -> None:
-        """Start from what the disk holds: `last` is the last entry of the log.
+        """Start from the persisted state. `last` is the last entry of the log.
 
         Raises:
-            InvariantError: that entry is of a later term.
+            InvariantError: `last` has a higher term than the persisted one.
         """
         if last.term > durable.term:
-            # Term and vote are durable before any entry of the term. If they are not on the disk, a
-            # vote may have been lost with them.
+            # The hard state is always durable before any entry of its term. If it is missing, a
+            # vote may have been lost with it.
             raise InvariantError(
                 f"the log ends with {last}, but the durable term is {durable.term}: a vote may be"
                 " lost"
@@ -64,27 +60,27 @@ class Ballot:
         self.vote: NodeId | None = durable.vote
         self.is_durable = True
         self.has_unwritten = False
-        """The present state has not been handed out to be written."""
-        self._sequence = 0  # the number of the last write
+        """The current state has not been put into a Ready yet."""
+        self._sequence = 0  # sequence number of the latest write
 
     def enter(self, term: Term, vote: NodeId | None = None) -> None:
-        """Move to a higher term.
+        """Advance to a higher term.
 
         Raises:
-            InvariantError: `term` is not higher than the present term, or no message can carry it.
+            InvariantError: `term` is not higher than the current term, or too large to encode.
         """
         if term <= self.term:
             raise InvariantError(f"term {term} does not follow term {self.term}")
         if term > _TERM_MAX:
-            raise InvariantError(f"term {self.term} is the last one: {REPLACE_REPLICA}")
+            raise InvariantError(f"term {self.term} is the highest possible: {REPLACE_REPLICA}")
         self.term, self.vote = term, vote
         self._changed()
 
     def cast(self, vote: NodeId) -> None:
-        """Vote in the present term; a second vote for the same node changes nothing.
+        """Vote in the current term. Voting again for the same node is a no-op.
 
         Raises:
-            InvariantError: this replica has voted for another node in this term.
+            InvariantError: this replica already voted for another node in this term.
         """
         if self.vote == vote:
             return
@@ -99,12 +95,12 @@ class Ballot:
         self.is_durable, self.has_unwritten = False, True
 
     def take_unwritten(self, sequence: int) -> HardState:
-        """Hand out the term and the vote to be written, as part of write number `sequence`."""
+        """Return the hard state to persist as part of write `sequence`."""
         self.has_unwritten, self._sequence = False, sequence
         return HardState(self.term, self.vote)
 
     def persisted(self, sequence: int) -> None:
-        """Note that all writes up to `sequence` are durable."""
+        """Record that all writes up to `sequence` are durable."""
         if not self.has_unwritten and self._sequence <= sequence:
             self.is_durable = True
 
@@ -113,29 +109,26 @@ class Ballot:
 class Follower:
     """Follows a leader, or waits for one.
 
-    A follower is *attached* when it relies on the pulse of its leader's node, which speaks for all
-    groups of the two nodes. While it is attached and that node is live, silence of the leader means
-    nothing, and the follower does not campaign.
+    An *attached* follower treats the heartbeats of its leader's node as the group's heartbeats.
+    While that node is live, the follower does not campaign, even if the group itself is silent.
     """
 
     role: ClassVar[Role] = Role.FOLLOWER
 
     leader: Member | None
     last_heard: Millis
-    """When the leader itself was last heard: by a message of this group, not by a pulse."""
+    """When the leader last sent a message in this group. Node heartbeats do not count."""
     election_deadline: Millis
     is_attached: bool = False
-    is_woken: bool = False
-    """The follower is attached, but the leader's node is no longer live: the election deadline
-    counts.
-    """
-    applied_told: Index = 0
-    """How far the state machine was when the leader was last told."""
+    is_leader_down: bool = False
+    """The follower is attached, but the leader's node is down, so the election timer is running."""
+    applied_reported: Index = 0
+    """The applied index last reported to the leader."""
 
 
 @attrs.define(eq=False)
 class PreCandidate:
-    """Asks in its old term whether it would be elected. If the answer is no, that leaves no trace
+    """Runs a pre-vote without incrementing its term, so losing has no effect on the group
     (dissertation 9.6).
     """
 
@@ -147,66 +140,62 @@ class PreCandidate:
 
 @attrs.define(eq=False)
 class Candidate:
-    """Asks for votes, in a term that it has entered for that."""
+    """Has incremented its term and is requesting votes."""
 
     role: ClassVar[Role] = Role.CANDIDATE
 
     election_deadline: Millis
     votes: dict[NodeId, bool] = attrs.Factory(dict)
-    """The answers so far. The candidate's own vote is among them only once it is durable."""
+    """The responses so far. The candidate's own vote is added only once it is durable."""
 
 
 @attrs.define(eq=False)
 class ReadRound:
-    """A round: the leader asks the voters whether it still leads, for all reads that came before
-    the round was sent.
-    """
+    """A round of heartbeats that confirms leadership for the reads received before it."""
 
     number: int
     index: Index
-    """The commit index when the round was sent: the answer to its reads."""
+    """The read index: the commit index when the round was sent."""
     sent_at: Millis
-    """When the round was first sent. An answer may be to that first heartbeat, even if it was
-    repeated.
+    """When the round was first sent. Even after a retransmission, a response may be to the first
+    heartbeat.
     """
     resend_at: Millis
     reads: list[Any]
-    """Tokens."""
+    """The tokens of the reads."""
 
 
 @attrs.define(eq=False)
 class Transfer:
-    """Leadership is being handed over."""
+    """A leadership transfer in progress."""
 
     token: Any
-    """None: no caller has asked for the transfer. The leader began it because its state machine
-    hangs.
-    """
+    """None if the leader started the transfer itself because its state machine stalled."""
     target: NodeId
     deadline: Millis
-    """When the leader gives up the transfer, and goes on to lead."""
+    """When the leader aborts the transfer and resumes normal operation."""
     resend_at: Millis = NEVER
-    """When the target is told once more to campaign. NEVER: the target has not been told, because
-    it lacks entries; it is told when it has the whole log.
+    """When to resend `TimeoutNow`. NEVER while the target is still catching up and has not been
+    sent one.
     """
 
 
 @attrs.define(eq=False)
 class Change:
-    """The members are changing. Entries of earlier steps may be in the log; the entry that reaches
-    the target is not yet.
+    """A membership change in progress. Intermediate configurations may be in the log, but the
+    target configuration is not yet.
     """
 
     token: Any
     target: Target
     deadline: Millis = NEVER
-    """When the leader looks whether the nodes that shall vote are still there."""
+    """When the leader next checks that the new voters are still responsive."""
 
 
 @attrs.define(eq=False)
 class Leader:
-    """Leads. Each entry of its log that a member lacks is on its way to that member, or has a
-    deadline to be sent again, or waits for the member's node to be live.
+    """The leader's state. Every entry that a member lacks is in flight, has a retransmission
+    deadline, or is waiting for the member's node to come up.
     """
 
     role: ClassVar[Role] = Role.LEADER
@@ -214,60 +203,54 @@ class Leader:
     members: dict[NodeId, Progress]
     """All other members, in id order."""
     match: dict[NodeId, Index]
-    """Up to which index each member, this one included, holds the log durably: the input of the
-    commit rule.
-    """
-    begins_behind: Index
-    """The last index before the leader's own entries."""
+    """The match index of every member, including this one. Input to the commit rule."""
+    inherited_index: Index
+    """The last index before this leader's own entries."""
     quorum_until: Millis = 0
-    """A lower bound of the time at which the quorum passes. When it is reached, the leader computes
-    it anew.
-    """
+    """A lower bound on when the quorum expires. The leader recomputes it at that time."""
     due: Millis = 0
-    """A lower bound of all points in time at which there is something to do. It is at most H after
-    the leader's last look at the clock. A new deadline is at least H ahead, so it cannot be missed;
-    only `Change.deadline` may be sooner, and lowers this bound itself.
+    """A lower bound on all of the leader's deadlines, at most H after its last timer check. New
+    deadlines are at least H away, so none can be missed. The exception is `Change.deadline`, which
+    lowers this bound explicitly.
     """
     wants_append: bool = True
     """There may be entries to send."""
     entry_bytes_max: int = 0
-    """The largest command that all members allow, as far as they have told."""
+    """The smallest maximum command size that any member has reported."""
     reads: list[Any] = attrs.Factory(list)
-    """Tokens of the reads that wait for the next round."""
+    """The tokens of reads waiting for the next round."""
     wants_round: bool = False
-    """There are reads for a round, and they have no reason to wait any longer."""
+    """Reads are waiting, and a round can start now."""
     round: ReadRound | None = None
     """The round in flight."""
     lease_until: Millis = 0
-    """Until then no other replica is elected, unless this leader has asked for an election."""
+    """No other replica can be elected before this time, unless this leader sends `TimeoutNow`."""
     transfer: Transfer | None = None
     change: Change | None = None
     machine_moved_at: Millis = 0
-    """When the state machine last did something, or was given work after it had none."""
+    """When the state machine last made progress, or received work after being idle."""
     machine_due: Millis = NEVER
-    """When the leader looks whether its state machine hangs; NEVER: the machine has nothing to
-    do.
-    """
+    """When to check whether the state machine has stalled; NEVER while it is idle."""
     has_asked_machines: bool = False
-    """The state machine hangs, and the voters have been asked how far theirs are."""
-    has_called_election: bool = False
-    """The leader has told a voter to campaign. That message may arrive at any time, and overrides a
-    lease. So there is no lease for the rest of this term.
+    """The state machine has stalled, and the voters have been asked for their applied indexes."""
+    has_sent_timeout_now: bool = False
+    """The leader has sent a `TimeoutNow`. That message overrides leases and may arrive arbitrarily
+    late, so there are no leases for the rest of the term.
     """
     time_offset: Millis = 0
-    """The time of a new entry is `now` plus this, but at least that of the last entry."""
+    """A new entry's timestamp is `now` plus this offset, but at least the previous entry's."""
     time_set_at: Millis = 0
     """When `time_offset` was last set."""
 
     def find(self, member: Member) -> Progress | None:
-        """Return what is known of a member; None if the configuration has no such member, by that
-        replica number.
+        """Return a member's progress, or None if the configuration has no member with that node id
+        and replica number.
         """
         progress = self.members.get(member.node_id)
         return progress if progress is not None and progress.member == member else None
 
     def waiting(self) -> list[Any]:
-        """Tokens of the requests that this leader has not answered yet."""
+        """Return the tokens of all pending requests."""
         requests = [self.transfer, self.change]
         return [
             *self.waiting_reads(),
@@ -279,15 +262,16 @@ class Leader:
         ]
 
     def waiting_reads(self) -> list[Any]:
-        """Tokens of the reads among them, in flight or not."""
+        """Return the tokens of all pending reads, including those in the current round."""
         return self.reads if self.round is None else [*self.round.reads, *self.reads]
 
     def watch_machine(self, now: Millis, patience: Millis, *, is_busy: bool) -> None:
-        """Start to watch the state machine anew: it has done something, or was given something
-        after it had nothing to do.
+        """Restart the stall timer, because the state machine made progress or received work after
+        being idle.
 
         Args:
-            patience: how long it may do nothing while it is busy, before the leader looks closer.
+            patience: how long a busy state machine may make no progress before it counts as
+                stalled.
         """
         self.has_asked_machines = False
         if is_busy and self.members:
@@ -296,16 +280,16 @@ class Leader:
             self.machine_due = NEVER
 
     def follow_clock(self, offset: Millis, now: Millis) -> None:
-        """Take the time of new entries from the node's wall clock (`WallClock.offset`).
+        """Derive entry timestamps from the node's wall clock (`WallClock.offset`).
 
-        If the entries are ahead of the clock, their time goes on, a tenth slower than the clock,
-        until the clock has caught up. If it stood still, nothing would expire meanwhile.
+        If the log's time is ahead of the clock, it runs 10% slow until the clock catches up.
+        Stopping it instead would keep anything from expiring meanwhile.
         """
         self.time_offset = max(offset, self.time_offset - (now - self.time_set_at) // 10)
         self.time_set_at = now
 
-    def look_at_quorum(self) -> None:
-        """Compute anew until when the quorum lasts, before the next event: it may end sooner."""
+    def recheck_quorum(self) -> None:
+        """Force a quorum check before the next event, because the quorum may now expire sooner."""
         self.quorum_until = self.due = 0
 
 
@@ -313,7 +297,7 @@ RoleState: TypeAlias = Follower | PreCandidate | Candidate | Leader
 
 
 def become_follower(replica: Replica, term: Term, leader: Member | None, now: Millis) -> Follower:
-    """Follow `leader`, or wait for a leader, in the present term or in a higher one."""
+    """Become a follower in the current or a higher term. `leader` is None if unknown."""
     _leave(replica, leader)
     if term != replica.term:
         replica.ballot.enter(term)
@@ -325,17 +309,17 @@ def become_follower(replica: Replica, term: Term, leader: Member | None, now: Mi
 
 
 def become_pre_candidate(replica: Replica, now: Millis) -> PreCandidate:
-    """Give up the leader, without moving to another term."""
+    """Abandon the current leader without changing the term."""
     _leave(replica, None)
     replica.state = state = PreCandidate(election_deadline=now + replica.draw_timeout())
     return state
 
 
 def become_candidate(replica: Replica, now: Millis) -> Candidate:
-    """Move to the next term and vote for itself in it (paper 5.2).
+    """Increment the term and vote for self (paper 5.2).
 
     Raises:
-        InvariantError: this replica leads.
+        InvariantError: this replica is the leader.
     """
     if type(replica.state) is Leader:
         raise InvariantError(f"the leader of term {replica.term} cannot be a candidate")
@@ -346,11 +330,11 @@ def become_candidate(replica: Replica, now: Millis) -> Candidate:
 
 
 def become_leader(replica: Replica, heard: Container[NodeId], now: Millis) -> Leader:
-    """Lead the present term: attach the other members, and append a no-op (paper 8; dissertation
-    6.4).
+    """Become leader of the current term: attach the other members and append a no-op (paper 8,
+    dissertation 6.4).
 
     Args:
-        heard: the nodes that have answered in this term.
+        heard: the nodes that have responded in this term.
     """
     log, others = replica.log, replica.other_members()
     members = {
@@ -362,7 +346,7 @@ def become_leader(replica: Replica, heard: Container[NodeId], now: Millis) -> Le
     replica.state = state = Leader(
         members=members,
         match=match,
-        begins_behind=log.last_index,
+        inherited_index=log.last_index,
         entry_bytes_max=replica.config.entry_bytes_max,
         time_offset=log.outline.time - now,
         time_set_at=now,
@@ -377,27 +361,24 @@ def become_leader(replica: Replica, heard: Container[NodeId], now: Millis) -> Le
 
 
 def new_progress(replica: Replica, member: Member, contact: Millis) -> Progress:
-    """Return what a leader knows of a member at first: nothing but `contact`, when it was last
-    heard.
-    """
+    """Return the initial progress of a member that was last heard from at `contact`."""
     config = replica.config
     window = Window(config.window_messages, config.window_bytes)
     return Progress(member, replica.log, replica.timing, replica.liveness, window, contact)
 
 
 def _leave(replica: Replica, leader: Member | None) -> None:
-    """Leave the present role, and take back its attachments.
+    """Leave the current role and end its attachments.
 
-    A leader answers the requests that wait for it, and tells all members not to count on this
-    node's pulse for it. An attached follower tells its old leader the same, unless `leader` is that
-    leader.
+    A leader resolves its pending requests and detaches all members. An attached follower detaches
+    from its old leader, unless that is still `leader`.
     """
     state = replica.state
-    # NB: these messages go to `messages` and not through `send`, because a later term that is being
-    # written must not delay them. They name the term that ends. A leader's term is durable; a
-    # follower names its leader's own term to that leader, which knows it already.
+    # NB: these bypass `send`, so that the pending write of a later term does not delay them. That
+    # is safe because they carry the term that is ending: a leader's term is durable, and a follower
+    # only tells its leader that leader's own term.
     if type(state) is Leader:
-        _answer_all(replica, state, None if leader is None else leader.node_id)
+        _resolve_pending(replica, state, None if leader is None else leader.node_id)
         for progress in state.members.values():
             replica.messages.append(Detach(replica.me, progress.member, replica.term))
     elif (
@@ -409,20 +390,20 @@ def _leave(replica: Replica, leader: Member | None) -> None:
         replica.messages.append(Detach(replica.me, state.leader, replica.term))
 
 
-def _answer_all(replica: Replica, state: Leader, leader: NodeId | None) -> None:
-    """Answer the requests that wait for a leader that no longer leads.
+def _resolve_pending(replica: Replica, state: Leader, leader: NodeId | None) -> None:
+    """Resolve the pending requests of a leader that is stepping down.
 
-    - A transfer is done: it has waited for the end of this leadership.
-    - Reads are refused: they can only be asked of another leader.
-    - A change of members has an unknown outcome. It has an entry in the log already; the next
-      leader may continue from that entry, or may not have it.
+    - A leadership transfer succeeds, since this is what it was waiting for.
+    - Reads fail and must go to the new leader.
+    - A membership change has an unknown outcome. It already has an entry in the log, which the next
+      leader may or may not have.
     """
     if state.change is not None:
         error = OutcomeUnknownError(
-            "leadership was lost while members were changing", advice="look at who is in the group"
+            "leadership was lost during a membership change", advice="check the current membership"
         )
         replica.refused.append((state.change.token, error))
-        # NB: the caller may still use the old `Leader` object after this.
+        # NB: the caller may keep using the old `Leader` object.
         state.change = None
     replica.refused += [(token, NotLeaderError(leader)) for token in state.waiting_reads()]
     if state.transfer is not None and state.transfer.token is not None:

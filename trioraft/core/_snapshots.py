@@ -1,16 +1,13 @@
-"""Snapshots: the log is cut behind them, and a leader sends them to members that need what was cut
-off.
+"""Log compaction, and sending and installing snapshots.
 
-A replica takes snapshots when its driver decides to. Then `compact` cuts the log a little before
-the newest snapshot (`keep_entries`, `keep_bytes`). While a snapshot is on its way to a follower,
-the log is not cut behind that snapshot, up to `stream_hold_entries` and `stream_hold_bytes`.
-Otherwise the follower would need the next snapshot as soon as it has restored this one.
+The driver decides when to take a snapshot. `compact` then discards the log up to a little before it
+(`keep_entries`, `keep_bytes`). While a snapshot is being sent to a follower, the entries after it
+are kept, up to `stream_hold_entries` and `stream_hold_bytes`. Otherwise the follower would need
+another snapshot as soon as it had restored this one.
 
-While a snapshot is on its way, the leader sends nothing else to that follower, and repeats nothing:
-the end of the stream is reported (`SnapshotSent`). There is one stream to a node at a time, even if
-the leader that started it no longer leads.
-
-The file has these parts: cutting the log, sending snapshots, and what a follower does with one.
+During the transfer, the leader neither sends nor retransmits anything else to that follower,
+because the end of the transfer is always reported (`SnapshotSent`). There is at most one transfer
+per node, even across changes of role.
 """
 
 from __future__ import annotations
@@ -24,17 +21,17 @@ from ._progress import Progress
 from ._replica import Replica
 from ._roles import Leader, RoleState
 
-# Cutting the log
+# Log compaction
 
 
 def on_snapshot_taken(
     replica: Replica, state: RoleState, event: SnapshotTaken, now: Millis
 ) -> None:
-    """Cut the log behind a new snapshot, unless a newer one has been installed meanwhile.
+    """Compact the log after a new snapshot, unless a newer one has been installed meanwhile.
 
     Raises:
-        InvariantError: the snapshot goes beyond what was handed out to be applied, or its last
-            entry is not that of the log.
+        InvariantError: the snapshot is beyond the entries handed to the state machine, or its last
+            entry does not match the log.
     """
     at, log = event.at, replica.log
     if at.index <= replica.snapshot.index:
@@ -53,12 +50,10 @@ def on_snapshot_taken(
 
 
 def compact(replica: Replica) -> None:
-    """Cut off the entries that neither this replica nor a follower that is a little behind will
-    need.
-    """
+    """Discard the entries that neither this replica nor a slightly lagging follower needs."""
     if replica.applying.is_restoring:
-        # The snapshot to restore from may be an older one, and must stay on the disk. The log is
-        # cut when the restore is done.
+        # The snapshot being restored may be an older one, which compaction would delete. Compaction
+        # runs when the restore finishes.
         return
     log, snapshot, config = replica.log, replica.snapshot, replica.config
     kept = max(
@@ -70,7 +65,7 @@ def compact(replica: Replica) -> None:
             held = max(progress.match, progress.pending_snapshot)
             fits = (
                 log.last_index - held <= config.stream_hold_entries
-                and log.bytes_behind(held) <= config.stream_hold_bytes
+                and log.bytes_after(held) <= config.stream_hold_bytes
             )
             if progress.holds_log and fits:
                 start = min(start, held)
@@ -82,13 +77,13 @@ def compact(replica: Replica) -> None:
 
 
 def send_snapshot(replica: Replica, progress: Progress) -> None:
-    """Start to stream the newest snapshot to a follower whose next entry has been cut off.
+    """Start sending the latest snapshot to a follower whose next entry has been compacted.
 
-    If another stream to that node has not ended, this does nothing; `on_snapshot_sent` then has the
-    follower looked at again.
+    Does nothing if a transfer to that node is still running; `on_snapshot_sent` then triggers
+    another attempt.
     """
     if progress.member.node_id not in replica.streams:
-        progress.snapshot_left(replica.snapshot.index)
+        progress.snapshot_started(replica.snapshot.index)
         _start_stream(replica, progress)
 
 
@@ -99,8 +94,8 @@ def _start_stream(replica: Replica, progress: Progress) -> None:
 
 
 def on_state_wanted(replica: Replica, state: Leader, event: StateWanted, now: Millis) -> None:
-    """Stream the newest snapshot to a member whose state machine went astray. The member's log
-    lacks nothing, so it goes on to receive entries meanwhile.
+    """Send the latest snapshot to a diverged member. Its log is intact, so replication continues
+    meanwhile.
     """
     progress = state.find(event.target)
     if progress is not None and event.target.node_id not in replica.streams:
@@ -109,15 +104,15 @@ def on_state_wanted(replica: Replica, state: Leader, event: StateWanted, now: Mi
 
 
 def on_snapshot_sent(replica: Replica, state: RoleState, event: SnapshotSent, now: Millis) -> None:
-    """Note that a stream has ended.
+    """Handle the end of a snapshot transfer.
 
-    If the snapshot has arrived, wait for the follower to say what it holds. Otherwise try again,
-    after a pause that grows with each failure.
+    After a success, wait for the follower's response. After a failure, retry with exponential
+    backoff.
     """
     replica.streams = tuple(each for each in replica.streams if each != event.target.node_id)
     if type(state) is not Leader:
         return
-    # The member may need another snapshot, which has waited for the end of this stream.
+    # Another snapshot for this member may have been waiting for the transfer to end.
     state.wants_append = True
     progress = state.find(event.target)
     if event.arrived:
@@ -135,8 +130,8 @@ def on_snapshot_sent(replica: Replica, state: RoleState, event: SnapshotSent, no
 def on_install_snapshot(
     replica: Replica, state: RoleState, message: InstallSnapshot, now: Millis
 ) -> None:
-    """Begin the log anew behind a snapshot that is on the disk already. The answer leaves when the
-    log on the disk begins there too.
+    """Install a snapshot whose file is already on disk. The response is sent once the installation
+    is durable.
     """
     follow(replica, message.source, now)
     if not replica.has_space:
@@ -149,9 +144,9 @@ def on_install_snapshot(
         replica.adopt_configuration()
         replica.applying.restore = replica.snapshot = at
         replica.ready.install = message
-        # A compaction that has yet to be handed to the storage is older than this snapshot.
+        # This snapshot supersedes any compaction that has not been passed to storage yet.
         replica.ready.compaction = None
-    # Everything committed here is in the leader's log too (paper 5.4).
+    # The leader's log has every committed entry (paper 5.4), so the logs match up to there.
     replica.promise(
         AppendEntriesReply(
             replica.me,

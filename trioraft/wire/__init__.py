@@ -1,38 +1,35 @@
-"""Values to bytes and back: frames, messages, records and snapshot files. There is no I/O here, and
-no clock and no task. The transport uses this package for its connections, the storage for its
-log and snapshots.
+"""Encoding and decoding of frames, messages, log records, snapshot files and backups, without I/O.
 
-The way of a message:
+The transport uses this package for its connections, and storage for its log and snapshots.
+``docs/wire.md`` specifies the wire and snapshot formats, and the tests check it against this code.
 
-1. The sender calls `encode_message`. The entries in the message are records: `seal` makes the
-   record of an entry once, and every disk and every connection gets the same bytes.
-2. `encode_frame` makes one frame of all messages that wait for one peer, with a length and a
-   checksum in front.
-3. The receiver feeds what arrives to a `FrameReader`, and takes whole bodies from it.
-4. `body_kind` tells from the first byte what a body holds: messages, a pulse, a ping, or a piece of
-   a snapshot.
-5. `decode_messages` returns the messages, and the number of those that it had to skip.
+A connection starts with a `Hello` and a `Welcome`. After that, a message takes this path:
 
-Before the first message, the two ends of a connection exchange a `Hello` and a `Welcome`.
+1. The sender calls `encode_message`. Its entries are encoded as *records*: `seal` builds an entry's
+   record once, and every disk and connection gets the same bytes.
+2. `encode_frame` batches the messages for one peer into a frame with a length and a checksum.
+3. The receiver feeds incoming bytes to a `FrameReader`, which returns complete frame bodies.
+4. `body_kind` identifies a body: messages, a node heartbeat, a ping or a snapshot chunk.
+5. `decode_messages` returns the messages and the number of invalid ones that it skipped.
 
 Invariants:
 
-- All bytes that arrive are treated as hostile until they are decoded. A length is checked against
-  its limit before anything is allocated for it, and nothing in the bytes is executed.
-- Bad bytes raise `WireError` and nothing else. For the file of a snapshot it is
-  `SnapshotBytesError`, which names the offset.
-- A fault in a frame ends the connection. A fault in one message costs only that message.
-- What can be encoded can be decoded: both directions apply the same checks to a user's value.
-- Numbers of kinds are part of the format and are never used again for something else.
+- All input is untrusted. Lengths are checked before allocating, and nothing in it is executed.
+- Invalid input raises only `WireError`, or `SnapshotBytesError` with an offset for snapshot files.
+- An invalid frame closes the connection. An invalid message loses only that message.
+- Whatever can be encoded can be decoded: user values get the same checks in both directions.
+- Kind numbers are part of the format and are never reused.
 
-Read the files in this order: `_value` (strict CBOR, users' values), `_frame` (frames, kinds of
-bodies, records), `_handshake` (the handshake and the pulse), `_message` (all messages of groups,
-and the pieces of a snapshot), `_snapshot_file`, `_backup_file`, `_call` (requests of programs that
-are no nodes).
+Modules, in reading order:
 
-``docs/wire.md`` specifies the formats, and the tests compare it with this code. Not here:
-connections (`transport`), the files of the log (`storage`), and the meaning of the messages of Raft
-(`core`).
+- `_value`: strict CBOR and user values.
+- `_frame`: frames, body kinds and records.
+- `_handshake`: the handshake and the node heartbeat (`Pulse`).
+- `_message`: group messages and snapshot chunks.
+- `_snapshot_file`, `_backup_file`: the two file formats.
+- `_call`: the client protocol.
+
+Connections are in `transport`, log files in `storage`, and the meaning of Raft messages in `core`.
 """
 
 from __future__ import annotations

@@ -1,25 +1,21 @@
-"""The bytes of a backup: copies of groups, one behind the other. There is no I/O here.
+"""The backup file format, without I/O.
 
     prefix    8 bytes magic, 4 bytes version, 4 bytes CRC-32 of these 12
     part...   a frame, as on a connection: 4 bytes length of the body, 4 bytes CRC-32 of the body,
               the body
 
-The first byte of a body is its kind (`_Kind`), and the parts come in this order: the head; then for
-each group its description, the pieces of its snapshot's file, the entries behind the snapshot, and
-the end of the group; then the end of the backup. A group may have no snapshot, or no entries.
+The first byte of a body is its kind (`_Kind`). A backup consists of a header, the groups, and an
+end marker. Each group consists of a description, the chunks of its snapshot file, the entries after
+the snapshot, and a group end marker. A group may have no snapshot or no entries.
 
-- The end of a group holds the SHA-256 of everything that belongs to the group. The end of the
-  backup holds that of the head and of all these ends. So each group and the whole have a checksum,
-  and the bytes are hashed once.
-- The end of the backup always has the same size. So a file that was cut short is found by a look at
-  its last bytes (`is_whole`).
-- A backup that was interrupted can go on behind its last whole part: `BackupReader.continued`
-  returns a writer in that state.
-- A backup that lacks groups which could not be copied lists them just before its end. Only such a
-  file has format version 2, so older releases read complete backups and reject incomplete ones.
-- A file may come from anywhere: lengths are checked before anything is allocated.
-
-The file has, in this order: the parts, `BackupWriter`, `BackupReader`.
+- A group's end marker holds the SHA-256 of all its parts. The final marker holds the SHA-256 of the
+  header and the group end markers. Each group and the whole file thus have a checksum, and the data
+  is hashed only once.
+- The final marker has a fixed size, so truncation can be detected from the last bytes (`is_whole`).
+- An interrupted backup can resume after its last complete part (`BackupReader.continued`).
+- If some groups could not be copied, they are listed just before the final marker. Only such a file
+  has format version 2, so older releases read complete backups and reject incomplete ones.
+- Files are untrusted: lengths are checked before anything is allocated.
 """
 
 from __future__ import annotations
@@ -42,25 +38,25 @@ from ._handshake import FRAME_BYTES_LIMIT
 from ._value import INCARNATION_MAX, checked_number, decode_strict
 
 BACKUP_VERSION: Final = 1
-"""The version of the format of a complete backup."""
+"""The format version of a complete backup."""
 _VERSION_INCOMPLETE: Final = 2
 
 CLASS_BYTES_MAX: Final = 255
-"""The longest name of a machine's class, in UTF-8."""
+"""The maximum length of a state machine's class name, in UTF-8 bytes."""
 
 _MAGIC: Final = b"TRIORBAK"
 _PREFIX: Final = struct.Struct("<8sII")
 _PREFIX_CHECKED: Final = 12
 _LENGTH: Final = struct.Struct("<I")
 _END: Final = struct.Struct("<BQ32s")
-"""Kind, number of groups, checksum of the whole."""
+"""Kind, number of groups, overall checksum."""
 
 BACKUP_END_BYTES: Final = FRAME_HEADER_SIZE + _END.size
-"""The size of the last part of each backup."""
+"""The size of a backup's final marker, including its frame header."""
 
 
 class _Kind(IntEnum):
-    """The first byte of a part. The numbers are part of the format."""
+    """The first byte of a part. The values are part of the format."""
 
     HEAD = 1
     GROUP = 2
@@ -73,42 +69,42 @@ class _Kind(IntEnum):
 
 @attrs.frozen
 class BackupHead:
-    """Where a backup comes from."""
+    """A backup's header, which identifies its source."""
 
     cluster_id: str
     node_id: NodeId
     time: Millis
-    """When it was begun, in milliseconds since 1970."""
+    """When the backup started, in Unix milliseconds."""
 
 
 @attrs.frozen
 class GroupCopy:
-    """What the copy of one group holds: a snapshot, and the entries behind it."""
+    """Describes one group in a backup: a snapshot and the entries after it."""
 
     key: GroupKey
     snapshot: EntryId
-    """The last entry whose effect is in the snapshot; 0@0: there is no snapshot."""
+    """The last entry included in the snapshot, or 0@0 if there is no snapshot."""
     snapshot_bytes: int
     last: EntryId
     """The last entry of the copy."""
     commit: Index
-    """Up to here the entries are known to be committed."""
+    """The known commit index."""
     term: Term
-    """The term that the replica was in: at least that of `last`."""
+    """The replica's current term, which is at least that of `last`."""
     class_name: str = ""
-    """The name of the machine's class, if the cluster has placed the group."""
+    """The state machine's class name, for a named group."""
 
 
 @attrs.frozen
 class GroupCopied:
-    """The copy of a group is complete."""
+    """Marks the end of a group."""
 
     copy: GroupCopy
 
 
 @attrs.frozen
 class BackupEnd:
-    """The backup was finished."""
+    """Marks the end of the backup."""
 
     groups: int
     missing: tuple[int, ...] = ()
@@ -116,11 +112,11 @@ class BackupEnd:
 
 
 BackupPart: TypeAlias = BackupHead | GroupCopy | bytes | tuple[Entry, ...] | GroupCopied | BackupEnd
-"""A part of a backup. `bytes` are a piece of the snapshot's file."""
+"""A part of a backup. `bytes` is a chunk of a snapshot file."""
 
 
 def is_whole(tail: bytes) -> bool:
-    """Return whether a file with these last `BACKUP_END_BYTES` is a backup that was finished."""
+    """Return whether a file's last `BACKUP_END_BYTES` are the final marker of a backup."""
     reader = FrameReader(_END.size)
     reader.feed(tail)
     try:
@@ -131,21 +127,21 @@ def is_whole(tail: bytes) -> bool:
 
 
 class _Progress:
-    """How far a backup is: the same for its writer and its reader."""
+    """The position and running checksums within a backup, shared by the writer and the reader."""
 
     def __init__(self) -> None:
         self.whole, self.hash = sha256(), sha256()
         self.groups = 0
         self.copy: GroupCopy | None = None
-        """The group that has begun and not ended."""
+        """The group in progress."""
         self.snapshot_bytes = 0
-        """How much of its snapshot's file has passed."""
+        """The bytes of its snapshot file so far."""
         self.last = NOTHING
-        """The last of its entries that has passed."""
+        """Its last entry so far."""
 
     def begin(self, copy: GroupCopy, body: bytes) -> None:
         if self.copy is not None:
-            raise WireError(f"a copy begins inside that of group {self.copy.key}")
+            raise WireError(f"a new group starts before the end of group {self.copy.key}")
         self.copy, self.snapshot_bytes, self.last = copy, 0, copy.snapshot
         self.hash = sha256()
         self.note(body)
@@ -157,7 +153,7 @@ class _Progress:
     def piece(self, size: int) -> None:
         self.snapshot_bytes += size
         if self.copy is None or self.snapshot_bytes > self.copy.snapshot_bytes:
-            raise WireError("more of a snapshot than there should be")
+            raise WireError("more snapshot data than the group declares")
 
     def entries(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
@@ -171,7 +167,7 @@ class _Progress:
             self.last = entry.id
 
     def last_part(self, listed: bytes) -> bytes:
-        """Return the body of the end, given that of the list of missing groups."""
+        """Return the body of the final marker, given the body of the list of missing groups."""
         whole = self.whole.copy()
         whole.update(listed)
         return _END.pack(_Kind.END, self.groups, whole.digest())
@@ -179,13 +175,13 @@ class _Progress:
     def end(self) -> GroupCopy:
         copy, self.copy = self.copy, None
         if copy is None or (self.snapshot_bytes, self.last) != (copy.snapshot_bytes, copy.last):
-            raise WireError(f"the copy of a group ends with {self.last}, and not as it should")
+            raise WireError(f"a group ends at {self.last}, which does not match its description")
         self.groups += 1
         return copy
 
 
 class BackupWriter:
-    """Makes the bytes of a backup, part by part. Each method returns the bytes to write."""
+    """Encodes a backup part by part. Each method returns the bytes to write."""
 
     def __init__(self, progress: _Progress | None = None) -> None:
         self._progress = _Progress() if progress is None else progress
@@ -197,7 +193,7 @@ class BackupWriter:
 
     @staticmethod
     def prefix(*, is_complete: bool) -> bytes:
-        """Return the first bytes of a file. Write them again before `finish`."""
+        """Return the file's prefix. Rewrite it with the final `is_complete` before `finish`."""
         version = BACKUP_VERSION if is_complete else _VERSION_INCOMPLETE
         prefix = _PREFIX.pack(_MAGIC, version, 0)[:_PREFIX_CHECKED]
         return prefix + _LENGTH.pack(crc32(prefix))
@@ -210,12 +206,12 @@ class BackupWriter:
         return encode_frame([body])
 
     def add_piece(self, data: bytes) -> bytes:
-        """Add the next bytes of the snapshot's file."""
+        """Add the next chunk of the snapshot file."""
         self._progress.piece(len(data))
         return self._add(bytes([_Kind.PIECE]) + data)
 
     def add_entries(self, entries: Sequence[Entry]) -> bytes:
-        """Add the next entries, which are sealed."""
+        """Add the next entries, which must be sealed."""
         self._progress.entries(entries)
         return self._add(bytes([_Kind.ENTRIES]) + b"".join(entry.record for entry in entries))
 
@@ -242,7 +238,7 @@ def _body(kind: _Kind, fields: list[Any]) -> bytes:
 
 
 class BackupReader:
-    """Reads a backup from its first byte on, and checks everything on the way. Holds one part."""
+    """Decodes and verifies a backup from its start, holding one part in memory at a time."""
 
     def __init__(self) -> None:
         self._frames = FrameReader(FRAME_BYTES_LIMIT)
@@ -251,36 +247,36 @@ class BackupReader:
         self._taken = 0
         self.head: BackupHead | None = None
         self.group_start = 0
-        """Where in the file the newest group begins."""
+        """The file offset at which the latest group starts."""
         self.offset = 0
-        """Where in the file the last whole part ends. What comes before the head is one with it."""
+        """The file offset after the last complete part. The prefix counts as part of the header."""
         self.is_finished = False
         self.end_bytes = 0
-        """The size of the end and of the list of missing groups, once the end was read."""
+        """The size of the final marker and the list of missing groups, once they are read."""
         self._listed = b""
 
     @property
     def looks_right(self) -> bool:
-        """Whether the first bytes, as far as they were read, are those of a backup."""
+        """Whether the bytes read so far match the magic number of a backup."""
         return _MAGIC.startswith(self._prefix[: len(_MAGIC)])
 
     @property
     def copy(self) -> GroupCopy | None:
-        """The group that has begun and not ended."""
+        """The group in progress."""
         return self._progress.copy
 
     @property
     def snapshot_bytes(self) -> int:
-        """How much of the snapshot of that group was read."""
+        """The bytes of that group's snapshot read so far."""
         return self._progress.snapshot_bytes
 
     def feed(self, data: bytes) -> Iterator[BackupPart]:
-        """Take the next bytes of the file, and yield the parts that are complete by now. Exhaust
-        the iterator before the next call.
+        """Add the next bytes of the file, and yield the parts that are now complete. Exhaust the
+        iterator before the next call.
 
         Raises:
-            WireError: raised by the iterator: this is no backup, or it is damaged at `offset`, or a
-                later version wrote it.
+            WireError: from the iterator, if the file is not a backup, is corrupt at `offset`, or
+                was written by a later version.
         """
         if len(self._prefix) < _PREFIX.size:
             missing = _PREFIX.size - len(self._prefix)
@@ -291,40 +287,40 @@ class BackupReader:
         self._frames.feed(data)
         while (body := self._frames.next_frame()) is not None:
             if self.is_finished:
-                raise WireError("something follows the end of the backup")
+                raise WireError("unexpected data after the end of the backup")
             if body[0] == _Kind.MISSING and self.head is not None and not self._listed:
-                self._listed = body  # it counts together with the end
+                self._listed = body  # verified together with the final marker
                 continue
             part = self._open(body)
             self.offset += FRAME_HEADER_SIZE + len(body)
             yield part
 
     def finish(self) -> None:
-        """Check that the file ended where the backup ends.
+        """Verify that the file ended exactly at the end of the backup.
 
         Raises:
-            WireError: it was cut short.
+            WireError: the file is truncated.
         """
         if not self.is_finished or self._frames.buffered:
-            raise WireError("the backup was cut short")
+            raise WireError("the backup is truncated")
 
     def continued(self) -> BackupWriter:
-        """Return a writer that goes on at `offset`."""
+        """Return a writer that resumes at `offset`."""
         return BackupWriter(self._progress)
 
     def drop_group(self) -> None:
-        """Forget the group that has begun and not ended: the writer goes on at `group_start`."""
+        """Discard the group in progress, so that a writer resumes at `group_start`."""
         self._progress.copy, self.offset = None, self.group_start
 
     def _open(self, body: bytes) -> BackupPart:
         kind, progress = body[0], self._progress
         if (kind == _Kind.HEAD) != (self.head is None):
-            raise WireError("the head of a backup is not where it should be")
+            raise WireError("the backup header is missing or misplaced")
         if self._listed and kind != _Kind.END:
             raise WireError("the list of missing groups is not followed by the end")
         if kind in (_Kind.PIECE, _Kind.ENTRIES):
             if progress.copy is None:
-                raise WireError("a part of a group that has not begun")
+                raise WireError("group data outside any group")
             progress.note(body)
             if kind == _Kind.PIECE:
                 progress.piece(len(body) - 1)
@@ -349,7 +345,7 @@ class BackupReader:
             progress.whole.update(body)
             return GroupCopied(copy)
         if kind != _Kind.END:
-            raise WireError(f"a part of the unknown kind {kind}")
+            raise WireError(f"a part of an unknown kind {kind}")
         if body != progress.last_part(self._listed):
             raise WireError("the backup does not match its checksum")
         if progress.copy is not None:
@@ -365,9 +361,9 @@ class BackupReader:
 def _check_prefix(prefix: bytes) -> None:
     magic, version, checksum = _PREFIX.unpack(prefix)
     if magic != _MAGIC:
-        raise WireError("this is no backup")
+        raise WireError("not a trioraft backup")
     if checksum != crc32(prefix[:_PREFIX_CHECKED]):
-        raise WireError("the beginning does not match its checksum")
+        raise WireError("the file prefix does not match its checksum")
     if version not in (BACKUP_VERSION, _VERSION_INCOMPLETE):
         raise WireError(
             f"written by a later version of trioraft: format version {version}; this one reads"
@@ -395,11 +391,11 @@ def _open_head(fields: list[Any]) -> BackupHead:
 def _open_copy(fields: list[Any]) -> GroupCopy:
     class_name = fields.pop() if len(fields) > 9 else ""
     if type(class_name) is not str or len(class_name.encode()) > CLASS_BYTES_MAX:
-        raise WireError("the class of a group is not the name of a class")
+        raise WireError("a group has an invalid class name")
     numbers = [checked_number(value, "each number of a group") for value in fields]
     group_id, incarnation, term, index, size, last_term, last_index, commit, now = numbers
     snapshot, last = EntryId(term, index), EntryId(last_term, last_index)
     if not 1 <= incarnation <= INCARNATION_MAX or (snapshot == NOTHING) != (size == 0):
-        raise WireError("the description of a group is not possible")
+        raise WireError("a group has an invalid description")
     key = GroupKey(group_id, incarnation)
     return GroupCopy(key, snapshot, size, last, commit, now, class_name)

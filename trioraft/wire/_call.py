@@ -1,24 +1,19 @@
-"""Calls of programs that are no nodes: everything that travels on the lane ``client`` after the
-handshake.
+"""The client protocol: the messages on a ``client`` connection after the handshake.
 
-A caller sends requests, as many at once as it likes, and the node answers them in any order. A
-request may ask for a stream: then parts come before the answer. Each body begins with the same
-head:
+A client may have many requests in flight, and the node responds in any order. A streaming request
+receives parts before its final response. Every body has the same layout:
 
     1 byte   body kind
-    8 bytes  number of the request, little-endian; the caller counts from 1 upwards
-    n bytes  what the kind has: one CBOR item, raw data, or nothing
+    8 bytes  request number, little-endian, counted from 1 by the client
+    n bytes  depending on the kind: one CBOR item, raw data, or nothing
 
-- An answer or a failure ends a request. So a stream that has ended can be told from one that was
-  cut off.
-- The node sends no more parts of a stream than the caller has room for.
-- What a caller asks a group, such as to replicate a command, has a form of its own (`Ask`): there
-  may be tens of thousands of them in a second.
-- Errors of the library travel as the names of their classes, their text and their plain
-  attributes, and come out as the same class. A caller that does not know a class takes the nearest
-  base that it knows.
-
-The file has, in this order: the messages, their bytes, and errors as values.
+- Every request ends with an `Answer` or a `Failure`, so a complete stream can be distinguished from
+  an interrupted one.
+- Streams are flow-controlled: the node sends no more parts than the client's window allows.
+- Commands and queries for a group have their own compact encoding (`Ask`), because there may be
+  tens of thousands per second.
+- A library error is sent as its class names, message and simple attributes, and is rebuilt as the
+  same class. A client that does not know the class uses the nearest base class that it knows.
 """
 
 from __future__ import annotations
@@ -36,62 +31,60 @@ from ._message import RequestKind
 from ._value import NUMBER_MAX, checked_number, decode_value, encode_value
 
 WINDOW_MAX: Final = 1024
-"""The most parts of a stream that may be on their way to a caller."""
+"""The maximum number of stream parts in flight to a client."""
 
 
 class Request(NamedTuple):
-    """A caller asks the node to do something."""
+    """A method call from a client to the node."""
 
     number: int
     method: str
     """1 to 32 characters ``a`` to ``z`` and ``-``."""
     arguments: Sequence[Any] = ()
-    """Users' values."""
+    """Serializable values."""
     window: int = 0
-    """For how many parts of a stream the caller has room. 0: it wants no stream."""
+    """The initial flow-control window, in parts; 0 if the client does not want a stream."""
 
 
 class Ask(NamedTuple):
-    """A caller asks a group. The node passes this on to the leader of the group, if it does not
-    lead itself.
-    """
+    """A client's request to a group. A node that is not the group's leader forwards it."""
 
     number: int
     group: GroupKey
     kind: RequestKind
     payload: bytes
-    """As in a `Forward` of this kind."""
+    """The same as in a `Forward` of this kind."""
 
 
 class Taken(NamedTuple):
-    """The caller has used parts of a stream, and has room for as many more."""
+    """A window update: the client has consumed this many parts of a stream."""
 
     number: int
     parts: int
 
 
 class Cancel(NamedTuple):
-    """The caller no longer wants the answer. The node ends the work, and need not answer."""
+    """Cancels a request. The node stops working on it and need not respond."""
 
     number: int
 
 
 class Answer(NamedTuple):
-    """The request was carried out. A stream has ended as it should."""
+    """The successful response to a request, which also ends its stream."""
 
     number: int
     value: Any
 
 
 class Failure(NamedTuple):
-    """The request was refused, or has failed."""
+    """The response to a request that was rejected or failed."""
 
     number: int
     error: RaftError
 
 
 class Part(NamedTuple):
-    """A part of a stream. It arrives as it was sent: parts are neither split nor joined."""
+    """One part of a stream. Parts are never split or merged in transit."""
 
     number: int
     data: bytes
@@ -106,10 +99,10 @@ _METHOD: Final = re.compile("[a-z][a-z-]{0,31}")
 
 
 def encode_call(message: CallMessage) -> bytes:
-    """Return a message as a whole frame.
+    """Encode a message as a complete frame.
 
     Raises:
-        WireError: an argument or a result is no value that CBOR can carry.
+        WireError: an argument or result is not serializable.
     """
     match message:
         case Request():
@@ -133,13 +126,13 @@ def _frame(kind: BodyKind, message: CallMessage, rest: bytes) -> bytes:
 
 
 def decode_call(body: bytes) -> CallMessage:
-    """Read the body of a frame of the lane ``client``.
+    """Decode the body of a frame on a client connection.
 
     Raises:
-        WireError: the body is no valid message.
+        WireError: the body is not a valid message.
     """
     if len(body) < _HEAD.size:
-        raise WireError("the body ends inside its head")
+        raise WireError("the body ends inside its header")
     kind, number = _HEAD.unpack_from(body)
     checked_number(number, "the number of a request", 1)
     rest = body[_HEAD.size :]
@@ -158,7 +151,7 @@ def decode_call(body: bytes) -> CallMessage:
             return Failure(number, _rebuild(decode_value(rest)))
         case BodyKind.PART:
             return Part(number, rest)
-    raise WireError("a body that does not belong on this connection")
+    raise WireError("unexpected body kind on a client connection")
 
 
 def _read_request(number: int, fields: Any) -> Request:
@@ -172,15 +165,15 @@ def _read_request(number: int, fields: Any) -> Request:
 
 def _read_ask(number: int, body: bytes) -> Ask:
     if len(body) < _ASK.size:
-        raise WireError("the body ends inside its head")
+        raise WireError("the body ends inside its header")
     _, _, group_id, incarnation, kind = _ASK.unpack_from(body)
     checked_number(group_id, "a group id")
     if kind not in _KINDS:
-        raise WireError(f"a request to a group of the unknown kind {kind}")
+        raise WireError(f"group request of an unknown kind {kind}")
     return Ask(number, GroupKey(group_id, incarnation), _KINDS[kind], body[_ASK.size :])
 
 
-# --- errors as values -----------------------------------------------------------------------------
+# Errors as values
 
 _ERRORS: Final = {
     name: value
@@ -190,9 +183,7 @@ _ERRORS: Final = {
 
 
 def _describe(error: RaftError) -> list[Any]:
-    """Return an error as a value: the names of its class and of its bases, its text, and its
-    attributes.
-    """
+    """Serialize an error: its class and base class names, its message, and its attributes."""
     names = [each.__name__ for each in type(error).__mro__ if issubclass(each, RaftError)]
     fields = {
         name: _plain(value) for name, value in vars(error).items() if not name.startswith("_")
@@ -201,8 +192,8 @@ def _describe(error: RaftError) -> list[Any]:
 
 
 def _plain(value: Any) -> Any:
-    """Return an attribute in a form that can travel. An exception or an object of users' code stays
-    behind: the text of the error tells of it.
+    """Return a serializable form of an attribute. Exceptions and user objects become None; the
+    error's message already describes them.
     """
     if type(value) is str:
         return cut_text(value)
@@ -221,11 +212,11 @@ def _rebuild(described: Any) -> RaftError:
             )
         case _:
             raise WireError("a failure must be an array of names, text and attributes")
-    # NB: the constructor would make the text anew, from arguments of which some are in the text
-    # only.
+    # NB: bypass the constructor, which would rebuild the message from arguments that are not all
+    # available.
     error = kind.__new__(kind, text)
     for name, value in fields.items():
-        # An attribute must not hide what all objects of the class have.
+        # Do not let a remote attribute shadow a class attribute.
         if type(name) is str and name[:1].isalpha() and not hasattr(kind, name):
             setattr(error, name, tuple(value) if type(value) is list else value)
     return error

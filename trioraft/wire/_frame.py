@@ -1,36 +1,33 @@
-"""Frames, the kinds of their bodies, and records. All numbers are little-endian.
+"""Frames, body kinds and log records. All integers are little-endian.
 
-**Frames** follow each other on a connection:
+A connection carries a sequence of **frames**:
 
-    4 bytes  length of the body, 1 to the limit
+    4 bytes  length of the body, from 1 to the limit
     4 bytes  CRC-32 (zlib) of the body
-    n bytes  the body
+    n bytes  the body, whose first byte is its `BodyKind`
 
 - The length is checked before anything is allocated.
-- An empty body is refused. The CRC-32 of nothing is 0, so eight zero bytes would otherwise pass as
-  a frame.
-- After an error, nothing that follows can be trusted, because frames have no mark by which the next
-  one could be found. The reader stays broken, and the connection must be closed.
+- An empty body is invalid. Its CRC-32 is 0, so eight zero bytes would otherwise be a valid frame.
+- Frames have no delimiter to resynchronize on. After an error the reader fails permanently, and the
+  connection must be closed.
 
-**Bodies** say in their first byte what they hold (`BodyKind`).
+A **record** is an encoded ("sealed") log entry, identical on every disk and connection:
 
-**Records** are sealed entries. They are the same bytes on every disk and on every connection:
-
-    4 bytes  CRC-32 (zlib) of everything behind this field
+    4 bytes  CRC-32 (zlib) of the rest of the record
     4 bytes  length of the payload
     8 bytes  group id
-    4 bytes  incarnation of the group
+    4 bytes  group incarnation
     8 bytes  index, from 1
     8 bytes  term, from 1
-    8 bytes  time: milliseconds since 1970
-    1 byte   kind of the entry
+    8 bytes  time, in Unix milliseconds
+    1 byte   entry kind
     n bytes  the payload
 
-- The leader seals an entry once. Followers store and forward the bytes that they received. So no
-  node computes a checksum over bytes that another node may have damaged before.
-- The checksum covers the length and the group. So damage cannot change the size of a record, or
-  move it to another group.
-- A header of zeros is never valid: the CRC-32 of 41 zero bytes is not 0, and index 0 means none.
+- The checksum is end-to-end. The leader computes it once, and followers store and forward the bytes
+  they received, so no node can checksum data that is already corrupt.
+- It covers the length and the group, so corruption cannot resize a record or move it to another
+  group.
+- An all-zero header is never valid: the CRC-32 of 41 zero bytes is not 0, and index 0 means none.
 """
 
 from __future__ import annotations
@@ -46,7 +43,7 @@ from .._types import GroupKey
 from ..core import BadConfigurationError, Entry, EntryKind, decode_configuration
 
 FRAME_HEADER_SIZE: Final = 8
-"""Bytes in front of the body of a frame."""
+"""The size of a frame's header, in bytes."""
 
 _HEADER: Final = struct.Struct("<II")
 
@@ -54,12 +51,12 @@ _LARGE_PART: Final = 1 << 16
 
 
 def encode_frame(body_parts: Sequence[bytes]) -> bytes:
-    """Join the parts of a body and put the frame header in front."""
+    """Join the parts of a body and prepend the frame header."""
     if len(body_parts[-1]) < _LARGE_PART:
         body = b"".join(body_parts)
         return _HEADER.pack(len(body), crc32(body)) + body
-    # NB: a large message is alone in its frame, with its tail as the last part. It is copied only
-    # once: finding memory for another copy of 8 MiB takes longer than the checksum.
+    # NB: a large message is alone in its frame, with its tail as the last part. Copy it only once:
+    # allocating another 8 MiB takes longer than the checksum.
     length = checksum = 0
     for part in body_parts:
         length += len(part)
@@ -68,38 +65,36 @@ def encode_frame(body_parts: Sequence[bytes]) -> bytes:
 
 
 class FrameReader:
-    """Cuts a stream of bytes into bodies. It does no I/O: `feed` it what arrived, then call
-    `next_frame` until that returns None.
+    """Splits a byte stream into frame bodies, without I/O. Call `feed` with received data, then
+    `next_frame` until it returns None.
 
-    Holds at most one incomplete frame: `frame_bytes_max` bytes, and what one `feed` brought.
+    It buffers at most one incomplete frame (`frame_bytes_max` bytes) plus the data of one `feed`.
     """
 
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
-        """The largest body. May be raised between two frames, for instance after a handshake."""
+        """The maximum body size. It may be raised between frames, such as after the handshake."""
         self._buffer = bytearray()
         self._failure: WireError | None = None
 
     @property
     def buffered(self) -> int:
-        """Bytes that wait for the rest of their frame. If this is not 0 at the end of a connection,
-        the connection was cut inside a frame.
+        """The bytes of an incomplete frame. If this is nonzero at end of stream, the connection was
+        lost mid-frame.
         """
         return len(self._buffer)
 
     def feed(self, data: bytes | bytearray | memoryview) -> None:
-        """Take bytes as they came from the connection. Call `next_frame` until it returns None
-        before the next call.
-        """
+        """Add received bytes. Call `next_frame` until it returns None before feeding more."""
         if self._failure is None:
             self._buffer += data
 
     def next_frame(self) -> bytes | None:
-        """Return the next body, or None while it is incomplete.
+        """Return the next body, or None if it is incomplete.
 
         Raises:
-            WireError: the length is out of range or the checksum is wrong. Every
-                later call raises it again.
+            WireError: the length is out of range or the checksum is wrong. Every later call raises
+                the same error.
         """
         if self._failure is not None:
             raise self._failure
@@ -114,7 +109,7 @@ class FrameReader:
         with memoryview(self._buffer) as view:
             body = bytes(view[FRAME_HEADER_SIZE:end])
         if crc32(body) != checksum:
-            raise self._fail("wrong checksum of a frame")
+            raise self._fail("frame checksum mismatch")
         del self._buffer[:end]
         return body
 
@@ -128,20 +123,19 @@ class BodyKind(IntEnum):
     """The first byte of every body after the handshake."""
 
     MESSAGES = 1
-    """Messages of groups, with their records."""
+    """A batch of group messages, including their records."""
     PULSE = 2
-    """The pulse between two nodes."""
+    """A node heartbeat."""
     PING = 3
-    """The writer of a connection asks whether the peer still answers. The body is this byte alone.
-    """
+    """A keepalive probe. The body is only this byte."""
     PONG = 4
-    """The answer to a ping. On the lanes of nodes, an acceptor sends no other frames after its
-    welcome. The body is this byte alone.
+    """The response to a ping, also a single byte. On connections between nodes, it is the only
+    frame that the accepting side sends after its welcome.
     """
     PIECE = 5
-    """A piece of a snapshot, on a connection for snapshots."""
+    """A snapshot chunk, on a snapshot connection."""
     REQUEST = 6
-    """A request of a caller that is no node. This kind and those that follow are in `_call`."""
+    """A client request. This and the following kinds are described in `_call`."""
     ANSWER = 7
     FAILURE = 8
     PART = 9
@@ -154,27 +148,27 @@ _KINDS: Final = {int(kind): kind for kind in BodyKind}
 _BARE: Final = frozenset({BodyKind.PING, BodyKind.PONG})
 
 PING: Final = encode_frame([bytes([BodyKind.PING])])
-"""The whole frame of a ping."""
+"""A complete ping frame."""
 
 PONG: Final = encode_frame([bytes([BodyKind.PONG])])
-"""The whole frame of a pong."""
+"""A complete pong frame."""
 
 
 def body_kind(body: bytes) -> BodyKind:
-    """Tell from the first byte of a body what the body holds.
+    """Return the kind of a body.
 
     Raises:
-        WireError: the kind is unknown, the body is empty, or more bytes follow a ping or pong.
+        WireError: the body is empty, its kind is unknown, or a ping or pong has trailing bytes.
     """
     kind = _KINDS.get(body[0]) if body else None
     if kind is None:
         raise WireError("body of an unknown kind")
     if kind in _BARE and len(body) != 1:
-        raise WireError(f"{len(body) - 1} bytes behind a {kind.name.lower()}")
+        raise WireError(f"{len(body) - 1} trailing bytes after a {kind.name.lower()}")
     return kind
 
 
-_RECORD_HEADER: Final = struct.Struct("<IIqIqqqB")  # a number that is too large comes out negative
+_RECORD_HEADER: Final = struct.Struct("<IIqIqqqB")  # signed: an oversized value reads as negative
 _SEALED: Final = struct.Struct("<IQIQQQB")  # the header without its checksum
 _CRC: Final = struct.Struct("<I")
 
@@ -183,17 +177,15 @@ RECORD_HEADER_SIZE: Final = _RECORD_HEADER.size
 _SEALED_PART: Final = slice(_CRC.size, None)
 _PAYLOAD_PART: Final = slice(RECORD_HEADER_SIZE, None)
 
-# A look-up here is several times quicker than EntryKind(n). CONFIGURATION is missing: it is rare,
-# and `_check_configuration` also checks its payload.
+# A dict lookup is several times faster than EntryKind(n). CONFIGURATION is left out so that it goes
+# through `_check_configuration`, which validates its payload.
 _ENTRY_KINDS: Final[dict[int, EntryKind]] = {
     int(kind): kind for kind in EntryKind if kind is not EntryKind.CONFIGURATION
 }
 
 
 def seal(group: GroupKey, entry: Entry) -> bytes:
-    """Return the record of an entry. The first call makes the record and keeps it in
-    `entry.record`.
-    """
+    """Return an entry's record. The first call builds it and caches it in `entry.record`."""
     if not entry.record:
         payload = entry.payload
         head = _SEALED.pack(
@@ -212,20 +204,20 @@ def seal(group: GroupKey, entry: Entry) -> bytes:
 def open_record(
     data: bytes | memoryview, offset: int, *, payload_bytes_max: int
 ) -> tuple[GroupKey, Entry, int]:
-    """Read the record at `offset`. Return its group, the entry, and the offset behind the record.
-    The entry has `record` set to its own copy of the bytes.
+    """Decode the record at `offset`, and return its group, the entry and the offset after it. The
+    entry's `record` is a copy of the bytes.
 
     Raises:
-        WireError: there is no whole, valid record at `offset`, or its payload is larger than
-            `payload_bytes_max`. The length is checked against that limit and against the end of
-            `data` before anything is copied.
+        WireError: there is no complete, valid record at `offset`, or its payload exceeds
+            `payload_bytes_max`. The length is checked against that limit and the end of `data`
+            before anything is copied.
     """
     start, limit = offset + RECORD_HEADER_SIZE, len(data)
     if start > limit:
         raise WireError("the bytes end inside the header of a record")
     _, length, group_id, incarnation, *_ = _RECORD_HEADER.unpack_from(data, offset)
     group, end = GroupKey(group_id, incarnation), start + length
-    # NB: without a whole record, the error is that of `open_records`.
+    # NB: `open_records` raises the error for a truncated record.
     [entry] = open_records(data, offset, min(end, limit), group, payload_bytes_max)
     if group_id < 0:
         raise WireError("the group id of a record is out of range")
@@ -235,13 +227,13 @@ def open_record(
 def open_records(
     data: bytes | memoryview, offset: int, end: int, group: GroupKey, payload_bytes_max: int
 ) -> tuple[Entry, ...]:
-    """Read the records that fill ``data[offset:end]`` exactly. All of them must be of `group`.
+    """Decode the records that exactly fill ``data[offset:end]``. All must belong to `group`.
 
-    This is one long loop, because a follower opens every entry of every group here. A function call
-    for each record would double the time.
+    This is one long loop because a follower decodes every entry of every group here, and a function
+    call per record would double the time.
 
     Raises:
-        WireError: as `open_record`; or a record belongs to another group.
+        WireError: as for `open_record`, or a record belongs to another group.
     """
     own_id, own_incarnation = group
     entries: list[Entry] = []
@@ -263,10 +255,10 @@ def open_records(
         if type(record) is not bytes:
             record = bytes(record)
         payload = record[_PAYLOAD_PART]
-        # NB: to copy a small record takes less time than to make a view of it.
+        # NB: copying a small record is faster than creating a view of it.
         whole = record if length < _LARGE_PART else memoryview(record)
         if crc32(whole[_SEALED_PART]) != checksum:
-            raise WireError("wrong checksum of a record")
+            raise WireError("record checksum mismatch")
         if group_id != own_id or incarnation != own_incarnation:
             raise WireError(
                 f"record of group {GroupKey(group_id, incarnation)} in a message of group {group}"
@@ -282,13 +274,13 @@ def open_records(
 
 
 def _check_configuration(kind_number: int, payload: bytes) -> EntryKind:
-    """Return the kind CONFIGURATION if the payload is a valid configuration. A configuration takes
-    effect when it is appended, before it is committed. So an invalid one must be refused here.
+    """Validate a configuration record and return its kind. A configuration takes effect as soon as
+    it is appended, so an invalid one must be rejected here.
     """
     if kind_number != EntryKind.CONFIGURATION:
         raise WireError(f"record of an unknown kind {kind_number}")
     try:
         decode_configuration(payload)
     except BadConfigurationError as error:
-        raise WireError(f"record of a configuration that is none: {error}") from None
+        raise WireError(f"invalid configuration record: {error}") from None
     return EntryKind.CONFIGURATION

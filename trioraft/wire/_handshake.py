@@ -1,39 +1,35 @@
-"""What two nodes tell each other about themselves: the handshake, once, and then the pulse.
+"""Node-level messages: the connection handshake and the node heartbeat.
 
-**The handshake** is the first frame of a connection, once in each direction. Its body:
+The **handshake** is the first frame in each direction. Its body is:
 
     8 bytes  ``trioraft``
     1 byte   protocol version
-    1 byte   1: hello, from the node that dialled; 2: welcome, from the node that accepted
+    1 byte   1: hello, from the connecting side; 2: welcome, from the accepting side
     n bytes  one CBOR array
 
-- The first eight bytes tell whether the other side is a trioraft node, and the ninth whether it has
-  the same protocol version. Both are checked before any CBOR is decoded.
-- Both sides tell the settings on which other nodes rely (`Settings`): nodes may have different ones
-  for a while, or by mistake.
-- These ten bytes, the fields named here and their order are the same in all versions. Further
-  elements of an array are ignored, which leaves room for later versions.
-- At most `HELLO_BYTES_MAX` bytes are read before a peer has said who it is.
+- The magic bytes and the version are checked before any CBOR is decoded.
+- Both sides announce the settings that peers depend on (`Settings`), because they may differ during
+  a rolling restart or by mistake.
+- The first ten bytes and the existing fields are the same in all versions. Extra array elements are
+  ignored, so that later versions can add fields.
+- At most `HELLO_BYTES_MAX` bytes are read before a peer has identified itself.
 
-**The pulse** is one message for each pair of nodes and interval, for all groups that the two nodes
-share. Its body:
+The **node heartbeat** (`Pulse`) is one message per peer and interval, covering all groups that the
+two nodes share. Its body is:
 
     1 byte   body kind, 2
     n bytes  one flat CBOR array: incarnation, sequence, heard incarnation, heard sequence,
              sync age, base, loop stall, then the lines
 
-Each line belongs to one group and has one of two forms:
+A *line* is an update about one group, in one of two forms:
 
-- ``kind, group id, term, index, genesis``, for a group of incarnation 1 whose two replicas are both
-  0@0. Nearly every line has this form.
+- ``kind, group id, term, index, genesis``, if the group's incarnation is 1 and both replica numbers
+  are 0@0. This is the usual case.
 - ``kind + 8, group id, term, index, genesis, incarnation, source term, source index, target term,
-  target index``, for any other group.
+  target index`` otherwise.
 
-All lines are in the one flat array: thousands of small arrays would cost four times as much to
+The lines share one flat array, because thousands of small arrays would take four times as long to
 encode.
-
-The parts, in this order: `Settings`, `Hello` and `Welcome` with their bytes and checks, then
-`Pulse` with its lines and their bytes.
 """
 
 from __future__ import annotations
@@ -51,25 +47,20 @@ from ._frame import BodyKind
 from ._value import INCARNATION_MAX, NUMBER_MAX, checked_number, decode_strict
 
 PROTOCOL_VERSION: Final = 1
-"""The version of the handshake and of every frame after it. Both ends must have the same version.
-"""
+"""The version of the handshake and all later frames. It must be equal on both ends."""
 
 HELLO_BYTES_MAX: Final = 1024
-"""The largest body of a hello or welcome."""
+"""The maximum body size of a hello or welcome."""
 
 FRAME_BYTES_LIMIT: Final = 256 << 20
-"""No node can be set to write or read a larger frame."""
+"""The upper bound of any configured frame size limit."""
 
 CLUSTER_ID_BYTES_MAX: Final = 128
-"""The longest cluster id, in UTF-8."""
+"""The maximum length of a cluster id, in UTF-8 bytes."""
 
 
 def check_cluster_id(cluster_id: str) -> None:
-    """Refuse what cannot be a cluster id.
-
-    Raises:
-        ConfigError: it is no printable text, or too long.
-    """
+    """Raise `ConfigError` unless `cluster_id` is a printable string of a valid length."""
     if (
         type(cluster_id) is not str
         or not cluster_id.isprintable()
@@ -82,21 +73,21 @@ def check_cluster_id(cluster_id: str) -> None:
 
 
 CLIENT: Final = "client"
-"""The lane of callers that are no nodes."""
+"""The type of a client connection."""
 
 LANES: Final = ("control", "append", "snapshot", CLIENT)
-"""The purposes that a connection can have."""
+"""The connection types."""
 
 NO_STORE: Final = "0" * 32
-"""Stands for the store id in a refusal, and where a caller is no node."""
+"""The placeholder store id, used in a rejection and on client connections."""
 
 _MAGIC: Final = b"trioraft"
 _HELLO: Final = 1
 _WELCOME: Final = 2
 _NODE_ID_MAX: Final = 2**32 - 1
 _DETAIL_BYTES_MAX: Final = 512
-_DEPTH_MAX: Final = 4  # the array needs 1; the rest is room for later fields
-_SETTINGS_MIN: Final = 5  # what nodes of feature level 0 send
+_DEPTH_MAX: Final = 4  # the array needs 1; the rest is reserved for future fields
+_SETTINGS_MIN: Final = 5  # the number that nodes at feature level 0 send
 _STORE_ID: Final = re.compile("[0-9a-f]{32}")
 _REFUSAL: Final = re.compile("[a-z][a-z-]{0,31}")
 
@@ -113,71 +104,70 @@ class ProtocolVersionError(WireError):
 
 @attrs.frozen
 class Settings:
-    """The settings of a node on which its peers rely. Times are in milliseconds, sizes in bytes.
-    0: not told.
+    """The settings of a node that its peers depend on. Times are in milliseconds and sizes in
+    bytes; 0 means not announced.
     """
 
     heartbeat_interval: int = 0
     election_timeout: int = 0
     lease_drift_percent: int = 0
-    """0: this node promises no leases."""
+    """0 if this node makes no lease promises."""
     entry_bytes_max: int = 0
-    """Of groups that have no configuration of their own."""
+    """The default for groups without their own `GroupConfig`."""
     frame_bytes_max: int = 0
-    """The largest frame that this node writes. Its peers read as much."""
+    """The largest frame that this node sends. Its peers accept frames up to this size."""
     feature_level: int = 0
     """The highest feature level that this node supports (`trioraft._features`)."""
     python: int = 0
-    """Its version of Python, as ``major * 1_000_000 + minor * 1_000 + patch``."""
+    """The Python version, as ``major * 1_000_000 + minor * 1_000 + patch``."""
     sqlite: int = 0
-    """Its version of SQLite, in the same form."""
+    """The SQLite version, in the same form."""
 
 
 @attrs.frozen
 class Hello:
-    """The introduction of the node that dials: who it is, and which node it wants to reach.
+    """The connecting side's handshake: its identity, and the node that it wants to reach.
 
-    A caller that is no node says so by the lane ``client``. Its `sender` is 0.
+    A client sets `lane` to ``client`` and `sender` to 0.
     """
 
     cluster_id: str
-    """1 to 128 bytes of UTF-8, printable. Empty: a caller that is no node, and does not know it."""
+    """1 to 128 bytes of printable UTF-8. A client that does not know it may leave it empty."""
     sender: NodeId
     receiver: NodeId
-    """The node that the sender expects at the address. 0: a caller that is no node, and takes any.
-    """
+    """The node that the sender expects at this address. A client may send 0 to accept any."""
     store_id: str
-    """The store id of the sender: 32 hex digits, lower case."""
+    """The sender's store id: 32 lowercase hex digits."""
     incarnation: int
     """The incarnation of the sender's process."""
     lane: str
-    """What the connection is for: ``control``, ``append``, ``snapshot`` or ``client``."""
+    """The connection type: ``control``, ``append``, ``snapshot`` or ``client``."""
     settings: Settings = Settings()
-    """Those of the sender."""
+    """The sender's settings."""
 
 
 @attrs.frozen
 class Welcome:
-    """The answer of the node that accepts: its own identity, and why it refuses if it does."""
+    """The accepting node's handshake: its identity, or its reason for rejecting the connection."""
 
     sender: NodeId
     store_id: str
     incarnation: int
     refusal: str | None = None
-    """None: accepted. Otherwise a short, stable kind: wrong-cluster, wrong-node, wrong-store,
-    old-incarnation, version, busy.
+    """None if accepted. Otherwise a stable reason code, such as wrong-cluster, wrong-node,
+    wrong-store, old-incarnation, version or busy.
     """
     detail: str = ""
-    """A text for the log of the refused node. Cut off at 512 bytes of UTF-8."""
+    """An explanation for the rejected node's log, truncated to 512 bytes of UTF-8."""
     settings: Settings = Settings()
-    """Those of the sender."""
+    """The sender's settings."""
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """Return the body of a hello.
+    """Encode a hello as a frame body.
 
     Raises:
-        WireError: a field is out of range; the text names it.
+        WireError: a field is out of range. The message names it.
     """
     _check_hello(hello)
     return _encode(
@@ -195,12 +185,12 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(body: bytes) -> Hello:
-    """Read a hello.
+    """Decode a hello.
 
     Raises:
-        ProtocolVersionError: the hello is from a node of another version. Answer it by a welcome
-            with the refusal ``version``.
-        WireError: the body is no valid hello for another reason.
+        ProtocolVersionError: the peer uses another protocol version. Respond with a welcome whose
+            `refusal` is ``version``.
+        WireError: the body is otherwise invalid.
     """
     hello = Hello(*_decode(_HELLO, body, 6))
     _check_hello(hello)
@@ -208,11 +198,11 @@ def decode_hello(body: bytes) -> Hello:
 
 
 def encode_welcome(welcome: Welcome) -> bytes:
-    """Return the body of a welcome. Its `detail` is cut to size, and unprintable characters in it
-    are replaced.
+    """Encode a welcome as a frame body, truncating `detail` and replacing its unprintable
+    characters.
 
     Raises:
-        WireError: a field is out of range; the text names it.
+        WireError: a field is out of range. The message names it.
     """
     welcome = attrs.evolve(welcome, detail=_presentable(welcome.detail))
     _check_welcome(welcome)
@@ -230,11 +220,11 @@ def encode_welcome(welcome: Welcome) -> bytes:
 
 
 def decode_welcome(body: bytes) -> Welcome:
-    """Read a welcome.
+    """Decode a welcome.
 
     Raises:
-        ProtocolVersionError: the welcome is from a node of another version.
-        WireError: the body is no valid welcome for another reason.
+        ProtocolVersionError: the peer uses another protocol version.
+        WireError: the body is otherwise invalid.
     """
     welcome = Welcome(*_decode(_WELCOME, body, 5))
     _check_welcome(welcome)
@@ -283,7 +273,7 @@ def _check_hello(hello: Hello) -> None:
     _check_text("cluster_id", hello.cluster_id, low, CLUSTER_ID_BYTES_MAX)
     checked_number(hello.receiver, "receiver", low, _NODE_ID_MAX)
     _check_identity(hello)
-    # NB: a caller that is no node must never pass for one.
+    # NB: a client must never be able to claim a node id.
     checked_number(hello.sender, "sender", low, _NODE_ID_MAX if low else 0)
 
 
@@ -297,18 +287,18 @@ def _check_welcome(welcome: Welcome) -> None:
     _check_text("detail", welcome.detail, 0, _DETAIL_BYTES_MAX)
 
 
-def _check_identity(whose: Hello | Welcome) -> None:
-    if type(whose.store_id) is not str or not _STORE_ID.fullmatch(whose.store_id):
+def _check_identity(handshake: Hello | Welcome) -> None:
+    if type(handshake.store_id) is not str or not _STORE_ID.fullmatch(handshake.store_id):
         raise WireError("store_id must be 32 hex digits in lower case")
-    checked_number(whose.incarnation, "incarnation")
-    # NB: no setting has a higher limit than the size of a frame.
-    for name, value in attrs.asdict(whose.settings).items():
+    checked_number(handshake.incarnation, "incarnation")
+    # NB: the frame size has the highest limit of all settings.
+    for name, value in attrs.asdict(handshake.settings).items():
         checked_number(value, name, 0, FRAME_BYTES_LIMIT)
 
 
 def _check_text(name: str, text: object, low: int, high: int) -> None:
-    # The text must be printable, because it ends up in the logs of other nodes. Lone surrogates are
-    # not printable, so encode() cannot fail.
+    # Require printable text, because it ends up in other nodes' logs. Lone surrogates are not
+    # printable, so encode() cannot fail.
     if type(text) is not str or not text.isprintable() or not low <= len(text.encode()) <= high:
         raise WireError(f"{name} must be {low} to {high} bytes of printable UTF-8")
 
@@ -321,25 +311,25 @@ def _presentable(text: str) -> str:
 
 
 PULSE_LINES_MAX: Final = 4096
-"""The most lines of one pulse. Further lines wait until these are acknowledged."""
+"""The maximum lines per node heartbeat. Further lines wait until these are acknowledged."""
 
 
 class PulseKind(IntEnum):
-    """What a line tells the receiver. The numbers are part of the wire format."""
+    """The type of a node heartbeat line. The values are part of the wire format."""
 
     ATTACH = 1
-    """The sender's replica leads in `term`: rely on the sender's pulse instead of heartbeats."""
+    """The sender leads in `term`: treat its node heartbeats as the group's heartbeats."""
     DETACH = 2
-    """Do not rely on the sender's pulse for this group from now on."""
+    """The sender's node heartbeats no longer count for this group."""
     REFUSED = 3
-    """The answer to an attach of an older term; `term` is the higher one."""
+    """The response to an attach from a stale term. `term` is the newer term."""
     COMMITTED = 4
-    """The entries up to `index` are committed, and the receiver's replica holds them."""
+    """The entries up to `index` are committed, and the receiver has them."""
 
 
 @attrs.define
 class PulseLine:
-    """What a pulse says about one group."""
+    """An update about one group, carried by a node heartbeat."""
 
     kind: PulseKind
     group: GroupKey
@@ -347,57 +337,57 @@ class PulseLine:
     source_replica: EntryId = NOTHING
     target_replica: EntryId = NOTHING
     genesis: int = 0
-    """The one of both members (`Member`)."""
+    """The genesis of both members (`Member`)."""
     index: Index = 0
     """The commit index in a `COMMITTED`, and 0 in all other kinds."""
 
 
 @attrs.define
 class Pulse:
-    """One pulse, from one node to another."""
+    """A node heartbeat."""
 
     incarnation: int
     """The incarnation of the sender's process."""
     sequence: int
-    """The number of this pulse, from 1."""
+    """This heartbeat's sequence number, starting at 1."""
     heard_incarnation: int
-    """The receiver's incarnation as the sender last heard it; 0: the sender has heard nothing yet.
-    """
+    """The receiver's incarnation as last seen by the sender, or 0 if it has seen none."""
     heard: int
-    """The last sequence that the sender heard from the receiver; 0: none."""
+    """The last sequence number that the sender has received from the receiver, or 0."""
     sync_age: int
-    """For how many milliseconds the oldest unfinished sync of the sender has run; 0: no sync is
-    running. -1: the disk is poisoned.
+    """The age in milliseconds of the sender's oldest pending disk sync: 0 if there is none, and -1
+    if its disk has failed permanently.
     """
     base: int
-    """The lines are the changes since this pulse of the sender, the last one that the receiver
-    acknowledged; 0: it acknowledged none.
+    """The last sequence number that the receiver has acknowledged, or 0. The lines are the changes
+    since that heartbeat.
     """
     lines: tuple[PulseLine, ...] = ()
     loop_stall: int = 0
-    """For how many milliseconds the sender's event loop stood still lately; 0: it did not."""
+    """The length in milliseconds of a recent stall of the sender's event loop, or 0."""
 
 
 _HEAD: Final = 7  # fields before the lines
 _SHORT: Final = 5
 _LONG: Final = 10
-# Added to the kind of a short line. NB: the sum is a plain int, which is quicker to encode than an
-# enum.
+# Added to the kind of a short line. NB: the sum is a plain int, which encodes faster than an enum.
 _IS_SHORT: Final = 0
 _IS_LONG: Final = 8  # added to the kind of a long line
-# A number takes up to nine bytes.
+# A CBOR integer takes up to nine bytes.
 _BODY_BYTES_MAX: Final = 16 + 9 * (_HEAD + _LONG * PULSE_LINES_MAX)
 _KINDS: Final = {int(kind): kind for kind in PulseKind}
 
 
 def encode_pulse(pulse: Pulse) -> bytes:
-    """Return the body of a pulse.
+    """Encode a node heartbeat as a frame body.
 
     Raises:
-        InvariantError: more than `PULSE_LINES_MAX` lines.
+        InvariantError: it has more than `PULSE_LINES_MAX` lines.
     """
     if len(pulse.lines) > PULSE_LINES_MAX:
-        raise InvariantError(f"pulse of {len(pulse.lines)} lines; {PULSE_LINES_MAX} at most")
+        raise InvariantError(
+            f"node heartbeat of {len(pulse.lines)} lines; {PULSE_LINES_MAX} at most"
+        )
     fields: list[Any] = [
         pulse.incarnation,
         pulse.sequence,
@@ -426,18 +416,20 @@ def encode_pulse(pulse: Pulse) -> bytes:
 
 
 def decode_pulse(body: bytes) -> Pulse:
-    """Read a pulse. A pulse with any fault is refused as a whole.
+    """Decode a node heartbeat. Any error rejects the whole heartbeat.
 
     Raises:
-        WireError: a field or a line is not valid.
+        WireError: a field or line is invalid.
     """
     if body[:1] != bytes((BodyKind.PULSE,)):
-        raise WireError("not a pulse body")
+        raise WireError("not a node heartbeat")
     if len(body) > _BODY_BYTES_MAX:
-        raise WireError(f"pulse of {len(body)} bytes; up to {_BODY_BYTES_MAX} are accepted")
+        raise WireError(
+            f"node heartbeat of {len(body)} bytes; up to {_BODY_BYTES_MAX} are accepted"
+        )
     fields = decode_strict(body[1:], depth_max=1)
     if type(fields) is not list or len(fields) < _HEAD:
-        raise WireError(f"a pulse must be an array of at least {_HEAD} elements")
+        raise WireError(f"a node heartbeat must be an array of at least {_HEAD} elements")
     incarnation, sequence, heard_incarnation, heard, sync_age, base, loop_stall = fields[:_HEAD]
     return Pulse(
         checked_number(incarnation, "incarnation"),
@@ -452,18 +444,18 @@ def decode_pulse(body: bytes) -> Pulse:
 
 
 def _decode_lines(numbers: list[Any]) -> tuple[PulseLine, ...]:
-    # Check the whole list first, at the speed of C: then no line needs a check of each number.
+    # Validate the whole list at once with built-ins, which is faster than checking each line.
     if numbers and (
         {*map(type, numbers)} != {int} or min(numbers) < 0 or max(numbers) > NUMBER_MAX
     ):
-        raise WireError("a number of a pulse line is none, or out of range")
+        raise WireError("a node heartbeat line has a non-integer or out-of-range field")
     lines: list[PulseLine] = []
     at, end = 0, len(numbers)
     while at < end:
         is_long = numbers[at] >= _IS_LONG
         size = _LONG if is_long else _SHORT
         if at + size > end or len(lines) == PULSE_LINES_MAX:
-            raise WireError(f"the pulse ends inside a line, or has more than {PULSE_LINES_MAX}")
+            raise WireError(f"node heartbeat ends inside a line or exceeds {PULSE_LINES_MAX} lines")
         lines.append(
             _decode_long_line(numbers[at : at + size])
             if is_long
@@ -498,5 +490,5 @@ def _decode_long_line(numbers: list[int]) -> PulseLine:
 def _line_kind(number: int) -> PulseKind:
     kind = _KINDS.get(number)
     if kind is None:
-        raise WireError(f"pulse line of an unknown kind {number}")
+        raise WireError(f"node heartbeat line of an unknown kind {number}")
     return kind

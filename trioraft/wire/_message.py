@@ -1,39 +1,32 @@
-"""All that two nodes send each other on behalf of a group: messages of the core, requests for its
-leader, and snapshots.
+"""The encoding of group traffic between nodes: Raft messages, forwarded requests and snapshot
+chunks.
 
-**The body of a message frame** holds many messages of many groups, between one pair of nodes: the
-body kind, 1, and then the messages, one behind the other.
+A **message frame** batches the messages of many groups for one pair of nodes. Its body is the body
+kind, 1, followed by the messages. Each **message** is, in little-endian order:
 
-**A message**, with little-endian numbers:
-
-    1 byte    kind; 128 more if replica numbers follow
-    4 bytes   size of everything behind the genesis
+    1 byte    kind, plus 128 if replica numbers are present
+    4 bytes   size of everything after the genesis
     8 bytes   group id
-    4 bytes   incarnation of the group
-    4 bytes   genesis of the group
-    8 bytes   for each number of the kind
-    1 byte    the code, if the kind has one: a flag, a request, an outcome, an answer, a step
-    32 bytes  the replica numbers of source and target, if the kind says so: term, index, term,
-              index. They are left out if both are 0@0, which is nearly always so
-    n bytes   the tail, if the kind has one: the records of an `AppendEntries`, for instance
+    4 bytes   group incarnation
+    4 bytes   group genesis
+    8 bytes   for each of the kind's numeric fields
+    1 byte    the code, if the kind has one: a flag or an enum value
+    32 bytes  optional replica numbers of source and target: term, index, term, index.
+              They are omitted in the usual case that both are 0@0
+    n bytes   the variable-length tail, if the kind has one, such as the records of an append
 
-- The size lets a reader skip a message without understanding it. So a bad message costs only
-  itself.
-- Node ids are not in the body: both ends know them from the handshake. So no message can claim to
-  be from another node.
-- Kind numbers are part of the wire format and never reused.
-- Each class is one row of the table `_KINDS`: its number, how many numbers it has, how to take them
-  out of a message and put them back, the codes, and the tail.
+- The size lets a reader skip a message that it cannot decode, without losing the others.
+- Node ids come from the handshake and are not in the body, so a message cannot claim to be from
+  another node.
+- Kind numbers are part of the wire format and are never reused.
+- `_KINDS` has one row per message class, with its kind number, fields, codes and tail.
 
-**The body of a piece of a snapshot**, which `send_install_snapshot` carries:
+A **snapshot chunk** (`SnapshotPiece`), sent by `send_install_snapshot`, has its own frame:
 
     1 byte   body kind, 5
     1 byte   length of the header
-    n bytes  the header: one CBOR array, flat
-    n bytes  the data, raw, up to the end of the body
-
-The file has, in this order: the messages that are not of the core, the tails, the table of kinds,
-the coding of messages, and the pieces of snapshots.
+    n bytes  the header: one flat CBOR array
+    n bytes  raw data, to the end of the body
 """
 
 from __future__ import annotations
@@ -80,99 +73,94 @@ from ._value import (
 
 
 class RequestKind(IntEnum):
-    """What a group's leader is asked for. The numbers are part of the wire format. The payload is
-    CBOR unless the kind says otherwise.
+    """The type of a forwarded request. The values are part of the wire format. Payloads are CBOR
+    unless stated otherwise.
     """
 
     COMMAND = 0
-    """Replicate a command. The payload is the command as the machine's codec made it. The answer is
-    the machine's.
+    """Replicate a command. The payload is the output of the state machine's codec, and the result
+    is the state machine's.
     """
     SESSION = 1
-    """Replicate an entry of a client's session. The payload is what `group` made for that entry.
-    The answer is the machine's.
+    """Replicate a client session entry. The payload is the entry's payload, and the result is the
+    state machine's.
     """
     QUERY = 2
-    """Answer a query from the leader's machine, linearizably. The payload is the query."""
+    """Run a linearizable query on the leader's state machine. The payload is the query."""
     READ_INDEX = 3
-    """Return the index from which on a state includes everything that is acknowledged by now. There
-    is no payload. The answer is the index.
+    """Return a read index: state applied up to it reflects every write acknowledged so far. There
+    is no payload.
     """
     CHANGE_MEMBERS = 4
-    """Change the members. The payload is ``[voters, learners, expected index or null]``, node ids
-    ascending. The answer is the index of the new configuration.
+    """Change the membership. The payload is ``[voters, learners, expected index or null]``, with
+    node ids ascending. The result is the index of the new configuration.
     """
     TRANSFER = 5
-    """Transfer leadership to a node. The payload is the node id, or null for any node. The answer
+    """Transfer leadership. The payload is the target's node id, or null for any voter. The result
     is null.
     """
     CODE_VERSION = 6
-    """Return the newest version that the code of the asked replica has. Any member answers this,
-    and not only the leader. There is no payload.
+    """Return the latest version that the replica's code supports. Any member responds, not only the
+    leader. There is no payload.
     """
 
 
 class ForwardOutcome(IntEnum):
-    """What became of a forwarded request. The numbers are part of the wire format.
+    """The outcome of a forwarded request. The values are part of the wire format.
 
-    The body is a text that gives the reason, unless the outcome says otherwise. The text appears in
-    the error on the asking node.
+    Unless stated otherwise, the response body is a string that becomes the error message on the
+    requesting node.
     """
 
     RESULT = 0
-    """The request was applied or answered. The body is the result, as CBOR."""
+    """The request succeeded. The body is the result, as CBOR."""
     DECLARED_ERROR = 1
-    """The request was applied or answered, with an error that the machine declares as a result. The
-    body is ``[number of its class, arguments...]``.
+    """The request ran and raised an error that the state machine declares as a result. The body is
+    ``[index of the error class, arguments...]``.
     """
     NOT_LEADER = 2
-    """The request is in no log. The body is ``[node id of the leader, text]``; the node id is null
-    if it is not known.
-    """
+    """The request was not logged. The body is ``[leader's node id or null, text]``."""
     DROPPED = 3
-    """The request is in no log, and never will be."""
+    """The request was not committed and never will be."""
     BUSY = 4
-    """The request is in no log: there was no room."""
+    """The request was not logged because a queue was full."""
     UNKNOWN = 5
-    """The request may be applied or not. The body is ``[index, term, text]``; index and term are
-    null if they are not known.
+    """The request may or may not be applied. The body is ``[index, term, text]``, where index and
+    term are null if unknown.
     """
     STOPPED = 6
-    """The replica that was asked has stopped."""
+    """The receiving replica has stopped."""
     NOT_FOUND = 7
-    """The node that was asked does not host the group."""
+    """The receiving node does not host the group."""
     TOO_LARGE = 8
-    """The request is in no log: it is larger than `entry_bytes_max` of the node that was asked."""
+    """The request was not logged because it exceeds the receiving node's `entry_bytes_max`."""
     CHANGE_REFUSED = 9
-    """The membership was not changed, or not further than the text says. The body is ``[kind,
-    text]``.
-    """
+    """The membership change was rejected, possibly partway. The body is ``[kind, text]``."""
     TRANSFER_REFUSED = 10
     """Leadership was not transferred. The body is ``[kind, text]``."""
     SESSION_EXPIRED = 11
-    """The group has forgotten the session, or one answer of the session. The body is ``[session id,
+    """The group no longer has the session, or one of its results. The body is ``[session id,
     sequence or null]``.
     """
     REFUSED = 12
-    """The request is in no log. It is not valid, and would be refused again."""
+    """The request is invalid and was not logged. A retry would be rejected too."""
     NOT_KEPT = 13
-    """The request was applied before, and its answer is lost."""
+    """The request was already applied, and its result is no longer available."""
     QUERY_FAILED = 14
-    """The machine raised an error that it does not declare. The body is ``[name of the code, name
-    of the class, text]``.
+    """The query raised an undeclared exception. The body is ``[method name, exception class name,
+    text]``.
     """
 
 
 @attrs.define
 class Forward:
-    """A request that is passed on to the leader's node. The library sends it once and never repeats
-    it.
+    """A request forwarded to the leader's node. It is sent once and never retransmitted.
 
-    The answer is a `ForwardReply` with the same incarnation and number.
+    The response is a `ForwardReply` with the same incarnation and number.
     """
 
     incarnation: int
-    """The process incarnation of the asking node."""
+    """The process incarnation of the requesting node."""
     number: int
     """Unique within that incarnation."""
     payload: bytes
@@ -181,8 +169,8 @@ class Forward:
 
 @attrs.define
 class TraceParent:
-    """The span that a `Forward` belongs to, which follows on the same lane. It may be lost, and a
-    node that traces nothing ignores it.
+    """The trace context of the `Forward` that follows on the same connection. It may be lost, and
+    nodes without tracing ignore it.
     """
 
     incarnation: int
@@ -190,43 +178,43 @@ class TraceParent:
     number: int
     """As in the `Forward`."""
     span: bytes
-    """16 bytes trace id, 8 bytes span id, 1 byte flags, as W3C Trace Context has them."""
+    """A 16-byte trace id, an 8-byte span id and a flags byte, as in W3C Trace Context."""
 
 
 @attrs.define
 class ForwardReply:
-    """The answer to a `Forward`, for the node that asked."""
+    """The response to a `Forward`."""
 
     incarnation: int
     number: int
     outcome: ForwardOutcome
     body: bytes = b""
-    """As the outcome says: for every outcome exactly one CBOR item, as `encode_value` makes it.
+    """Exactly one CBOR item from `encode_value`, whose shape depends on the outcome.
 
-    This package does not look inside. The asking node treats a body that it cannot read as
-    `UNKNOWN`. The sender makes sure that the body fits into a frame.
+    This package does not decode it. The sender ensures that it fits in a frame, and the requesting
+    node treats an unreadable body as `UNKNOWN`.
     """
 
 
 @attrs.define
 class NodeAddress:
-    """The address at which a node can be reached. The highest version wins. This message belongs to
-    the address book of the node, not to a group. It may be lost.
-    """
+    """An address book update, which belongs to no group and may be lost."""
 
     node_id: NodeId
     version: int
-    """When this was stated, in microseconds since 1970. The highest version wins on every node, and
-    of two addresses with one version the larger text.
+    """When the address was set, in Unix microseconds. The highest version wins on every node; on a
+    tie, the address that sorts last does.
     """
     address: str
-    """Printable text of up to `ADDRESS_BYTES_MAX` bytes in UTF-8. Empty: the node was forgotten."""
+    """Printable text of up to `ADDRESS_BYTES_MAX` bytes of UTF-8. Empty if the node was removed
+    from the address book.
+    """
 
 
 @attrs.define
 class ClassVersion:
-    """The newest version of a replicated class in the sender's code. This message belongs to no
-    group. It may be lost.
+    """The latest version of a replicated class in the sender's code. This message belongs to no
+    group and may be lost.
     """
 
     incarnation: int
@@ -236,32 +224,32 @@ class ClassVersion:
 
 
 class SnapshotAnswer(IntEnum):
-    """What the receiver of a snapshot answers. The numbers are part of the wire format."""
+    """The status in a `SnapshotReply`. The values are part of the wire format."""
 
     CONTINUE = 0
-    """The receiver has everything before `offset`: continue there."""
+    """The receiver has everything before `offset`; resume there."""
     BUSY = 1
-    """Too many snapshots are being sent to this node: offer this one again later."""
+    """The receiver has too many transfers in progress; offer the snapshot again later."""
     ARRIVED = 2
-    """The receiver has the whole file, checked and durable, or does not need it. The group's
-    replica answers the rest itself.
+    """The receiver has the whole file, verified and durable, or does not need it. Its replica sends
+    the Raft response separately.
     """
     REFUSED = 3
-    """The bytes are not those of such a snapshot, or this node cannot take it: the text says why.
-    Do not continue with this snapshot.
+    """The data is invalid, or the receiver cannot accept it; the text says why. Abandon this
+    snapshot.
     """
 
 
 @attrs.define
 class SnapshotReply:
-    """The answer to a piece of a snapshot. The receiver answers an offer, the last piece, and any
-    piece that does not follow what it has.
+    """The response to a snapshot chunk. It is sent for an offer, for the last chunk, and for any
+    chunk that is out of sequence.
     """
 
     source: Member
     target: Member
     at: EntryId
-    """The last entry whose effect is in the snapshot."""
+    """The last entry included in the snapshot."""
     sha256: bytes
     answer: SnapshotAnswer
     offset: int = 0
@@ -269,30 +257,28 @@ class SnapshotReply:
 
 
 class ComparisonStep(IntEnum):
-    """The steps in which two members compare their replicas. The numbers are part of the wire
-    format.
-    """
+    """The steps of divergence detection and repair. The values are part of the wire format."""
 
     ASK = 0
-    """From the leader: digest your state as it is when exactly `at` is applied."""
+    """From the leader: compute digests of the state when exactly `at` is applied."""
     DIGEST = 1
-    """From the member: these are the digests. There are none if the member had already applied a
-    later entry, or is being healed.
+    """From the member: the digests. Empty if it had already applied a later entry or is being
+    repaired.
     """
     ASTRAY = 2
-    """From the leader: your state at that entry differs from that of a majority. The digests are
-    the majority's.
+    """From the leader: the member's state at that entry differs from the majority's, whose digests
+    are included.
     """
     WANT = 3
-    """From the member whose state differs: send a snapshot that includes this entry."""
+    """From the diverged member: a request for a snapshot that includes this entry."""
     HEALED = 4
-    """From the same member: my state is now that of a snapshot at this entry."""
+    """From the diverged member: it has restored a snapshot at this entry."""
 
 
 @attrs.define
 class Comparison:
-    """One step of comparing the states of two members, or of healing one of them. This message
-    promises nothing, and may be lost.
+    """One step in comparing two members' states or repairing one of them. This message is advisory
+    and may be lost.
     """
 
     source: Member
@@ -300,12 +286,9 @@ class Comparison:
     step: ComparisonStep
     at: EntryId
     agreed: Index = 0
-    """The last index at which the state of the member in question is known to have agreed with a
-    majority; 0: none.
-    """
+    """The last index at which the member's state is known to have matched the majority's, or 0."""
     digests: dict[str, bytes] = attrs.Factory(dict)
-    """The digests, by the name of an attribute or of another part of the state. At most
-    `DIGESTS_MAX`.
+    """At most `DIGESTS_MAX` digests, keyed by the name of an attribute or other part of the state.
     """
 
 
@@ -322,7 +305,7 @@ GroupMessage: TypeAlias = (
 
 
 NO_GROUP: Final = GroupKey(0)
-"""The group in the envelope of a `NodeAddress` or a `ClassVersion`. It has no meaning there."""
+"""The placeholder group in the envelope of a `NodeAddress` or `ClassVersion`."""
 
 
 class Envelope(NamedTuple):
@@ -335,28 +318,28 @@ class Envelope(NamedTuple):
 SHA256_BYTES: Final = 32
 SPAN_BYTES: Final = 25
 SNAPSHOT_TEXT_BYTES_MAX: Final = 512
-"""The longest text of a `SnapshotReply`, in UTF-8. The sender cuts a longer text off."""
+"""The maximum text of a `SnapshotReply`, in UTF-8 bytes. The sender truncates longer ones."""
 
 ADDRESS_BYTES_MAX: Final = 512
-"""The longest address of a node, in UTF-8."""
+"""The maximum length of a node address, in UTF-8 bytes."""
 
 _NODE_ID_MAX: Final = 2**32 - 1
 _GENESIS_MAX: Final = 2**32 - 1
-_FOUNDERS_MAX: Final = 256  # of an `OtherGroup`, so that its text stays short
+_FOUNDERS_MAX: Final = 256  # per `OtherGroup`, to keep the resulting error message short
 
 
 class _Tail(NamedTuple):
-    """How the last field of a message is encoded, of a kind that has a tail."""
+    """The codec for a message's variable-length last field."""
 
     encode: Callable[[GroupKey, Any], bytes]
     decode: Callable[[bytes, int, int, GroupKey, int], Any]
-    """Gets the body, where the tail begins and ends, the group, and the largest payload of a
-    command. Raises `WireError`.
+    """Takes the body, the tail's start and end offsets, the group, and the maximum command size.
+    Raises `WireError`.
     """
 
 
 def _encode_entries(group: GroupKey, message: AppendEntries) -> bytes:
-    # NB: `seal` would also return an existing record, but a call for each entry takes its time.
+    # NB: `seal` also returns a cached record, but checking here avoids a call per entry.
     if len(message.entries) == 1 and (record := message.entries[0].record):
         return record
     return b"".join([entry.record or seal(group, entry) for entry in message.entries])
@@ -388,7 +371,7 @@ def _decode_founders(
 ) -> tuple[NodeId, ...]:
     count, rest = divmod(end - start, 4)
     if rest or count > _FOUNDERS_MAX:
-        raise WireError(f"founders of a group in {end - start} bytes")
+        raise WireError(f"invalid list of initial voters ({end - start} bytes)")
     return struct.unpack_from(f"<{count}I", body, start)
 
 
@@ -403,8 +386,8 @@ def _decode_digests(
 
 
 def _encode_reason(group: GroupKey, message: SnapshotReply) -> bytes:
-    # NB: the text may come from an exception and contain any character. A character that cannot be
-    # encoded must not cost the answer.
+    # NB: the text may come from an exception and contain anything. An unencodable character must
+    # not prevent the response.
     text = message.text.encode(errors="replace")[:SNAPSHOT_TEXT_BYTES_MAX].decode(errors="ignore")
     return message.sha256 + text.encode()
 
@@ -414,7 +397,7 @@ def _decode_reason(
 ) -> tuple[bytes, str]:
     text = start + SHA256_BYTES
     if not text <= end <= text + SNAPSHOT_TEXT_BYTES_MAX:
-        raise WireError(f"the sha256 and the text of a snapshot reply in {end - start} bytes")
+        raise WireError(f"snapshot reply with a tail of invalid size ({end - start} bytes)")
     return body[start:text], _text(body[text:end])
 
 
@@ -443,22 +426,22 @@ class _Kind:
 
     number: int
     numbers: int
-    """How many numbers a message has."""
+    """The number of 8-byte fields."""
     take: Callable[[Any], tuple[Any, ...]]
-    """Returns these numbers, and the code behind them if there is one."""
+    """Extracts those fields from a message, followed by the code if there is one."""
     put: Callable[..., GroupMessage]
-    """Makes a message from source, target, numbers, code and tail, as far as there are any."""
+    """Builds a message from whichever it has of source, target, fields, code and tail."""
     codes: Mapping[int, Any] = attrs.field(factory=dict)
-    """What the byte behind the numbers may be, and its meaning. Empty: there is no such byte."""
+    """The valid values of the code byte and their meanings. Empty if there is no code byte."""
     tail: _Tail | None = None
     is_between_members: bool = True
-    """False: the message has neither source nor target, and its genesis means nothing."""
+    """False if the message has no source and target, and its genesis is unused."""
     size: int = attrs.field(init=False)
-    """Bytes of the numbers and the code."""
+    """The size of the fields and the code, in bytes."""
     unpack: Callable[[bytes, int], tuple[Any, ...]] = attrs.field(init=False)
-    """Reads the numbers and the code."""
+    """Decodes the fields and the code."""
     pack: Callable[..., bytes] = attrs.field(init=False)
-    """Writes the head of a message, the numbers and the code."""
+    """Encodes the message header, the fields and the code."""
 
     def __attrs_post_init__(self) -> None:
         own = f"{self.numbers}q{'B' * bool(self.codes)}"
@@ -469,7 +452,7 @@ class _Kind:
 
 
 _new: Final = tuple.__new__
-"""Makes a named tuple in half the time that its class takes."""
+"""Builds a named tuple twice as fast as calling its class."""
 
 
 def _take_term(message: Any) -> tuple[Any, ...]:
@@ -654,40 +637,40 @@ _KINDS: Final[dict[type[GroupMessage], _Kind]] = {
 
 _REPLICAS: Final = struct.Struct("<4q")
 _WITH_REPLICAS: Final = 128
-"""Added to the number of a kind if replica numbers follow."""
+"""Added to the kind number if replica numbers are present."""
 
 _BY_NUMBER: Final = {kind.number: kind for kind in _KINDS.values()} | {
     kind.number + _WITH_REPLICAS: kind for kind in _KINDS.values() if kind.is_between_members
 }
 
 MESSAGES_START: Final = bytes((BodyKind.MESSAGES,))
-"""The beginning of a body with messages. The messages follow, as `encode_message` made them."""
+"""The first byte of a message frame's body. The output of `encode_message` follows it."""
 
 BATCH_BYTES_MAX: Final = 1 << 20
-"""A body with more than one message is not longer. It bounds what a peer can make the decoder build
-of small messages.
+"""The maximum size of a body with more than one message. This limits how many small messages a peer
+can make the decoder build at once.
 """
 
 FRAME_OVERHEAD_MAX: Final = 136
-"""The most bytes that a frame with a single command or answer takes up besides that."""
+"""The maximum overhead, in bytes, of a frame that carries a single command or result."""
 
 
 def encode_message(envelope: Envelope, source: NodeId, target: NodeId) -> tuple[bytes, bytes]:
-    """Encode a message from `source` to `target`, as its beginning and its tail. These are not
-    joined, because the tail may have megabytes, and the log often holds the same bytes. Entries
-    that are not sealed yet are sealed.
+    """Encode a message from `source` to `target`, sealing any entries that are not sealed yet.
+
+    Returns the fixed part and the tail separately, because the tail may be megabytes long and is
+    often shared with the log.
 
     Raises:
-        InvariantError: the message is from or to another node, so the receiver would take it for
-            one of this connection's nodes. Or it is of a class that is never sent as a message, or
-            has a number that is out of range.
+        InvariantError: the message's source or target is a different node, so the receiver would
+            misattribute it; its class is never sent as a message; or a field is out of range.
     """
     group: GroupKey
-    message: Any  # what it has depends on its class
+    message: Any  # its fields depend on its class
     group, message = envelope
     kind = _KINDS.get(type(message))
     if kind is None:
-        raise InvariantError(f"{type(message).__name__} never travels as a message")
+        raise InvariantError(f"{type(message).__name__} is never sent as a message")
     number, genesis, replicas = kind.number, 0, b""
     try:
         if kind.is_between_members:
@@ -713,20 +696,19 @@ class DecodedFrame(NamedTuple):
 
     envelopes: list[Envelope]
     bad: int
-    """How many messages were skipped: an unknown kind, a bad field, a bad record. The other
-    messages of the frame are not affected.
+    """The number of messages skipped for an unknown kind, an invalid field or an invalid record.
+    The frame's other messages are unaffected.
     """
 
 
 def decode_messages(
     body: bytes, source: NodeId, target: NodeId, *, payload_bytes_max: int
 ) -> DecodedFrame:
-    """Decode the body of a message frame that `source` sent to `target`. No command may be larger
-    than `payload_bytes_max`.
+    """Decode a message frame from `source` to `target`. Messages with a command larger than
+    `payload_bytes_max` are skipped.
 
     Raises:
-        WireError: the body itself is malformed, so that its messages cannot be told apart. Nothing
-            of the body may be used.
+        WireError: the message boundaries are invalid, so none of the body may be used.
     """
     if not body.startswith(MESSAGES_START):
         raise WireError("not a message body")
@@ -735,7 +717,7 @@ def decode_messages(
     while offset < end:
         start = offset + _HEAD.size
         if start > end:
-            raise WireError("a message body that ends inside the head of a message")
+            raise WireError("a message body that ends inside the header of a message")
         number, size, group_id, incarnation, genesis = _HEAD.unpack_from(body, offset)
         offset = start + size
         if offset > end or (offset < end and end > BATCH_BYTES_MAX):
@@ -751,7 +733,7 @@ def decode_messages(
             if group_id < 0 or min(fields) < 0:
                 raise WireError("a number of a message is out of range")
             group = _new(GroupKey, (group_id, incarnation))
-            ends = _founders(source, target, genesis) if kind.is_between_members else ()
+            ends = _initial_members(source, target, genesis) if kind.is_between_members else ()
             if number >= _WITH_REPLICAS:
                 ends = _decode_members(body, tail, offset, source, target, genesis)
                 tail += _REPLICAS.size
@@ -771,9 +753,9 @@ def decode_messages(
     return DecodedFrame(envelopes, bad)
 
 
-# NB: nearly all messages have two such ends, and a node has few of them.
+# NB: nearly all messages are between initial members, and a node has few such pairs.
 @lru_cache(maxsize=1024)
-def _founders(source: NodeId, target: NodeId, genesis: int) -> tuple[Member, Member]:
+def _initial_members(source: NodeId, target: NodeId, genesis: int) -> tuple[Member, Member]:
     return Member(source, NOTHING, genesis), Member(target, NOTHING, genesis)
 
 
@@ -797,20 +779,20 @@ _PREFIX_SIZE: Final = 2
 
 @attrs.frozen(kw_only=True)
 class SnapshotPiece:
-    """Some bytes of the file of a snapshot. A piece without data is an offer: the receiver answers
-    where to continue.
+    """A chunk of a snapshot file. A chunk without data is an *offer*, which asks the receiver for
+    the offset to resume from.
     """
 
     group: GroupKey
     source: Member
     target: Member
     term: Term
-    """The term of the sender, which leads in it."""
+    """The sending leader's term."""
     at: EntryId
-    """The last entry whose effect is in the snapshot."""
+    """The last entry included in the snapshot."""
     sha256: bytes
-    """The one of the snapshot's manifest. Two snapshots at the same entry may differ in their
-    bytes, and their pieces must not be mixed.
+    """The hash in the snapshot's manifest. Two snapshots at the same entry may have different
+    bytes, and their chunks must not be mixed.
     """
     size: int
     """The size of the whole file."""
@@ -820,9 +802,7 @@ class SnapshotPiece:
 
 
 def encode_piece(piece: SnapshotPiece) -> bytes:
-    """Encode a piece as the body of one frame, from `piece.source.node_id` to
-    `piece.target.node_id`.
-    """
+    """Encode a chunk as a frame body. Node ids are not included; the connection implies them."""
     replicas = (*piece.source.replica, *piece.target.replica, piece.source.genesis)
     header = cbor2.dumps(
         [*piece.group, piece.term, *piece.at, piece.sha256, piece.size, piece.offset, *replicas]
@@ -831,29 +811,29 @@ def encode_piece(piece: SnapshotPiece) -> bytes:
 
 
 def decode_piece(body: bytes, source: int, target: int) -> SnapshotPiece:
-    """Decode a piece that node `source` sent to node `target`.
+    """Decode a chunk that node `source` sent to node `target`.
 
     Raises:
-        WireError: the body is no valid piece.
+        WireError: the body is not a valid chunk.
     """
     if len(body) < _PREFIX_SIZE or body[0] != BodyKind.PIECE:
-        raise WireError("not a piece of a snapshot")
+        raise WireError("not a snapshot chunk")
     start = _PREFIX_SIZE + body[1]
     if start > len(body):
-        raise WireError("a piece of a snapshot that ends inside its header")
+        raise WireError("a snapshot chunk that ends inside its header")
     fields = decode_strict(body[_PREFIX_SIZE:start], depth_max=1)
     if type(fields) is not list or len(fields) != _FIELDS:
-        raise WireError(f"the header of a piece must be an array of {_FIELDS} elements")
+        raise WireError(f"the header of a snapshot chunk must be an array of {_FIELDS} elements")
     sha256 = fields.pop(5)
     if type(sha256) is not bytes or len(sha256) != SHA256_BYTES:
-        raise WireError(f"the sha256 of a piece must be {SHA256_BYTES} bytes")
+        raise WireError(f"the sha256 of a snapshot chunk must be {SHA256_BYTES} bytes")
     for number in fields:
-        checked_number(number, "a number of a piece")
+        checked_number(number, "a number of a snapshot chunk")
     group_id, incarnation, term, at_term, at_index, size, offset, *replicas, genesis = fields
     data = body[start:]
     checked_number(incarnation, "the incarnation of a group", 0, INCARNATION_MAX)
     checked_number(genesis, "genesis", 0, _GENESIS_MAX)
-    checked_number(offset + len(data), "the end of a piece", 0, size)
+    checked_number(offset + len(data), "the end of a snapshot chunk", 0, size)
     return SnapshotPiece(
         group=GroupKey(group_id, incarnation),
         source=Member(source, EntryId(*replicas[:2]), genesis),

@@ -1,4 +1,4 @@
-"""The file of a snapshot as bytes: header, blocks, manifest, trailer. There is no I/O here.
+"""The snapshot file format, without I/O.
 
     header    8 bytes magic, 4 bytes version, 4 bytes CRC-32 of these 12;
               8 bytes group id, 4 bytes incarnation, 8 bytes term, 8 bytes index,
@@ -6,26 +6,21 @@
     block...  4 bytes stored size, 4 bytes raw size, 4 bytes CRC-32 of these 8 and of what follows;
               the stored bytes
     manifest  4 bytes size, 4 bytes 0, 4 bytes CRC-32 of these 8 and of what follows;
-              one CBOR array, flat
+              one flat CBOR array
     trailer   8 bytes offset of the manifest, 4 bytes version, 4 bytes CRC-32 of these 12;
               8 bytes magic
 
-All numbers are little-endian.
+All integers are little-endian.
 
-- A block holds whole records, one CBOR item behind the other. Each block is compressed by itself. A
-  block that compression does not make smaller is stored as it is: then its two sizes are equal.
-- A raw size of 0 marks the manifest. The manifest says what the snapshot is, and can be read
-  without the rest of the file.
-- The header up to its first checksum and the trailer are the same in all versions. So a file of a
-  later version can be told from a damaged one.
-- A file may come from anywhere. So each size is checked against its limit and against the size of
-  the file, before anything is waited for, allocated or decompressed.
-- Decompression is bounded: whether the compressed bytes are valid or not, it produces at most one
-  byte more than the announced size.
-- The encoder and the decoder hold one block at a time, however large the snapshot is.
-
-The file has, in this order: compression, the manifest and the trailer, `SnapshotEncoder`,
-`SnapshotDecoder`, and `SnapshotRenewal`, which makes the snapshot of one group that of another.
+- A block is a sequence of whole records, one CBOR item each, and is compressed independently. If
+  compression does not shrink it, it is stored raw, and its two sizes are equal.
+- A raw size of 0 marks the manifest, which describes the snapshot and can be read on its own.
+- The first 16 bytes and the trailer have the same layout in all versions, so a file from a later
+  version can be distinguished from a corrupt one.
+- Files are untrusted. Every size is checked against its limit and the file size before anything is
+  buffered, allocated or decompressed.
+- Decompression produces at most one byte more than the declared size, even for invalid input.
+- The encoder and decoder hold one block at a time, however large the snapshot is.
 """
 
 from __future__ import annotations
@@ -55,22 +50,21 @@ from ._value import (
     encode_value,
 )
 
-# Compression works on one block at a time. Both algorithms release the lock of the interpreter
-# while they work.
+# Blocks are compressed one at a time. Both algorithms release the GIL.
 
 Compression: TypeAlias = Literal["none", "zlib", "zstd"]
 
 COMPRESSIONS: Final[tuple[Compression, ...]] = get_args(Compression)
-"""The position of a compression in this tuple is its number in the format."""
+"""An algorithm's position in this tuple is its number in the format."""
 
-# The level of both algorithms. Higher levels take several times as long, and save a few per cent.
+# The level for both algorithms. Higher levels are several times slower and save a few percent.
 _LEVEL: Final = 1
-# 1 MiB: each zstd frame may have a window of this size. This level never asks for as much.
+# Any zstd frame may use a window of up to 1 MiB. This level always needs less.
 _WINDOW_LOG_MIN: Final = 20
 
 
 class BadCompressionError(Exception):
-    """The bytes are not a compressed block of the announced size."""
+    """The bytes are not a compressed block of the declared size."""
 
 
 def default_compression() -> Compression:
@@ -79,39 +73,38 @@ def default_compression() -> Compression:
 
 
 def open_compressor(compression: Compression) -> Callable[[bytes], bytes]:
-    """Return a function that compresses a block independently of all others.
+    """Return a function that compresses one block independently of all others.
 
     Raises:
-        ConfigError: this compression is not available; the text says what to install.
+        ConfigError: the algorithm is not available. The message says what to install.
     """
     if compression == "none":
         return bytes
     if compression == "zlib":
         return lambda data: zlib.compress(data, _LEVEL)
     zstd = _require_zstd(compression)
-    # One compressor serves all blocks, because making one takes as long as compressing a small
-    # block.
+    # Reuse one compressor, because creating it takes as long as compressing a small block.
     compressor = zstd.ZstdCompressor(level=_LEVEL)
     return lambda data: bytes(compressor.compress(data, compressor.FLUSH_FRAME))
 
 
 def open_decompressor(compression: Compression) -> Callable[[bytes, int], bytes]:
-    """Return a function that decompresses a block. Its arguments are the compressed bytes and the
-    size of the block, which must be right. It raises `BadCompressionError`.
+    """Return a function that takes a compressed block and its exact raw size, and returns the raw
+    block or raises `BadCompressionError`.
 
     Raises:
-        ConfigError: as `open_compressor`.
+        ConfigError: as for `open_compressor`.
     """
     if compression == "none":
-        return _refuse
+        return _reject
     if compression == "zlib":
         return lambda data, size: _decompress(zlib.decompressobj(), zlib.error, data, size)
     zstd = _require_zstd(compression)
     window = zstd.DecompressionParameter.window_log_max
 
     def decompress(data: bytes, size: int) -> bytes:
-        # NB: a frame announces how large a window its reader has to allocate. Without this bound, a
-        # few bytes could ask for 128 MiB.
+        # NB: a zstd frame declares the window that its reader must allocate. Without this limit, a
+        # few bytes could demand 128 MiB.
         decompressor = zstd.ZstdDecompressor(
             options={window: max(_WINDOW_LOG_MIN, size.bit_length())}
         )
@@ -122,17 +115,17 @@ def open_decompressor(compression: Compression) -> Callable[[bytes, int], bytes]
 
 def _decompress(decompressor: Any, failure: type[Exception], data: bytes, size: int) -> bytes:
     try:
-        # NB: ask for one byte more than expected, because neither algorithm notices its end while
-        # its output is full.
+        # NB: request one extra byte, because neither algorithm detects the end of its stream while
+        # the output buffer is full.
         block: bytes = decompressor.decompress(data, size + 1)
     except failure as error:
         raise BadCompressionError(f"not decompressible: {error}") from None
     if len(block) != size or not decompressor.eof or decompressor.unused_data:
-        raise BadCompressionError("of another size when decompressed than announced")
+        raise BadCompressionError("the decompressed size differs from the declared size")
     return block
 
 
-def _refuse(data: bytes, size: int) -> bytes:
+def _reject(data: bytes, size: int) -> bytes:
     raise BadCompressionError(f"{len(data)} bytes instead of {size}, in a file without compression")
 
 
@@ -152,8 +145,8 @@ def _require_zstd(compression: str) -> Any:
 
 @cache
 def _find_zstd() -> Any | None:
-    """Return the module of the standard library (from Python 3.14), or that of the extra, which has
-    the same interface. None: neither is installed.
+    """Return the standard library's zstd module (Python 3.14+) or its backport, or None if neither
+    is installed.
     """
     for name in ("compression.zstd", "backports.zstd"):
         try:
@@ -164,18 +157,16 @@ def _find_zstd() -> Any | None:
 
 
 SNAPSHOT_VERSION: Final = 1
-"""The version of the format of a snapshot's file."""
+"""The snapshot file format version."""
 
 SNAPSHOT_TAIL_BYTES: Final = 2 << 20
-"""The most bytes that the manifest and the trailer take up together."""
+"""The maximum combined size of the manifest and the trailer."""
 
 SNAPSHOT_CODEC: Final = "cbor"
-"""How records become bytes. There is only this way so far."""
+"""The record encoding. It is currently the only one."""
 
 SECTION: Final = struct.Struct("<III")
-"""The bytes in front of a block and of the manifest: stored size, raw size (0 for a manifest),
-checksum.
-"""
+"""The header of a block or the manifest: stored size, raw size (0 for the manifest), checksum."""
 
 TRAILER: Final = struct.Struct("<QII8s")
 """Offset of the manifest, version, checksum of both, magic."""
@@ -189,9 +180,7 @@ _SHA256_BYTES: Final = 32
 
 
 class SnapshotBytesError(Exception):
-    """The bytes at `offset` are not those of a snapshot. The caller knows the path of the file and
-    adds it.
-    """
+    """A snapshot file is invalid at `offset`. The caller should add the file's path."""
 
     def __init__(self, offset: int, text: str) -> None:
         self.offset = offset
@@ -200,41 +189,41 @@ class SnapshotBytesError(Exception):
 
 @attrs.frozen(kw_only=True)
 class SnapshotManifest:
-    """What a snapshot is."""
+    """A snapshot's metadata."""
 
     group: GroupKey
     at: EntryId
-    """The last entry whose effect is in the snapshot."""
+    """The last entry included in the snapshot."""
     configuration: Configuration
-    """The configuration in force at that entry."""
+    """The configuration as of that entry."""
     time: Millis
-    """The time of that entry, or a later one, in milliseconds since 1970: the entries behind the
-    snapshot have no earlier time.
+    """That entry's timestamp or a later one, in Unix milliseconds. No entry after the snapshot has
+    an earlier one.
     """
     codec: str
-    """How records became bytes: ``cbor``."""
+    """The record encoding: ``cbor``."""
     compression: Compression
     records: int
     raw_bytes: int
     """The size of all records, uncompressed."""
     stored_bytes: int
-    """The size of everything from the start of the file to the manifest."""
+    """The size of everything before the manifest."""
     sha256: bytes
-    """The SHA-256 of these stored bytes."""
+    """The SHA-256 of everything before the manifest."""
     digests: Mapping[str, bytes] = attrs.field(factory=dict, hash=False)
-    """The digests of the state, by which it can be compared with another replica's state at the
-    same entry. Empty: it cannot be compared.
+    """The state's digests, for comparison with other replicas at the same entry. Empty if it cannot
+    be compared.
     """
 
 
 def read_manifest(tail: bytes, size: int) -> SnapshotManifest:
-    """Read the manifest from the end of a file of `size` bytes, without looking at its blocks.
+    """Read the manifest from the end of a file of `size` bytes, without reading its blocks.
 
     Args:
         tail: at least the last `SNAPSHOT_TAIL_BYTES` of the file, or all of it.
 
     Raises:
-        SnapshotBytesError: `tail` is not the end of a snapshot.
+        SnapshotBytesError: `tail` is not the end of a valid snapshot.
     """
     trailer = size - TRAILER.size
     start = open_trailer(tail[-TRAILER.size :], trailer)
@@ -247,13 +236,13 @@ def read_manifest(tail: bytes, size: int) -> SnapshotManifest:
     stored_size, raw_size, checksum = SECTION.unpack_from(section)
     stored = section[SECTION.size :]
     if len(stored) != stored_size or raw_size != 0 or len(stored) > MANIFEST_BYTES_MAX:
-        raise SnapshotBytesError(start, "this is where the manifest should be, and it is not there")
+        raise SnapshotBytesError(start, "no manifest at the offset that the trailer gives")
     return open_manifest(stored, checksum, start)
 
 
 def check_section(stored: bytes, raw_size: int, checksum: int, start: int) -> None:
     if section_checksum(stored, raw_size) != checksum:
-        raise SnapshotBytesError(start, "wrong checksum")
+        raise SnapshotBytesError(start, "checksum mismatch")
 
 
 def section_checksum(stored: bytes, raw_size: int) -> int:
@@ -265,7 +254,7 @@ def make_section(stored: bytes, raw_size: int) -> bytes:
 
 
 def make_end(manifest: SnapshotManifest) -> bytes:
-    """Return the manifest and the trailer: the end of the file.
+    """Encode the manifest and the trailer.
 
     Raises:
         InvariantError: the manifest is too large.
@@ -296,7 +285,7 @@ def make_end(manifest: SnapshotManifest) -> bytes:
 
 
 def open_manifest(stored: bytes, checksum: int, start: int) -> SnapshotManifest:
-    """Read the manifest that begins at the offset `start` of the file."""
+    """Verify and decode the manifest at file offset `start`."""
     check_section(stored, 0, checksum, start)
     try:
         manifest = _manifest(decode_strict(stored, depth_max=1))
@@ -366,14 +355,12 @@ def _shown(value: object) -> str:
 
 
 def open_trailer(data: bytes, start: int) -> int:
-    """Return the offset at which the manifest begins. `data` is the end of a file, whose trailer
-    should begin at `start`.
-    """
+    """Decode the trailer `data`, found at file offset `start`, and return the manifest's offset."""
     if len(data) != TRAILER.size or data[-len(_END_MAGIC) :] != _END_MAGIC:
-        raise SnapshotBytesError(max(start, 0), "not a whole snapshot: it does not end like one")
+        raise SnapshotBytesError(max(start, 0), "not a complete snapshot: the trailer is missing")
     manifest_at, version, checksum, _ = TRAILER.unpack(data)
     if crc32(_END.pack(manifest_at, version)) != checksum:
-        raise SnapshotBytesError(start, "wrong checksum of the trailer")
+        raise SnapshotBytesError(start, "trailer checksum mismatch")
     check_version(version, start)
     return int(manifest_at)
 
@@ -388,9 +375,9 @@ def check_version(version: int, start: int) -> None:
 
 
 SNAPSHOT_RECORD_BYTES_MAX: Final = 64 << 20
-"""The largest record."""
+"""The maximum size of an encoded record."""
 
-# The size of the records in a block, before compression. A larger block holds exactly one record.
+# The maximum raw size of a block with several records. A larger block holds exactly one.
 _BLOCK_BYTES: Final = 256 << 10
 
 _MAGIC: Final = b"TRIORSNP"
@@ -402,13 +389,12 @@ _HEADER_SIZE: Final = _HEADER.size + _CRC.size
 
 
 class SnapshotEncoder:
-    """Makes the file, piece by piece. It is not thread-safe, but may be used by one thread after
-    another.
+    """Encodes a snapshot file incrementally. It may move between threads, but is not thread-safe.
 
-    Holds one block, and the finished bytes until they are taken: call `take` after each `add`.
+    It buffers one block, plus finished output until it is taken, so call `take` after each `add`.
 
     Raises:
-        ConfigError: the compression is not available.
+        ConfigError: the compression algorithm is not available.
     """
 
     def __init__(
@@ -442,11 +428,10 @@ class SnapshotEncoder:
         """Add one record.
 
         Raises:
-            WireError: CBOR cannot carry the record, or it is larger than
-                `SNAPSHOT_RECORD_BYTES_MAX`.
+            WireError: the record is not serializable, or exceeds `SNAPSHOT_RECORD_BYTES_MAX`.
         """
         if self._manifest is not None:
-            raise InvariantError("a record behind the end of a snapshot")
+            raise InvariantError("a record after the end of a snapshot")
         data = encode_value(record)
         size = len(data)
         if size > SNAPSHOT_RECORD_BYTES_MAX:
@@ -459,8 +444,8 @@ class SnapshotEncoder:
         self._block_bytes += size
 
     def take(self) -> bytes:
-        """Return the bytes of the file that were finished since the last call: the header and whole
-        blocks. Return b"" if there are none.
+        """Return the output finished since the last call (the header and whole blocks), or b"" if
+        there is none.
         """
         if not self._finished:
             return b""
@@ -469,14 +454,14 @@ class SnapshotEncoder:
         return finished
 
     def finish(self, digests: Mapping[str, bytes] | None = None) -> bytes:
-        """Return the rest of the file: the finished bytes that were not taken yet, the last block,
-        the manifest and the trailer.
+        """Return the rest of the file: any output not yet taken, the last block, the manifest and
+        the trailer.
 
         Args:
-            digests: the digests of the state, as `SnapshotManifest.digests`.
+            digests: see `SnapshotManifest.digests`.
 
         Raises:
-            InvariantError: the configuration has so many members that no manifest can hold it.
+            InvariantError: the configuration is too large for the manifest.
         """
         if self._manifest is not None:
             raise InvariantError("a snapshot ends only once")
@@ -498,9 +483,9 @@ class SnapshotEncoder:
 
     @property
     def manifest(self) -> SnapshotManifest:
-        """What the snapshot is. Available after `finish`."""
+        """The snapshot's manifest. Available after `finish`."""
         if self._manifest is None:
-            raise InvariantError("what a snapshot is, is known when it is finished")
+            raise InvariantError("the manifest is available only after finish()")
         return self._manifest
 
     def _finish_block(self) -> None:
@@ -521,11 +506,10 @@ class SnapshotEncoder:
 
 
 class SnapshotDecoder:
-    """Reads the file, piece by piece, from its first byte to its last, and checks everything on the
-    way.
+    """Decodes and verifies a whole snapshot file incrementally.
 
-    Holds one block with its records, and the bytes of one `feed`. After an error the decoder stays
-    broken.
+    It buffers one block with its records, plus the data of one `feed`. After an error, it fails
+    permanently.
     """
 
     def __init__(self, size: int) -> None:
@@ -536,11 +520,11 @@ class SnapshotDecoder:
         self._size = size
         self._buffer = bytearray()
         self._start = 0
-        """The offset of the part of the file that is read now, for errors."""
+        """The offset of the section being read, for error messages."""
         self._taken = 0
-        """How many bytes of the file have left the buffer."""
+        """The number of bytes consumed from the buffer."""
         self._wanted = _PREFIX_SIZE
-        """How many bytes `_step` needs. It handles exactly these, and says what comes next."""
+        """The number of bytes that `_step` consumes next. Each step selects its successor."""
         self._step: Callable[[bytes], list[Any]] = self._open_prefix
         self._hash = sha256()
         self._group: GroupKey
@@ -554,18 +538,17 @@ class SnapshotDecoder:
         self._is_drained = True
 
     def feed(self, data: bytes) -> Iterator[Any]:
-        """Take the next bytes. Return an iterator over the records that are complete by now.
+        """Add the next bytes, and return an iterator over the records that are now complete.
         Exhaust the iterator before the next call.
 
-        Nothing is checked or decoded before the iterator asks for it: a few well-compressed bytes
-        may hold many records.
+        Verification and decoding are lazy, because a few well-compressed bytes may hold many
+        records.
 
         Raises:
-            SnapshotBytesError: raised by the iterator. It names the offset of the header, block,
-                manifest or trailer that is not valid. Or the version or compression is not known
-                here: the text says which, and what to install.
-            InvariantError: the iterator of the last call was not exhausted, so its records would be
-                lost.
+            SnapshotBytesError: from the iterator, with the offset of the invalid header, block,
+                manifest or trailer. Also raised for an unsupported version or compression
+                algorithm; the message then says what to install.
+            InvariantError: the previous iterator was not exhausted, so its records would be lost.
         """
         self._check_state()
         self._buffer += data
@@ -573,22 +556,22 @@ class SnapshotDecoder:
         return self._drain()
 
     def finish(self) -> SnapshotManifest:
-        """Return what the snapshot is. Call this when the whole file was fed.
+        """Return the manifest. Call this after feeding the whole file.
 
         Raises:
-            SnapshotBytesError: the file ends too early, or an earlier part of it was not valid.
-            InvariantError: as `feed`.
+            SnapshotBytesError: the file is truncated, or an earlier section was invalid.
+            InvariantError: as for `feed`.
         """
         self._check_state()
         if self._manifest is None or self._taken != self._size:
-            raise SnapshotBytesError(self._start, "the file ends inside of this part of it")
+            raise SnapshotBytesError(self._start, "the file is truncated in this section")
         return self._manifest
 
     def _check_state(self) -> None:
         if self._failure is not None:
             raise self._failure
         if not self._is_drained:
-            raise InvariantError("the records of a snapshot must all be taken before it is read on")
+            raise InvariantError("the previous iterator of snapshot records was not exhausted")
 
     def _drain(self) -> Iterator[Any]:
         while len(self._buffer) >= self._wanted:
@@ -687,7 +670,7 @@ class SnapshotDecoder:
         )
         if found != manifest:
             raise SnapshotBytesError(
-                self._start, "the manifest does not belong to what is before it"
+                self._start, "the manifest does not match the header and blocks"
             )
         self._manifest = manifest
         self._start = self._taken
@@ -698,37 +681,34 @@ class SnapshotDecoder:
         if self._manifest is None or manifest_at != self._manifest.stored_bytes:
             raise SnapshotBytesError(self._start, f"the manifest is not at offset {manifest_at}")
         self._start = self._taken
-        return self._expect(1, self._refuse)
+        return self._expect(1, self._reject)
 
-    def _refuse(self, part: bytes) -> list[Any]:
-        raise SnapshotBytesError(self._start, "more bytes than the file has")
+    def _reject(self, part: bytes) -> list[Any]:
+        raise SnapshotBytesError(self._start, "unexpected data after the trailer")
 
 
 class SnapshotRenewal(SnapshotDecoder):
-    """Makes the file of a snapshot that of another group, with other members. The blocks stay as
-    they are: their checksums are verified, and nothing is decompressed.
+    """Rewrites a snapshot file for a different group and configuration, for forced recovery or a
+    restore. Blocks are verified by checksum and copied without decompression.
 
-    `feed` yields the bytes of the new file, which has the same records.
+    `feed` yields the bytes of the new file instead of records.
     """
 
     def __init__(self, size: int, group: GroupKey, configuration: Configuration) -> None:
-        """
-        Args:
-            size: that of the file that is read.
-            group: the group that gets the snapshot.
-            configuration: the one in force there at the last entry of the snapshot.
+        """Rewrite a file of `size` bytes for `group`, with `configuration` as of the snapshot's
+        last entry.
         """
         super().__init__(size)
         self._new_group, self._new_configuration = group, configuration
         self._new_hash, self._new_size = sha256(), 0
         self.renewed: SnapshotManifest | None = None
-        """The manifest of the new file, once all of it was yielded."""
+        """The new file's manifest, once all of the file has been yielded."""
 
     def _open_header(self, part: bytes) -> list[Any]:
         super()._open_header(part)
         number = COMPRESSIONS.index(self._compression)
         header = _seal(_HEADER.pack(*self._new_group, *self._at, number))
-        return self._pass_on(_seal(_PREFIX.pack(_MAGIC, SNAPSHOT_VERSION)) + header)
+        return self._emit(_seal(_PREFIX.pack(_MAGIC, SNAPSHOT_VERSION)) + header)
 
     def _open_block(self, stored: bytes) -> list[Any]:
         _, raw_size, checksum = self._section
@@ -736,15 +716,15 @@ class SnapshotRenewal(SnapshotDecoder):
         self._hash.update(stored)
         self._raw_bytes += raw_size
         self._expect_section()
-        return self._pass_on(SECTION.pack(*self._section) + stored)
+        return self._emit(SECTION.pack(*self._section) + stored)
 
-    def _pass_on(self, data: bytes) -> list[Any]:
+    def _emit(self, data: bytes) -> list[Any]:
         self._new_hash.update(data)
         self._new_size += len(data)
         return [data]
 
     def _open_manifest(self, part: bytes) -> list[Any]:
-        # NB: records cannot be counted without decompressing them.
+        # NB: trust the manifest's record count, since counting would require decompression.
         self._records = open_manifest(part, self._section[2], self._start).records
         super()._open_manifest(part)
         return []
@@ -769,4 +749,4 @@ def _seal(data: bytes) -> bytes:
 
 def _check_seal(part: bytes) -> None:
     if _seal(part[: -_CRC.size]) != part:
-        raise SnapshotBytesError(0, "wrong checksum of the header")
+        raise SnapshotBytesError(0, "header checksum mismatch")

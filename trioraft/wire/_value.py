@@ -1,24 +1,20 @@
-"""CBOR (RFC 8949), strictly: all foreign CBOR is decoded here, and so are users' commands, queries
-and results.
+"""Strict CBOR (RFC 8949). All untrusted CBOR, including user commands, queries and results, is
+decoded here.
 
-`decode_strict` accepts a small part of CBOR: definite lengths, no tags, no map with the same key
-twice, nesting up to a depth that the caller gives, and exactly one item with nothing behind it.
-Everything else raises `WireError`, and no other error leaves the decoder. The reasons:
+`decode_strict` accepts a small subset: exactly one item, definite lengths, no tags, no duplicate
+map keys, and limited nesting. Anything else raises `WireError`, and no other exception escapes. The
+reasons:
 
-- Tags run code: the built-in decoders of ``cbor2`` compile regular expressions, build numbers of
-  any size and parse dates. So every tag is refused, known or not.
-- ``cbor2`` allocates as it reads. So a declared length costs nothing until that many bytes are
-  there.
-- ``cbor2`` ignores bytes behind the item. Here they are an error, because two readers might
-  disagree about them.
+- Tags run code. The built-in decoders of ``cbor2`` compile regular expressions, build arbitrarily
+  large numbers and parse dates, so every tag is rejected.
+- ``cbor2`` allocates as it reads, so a declared length costs nothing until the bytes are present.
+- ``cbor2`` ignores trailing bytes. They are rejected here, because two readers might treat them
+  differently.
 
-Users' values are None, bool, int from -2**64 to 2**64 - 1, float, str, bytes, list or tuple, and
-dict with scalar keys. A value comes back as it was, except that a tuple comes back as a list.
-`encode_value` and `decode_value` apply the same check, so every command that can be proposed can be
-applied. A command that can be encoded but not decoded would stop its group on every replica.
-
-The file has, in this order: the strict decoder, `checked_number`, users' values, and the digests of
-a state.
+A *serializable value* is None, a bool, an int from -2**64 to 2**64 - 1, a float, a str, bytes, a
+list, a tuple, or a dict with scalar keys. Values round-trip unchanged, except that tuples become
+lists. `encode_value` and `decode_value` apply the same check, because a command that could be
+encoded but not decoded would stop its group on every replica.
 """
 
 from __future__ import annotations
@@ -33,46 +29,45 @@ import cbor2
 from .._errors import WireError, full_name
 
 NUMBER_MAX: Final = 2**63 - 1
-"""The largest index, term, group id, sequence or length in any format of this package. It fits a
-signed 64-bit integer of any language.
+"""The largest index, term, group id, sequence number or length in any format. It fits a signed
+64-bit integer.
 """
 
 INCARNATION_MAX: Final = 2**32 - 1
-"""The largest incarnation of a group."""
+"""The largest group incarnation."""
 
 
-def _refuse_tag(*_: object) -> Any:
+def _reject_tag(*_: object) -> Any:
     raise WireError("tags are not accepted")
 
 
 class _EveryTag(dict[int, Callable[..., Any]]):
-    """Has a decoder for every tag, so that no decoder of ``cbor2`` ever runs."""
+    """Maps every tag to a decoder that rejects it, so that none of ``cbor2``'s own ever runs."""
 
     def __missing__(self, tag: int) -> Callable[..., Any]:
-        return _refuse_tag
+        return _reject_tag
 
 
 _EVERY_TAG: Final = _EveryTag()
 
 
 _idle: Final = defaultdict[int, list[cbor2.CBORDecoder]](list)
-"""Decoders that no thread uses, by the depth that they allow. Making one takes as long as decoding
-a small item. A decoder that has refused something is not used again.
+"""A pool of idle decoders, by maximum depth. Creating one takes as long as decoding a small item. A
+decoder that has failed is not reused.
 """
 
 _IDLE_BYTES_MAX: Final = 1 << 16
-"""An idle decoder holds the bytes that it decoded last, so one of more bytes is not kept."""
+"""An idle decoder keeps its last input alive, so it is pooled only after inputs up to this size."""
 
 
 def decode_strict(data: bytes, *, depth_max: int) -> Any:
-    """Decode exactly one CBOR item that takes up all of `data`. Containers may nest up to
-    `depth_max` deep.
+    """Decode exactly one CBOR item that fills `data`, nested at most `depth_max` deep.
 
     Raises:
-        WireError: `data` is not CBOR, or not of the accepted part.
+        WireError: `data` is not in the accepted subset of CBOR.
     """
     stream, idle = BytesIO(data), _idle[depth_max]
-    # NB: another thread may take the last one at any moment.
+    # NB: another thread may take the last decoder at any time.
     try:
         decoder = idle.pop()
     except IndexError:
@@ -81,8 +76,8 @@ def decode_strict(data: bytes, *, depth_max: int) -> Any:
         decoder.fp = stream
     try:
         value = decoder.decode()
-    except Exception as error:  # noqa: BLE001 - see _refusal
-        raise _refusal(error) from None
+    except Exception as error:  # noqa: BLE001 - see _decode_error
+        raise _decode_error(error) from None
     if stream.tell() != len(data):
         raise WireError(f"{len(data) - stream.tell()} bytes behind the end of the CBOR item")
     if len(data) <= _IDLE_BYTES_MAX:
@@ -91,11 +86,11 @@ def decode_strict(data: bytes, *, depth_max: int) -> Any:
 
 
 def decode_strict_sequence(data: bytes, *, depth_max: int) -> list[Any]:
-    """Decode all of `data` as CBOR items, one behind the other (RFC 8742). Each item must follow
-    the rules of `decode_strict`.
+    """Decode `data` as a CBOR sequence (RFC 8742), applying the rules of `decode_strict` to each
+    item.
 
     Raises:
-        WireError: as `decode_strict`.
+        WireError: as for `decode_strict`.
     """
     stream, size = BytesIO(data), len(data)
     decode, tell = _open_decoder(stream, depth_max).decode, stream.tell
@@ -103,15 +98,15 @@ def decode_strict_sequence(data: bytes, *, depth_max: int) -> list[Any]:
     try:
         while tell() < size:
             values.append(decode())
-    except Exception as error:  # noqa: BLE001 - see _refusal
-        raise _refusal(error) from None
+    except Exception as error:  # noqa: BLE001 - see _decode_error
+        raise _decode_error(error) from None
     return values
 
 
 def _open_decoder(stream: BytesIO, depth_max: int) -> cbor2.CBORDecoder:
     return cbor2.CBORDecoder(
         stream,
-        tag_hook=_refuse_tag,
+        tag_hook=_reject_tag,
         semantic_decoders=_EVERY_TAG,
         max_depth=depth_max,
         allow_indefinite=False,
@@ -119,36 +114,37 @@ def _open_decoder(stream: BytesIO, depth_max: int) -> cbor2.CBORDecoder:
     )
 
 
-def _refusal(error: Exception) -> WireError:
-    """Return the `WireError` for an error of the decoder. Versions of ``cbor2`` raise different
-    errors, but the fault always lies with the bytes.
+def _decode_error(error: Exception) -> WireError:
+    """Convert a decoder exception to a `WireError`. Its type depends on the ``cbor2`` version, but
+    the cause is always invalid input.
 
-    NB: raise it without a chain. The text leaves out a key that is there twice, because the key is
-    user data.
+    NB: raise the result without chaining. The original message may quote a duplicate key, which is
+    user data and is stripped here.
     """
     cause = error.__cause__ if isinstance(error.__cause__, WireError) else error
     return WireError(f"not acceptable CBOR: {str(cause).partition(' key: ')[0]}")
 
 
 def checked_number(value: object, name: str, low: int = 0, high: int = NUMBER_MAX) -> int:
-    """Return `value` if it is an integer from `low` to `high`. A bool does not count as an integer.
+    """Return `value` if it is an integer (not a bool) from `low` to `high`.
 
     Raises:
-        WireError: it is no such integer; the text contains `name`.
+        WireError: it is not. The message includes `name`.
     """
-    # NB: `type() is`, because isinstance() takes True for an int.
+    # NB: `type() is`, because isinstance() accepts a bool as an int.
     if type(value) is not int or not low <= value <= high:
         raise WireError(f"{name} must be an integer from {low} to {high}")
     return value
 
 
 VALUE_DEPTH_MAX: Final = 64
-"""How deep lists and dicts may nest. NB: without a bound, the encoder overflows the C stack."""
+"""The maximum nesting of lists and dicts. NB: without a limit, the encoder overflows the C stack.
+"""
 
 DIGESTS_MAX: Final = 256
-"""How many digests a state may have."""
+"""The maximum number of digests per state."""
 DIGEST_NAME_BYTES_MAX: Final = 64
-"""The longest name of a digest, in UTF-8."""
+"""The maximum length of a digest's name, in UTF-8 bytes."""
 DIGEST_BYTES: Final = 16
 """The size of every digest."""
 
@@ -163,8 +159,8 @@ _STRINGS: Final = {
     for kind in (_BYTES, _TEXT)
     for low in range(28)
 }
-"""The first byte of each string in CBOR, and where the content begins. The low five bits are the
-length, or say how many bytes of length follow.
+"""Maps the initial byte of a CBOR string to the offset of its content. The low five bits are either
+the length or the size of the length field.
 """
 
 
@@ -172,8 +168,7 @@ def encode_value(value: Any) -> bytes:
     """Encode a value as one CBOR item.
 
     Raises:
-        WireError: `value`, or something inside it, is no value that CBOR can carry; the text names
-            its type.
+        WireError: `value` or something in it is not serializable. The message names its type.
     """
     if type(value) not in _SCALARS:
         _check(value, VALUE_DEPTH_MAX)
@@ -184,14 +179,14 @@ def encode_value(value: Any) -> bytes:
 
 
 def decode_value(data: bytes | memoryview) -> Any:
-    """Decode one CBOR item strictly; see `decode_strict` for what is refused.
+    """Decode one serializable value, by the rules of `decode_strict`.
 
     Raises:
-        WireError: `data` is not exactly one value.
+        WireError: `data` is not exactly one valid value.
     """
     data = bytes(data)
-    # NB: most commands are strings, and a string needs no decoder. What is not exactly one string
-    # is left to the decoder, which also says what is wrong.
+    # NB: fast path for strings, which most commands are. Anything but exactly one valid string
+    # falls through to the decoder, which also reports the error.
     start = _STRINGS.get(data[0]) if data else None
     if start is not None:
         length = data[0] & 31 if start == 1 else int.from_bytes(data[1:start], "big")
@@ -201,17 +196,17 @@ def decode_value(data: bytes | memoryview) -> Any:
             except UnicodeDecodeError:
                 pass
     value = decode_strict(data, depth_max=VALUE_DEPTH_MAX)
-    # This refuses what is CBOR without a tag, but no value: `undefined`, other simple values, and
+    # Reject untagged CBOR that is not a serializable value: `undefined`, other simple values, and
     # containers as keys.
     _check(value, VALUE_DEPTH_MAX)
     return value
 
 
 def decode_values(data: bytes) -> list[Any]:
-    """Decode values that stand one behind the other; see `decode_value`.
+    """Decode a sequence of values; see `decode_value`.
 
     Raises:
-        WireError: `data` is something else.
+        WireError: `data` is not a sequence of valid values.
     """
     values = decode_strict_sequence(data, depth_max=VALUE_DEPTH_MAX)
     _check(values, VALUE_DEPTH_MAX + 1)
@@ -219,10 +214,10 @@ def decode_values(data: bytes) -> list[Any]:
 
 
 def decode_digests(data: bytes | memoryview) -> dict[str, bytes]:
-    """Decode the digests of a state: a map from names to digests.
+    """Decode a state's digests: a map from names to digests.
 
     Raises:
-        WireError: `data` is something else, or exceeds a limit.
+        WireError: `data` is not such a map, or exceeds a limit.
     """
     digests = decode_value(data)
     if type(digests) is not dict or len(digests) > DIGESTS_MAX:
@@ -242,8 +237,8 @@ def decode_digests(data: bytes | memoryview) -> dict[str, bytes]:
 
 
 def _check(value: Any, depth: int) -> None:
-    # NB: most values are scalars, and a call for each scalar would take as long as CBOR itself. So
-    # the conditions for items are written inline.
+    # NB: the checks for items are inlined. Most are scalars, and a call for each would take as long
+    # as encoding it.
     kind = type(value)
     if kind is int:
         if not _INT_MIN <= value <= _INT_MAX:
