@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import TypeAlias
 
 from ._errors import ConfigError, repr_of
+
+StrPath: TypeAlias = str | os.PathLike[str]
+"""A path given as `str`, `pathlib.Path` or `trio.Path`."""
 
 
 def expand_home(path: object, name: str = "the path") -> str:

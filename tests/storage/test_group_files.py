@@ -18,7 +18,9 @@ from trioraft.core import Entry, EntryKind
 from trioraft.storage import DiskCall, SimulatedDisk
 from trioraft.storage._disk import Disk
 from trioraft.storage._folder import Folder
-from trioraft.storage._group_files import (
+from trioraft.storage._group_metadata import AtRest
+from trioraft.storage._memory import Keep
+from trioraft.storage._segment_files import (
     HEADER_SIZE,
     ROW_STRIDE,
     AtRestFiles,
@@ -28,8 +30,6 @@ from trioraft.storage._group_files import (
     decode_at_rest_header,
     encode_at_rest_header,
 )
-from trioraft.storage._group_metadata import AtRest
-from trioraft.storage._memory import Keep
 from trioraft.wire import seal
 
 KEEPS: tuple[Keep, ...] = ("none", "all", "random")

@@ -29,7 +29,8 @@ from trioraft.storage import (
     WalStorage,
 )
 from trioraft.storage._log_file import LogEnd
-from trioraft.storage._node_directory import NodeFile, find_user, parse_node_file, render_node_file
+from trioraft.storage._node_directory import NodeFile, parse_node_file, render_node_file
+from trioraft.storage.offline._lock_holder import find_user
 from trioraft.testing.storage_suite._parts import entry
 
 PATH = "data/node.toml"
@@ -348,9 +349,9 @@ async def test_without_the_file_lock_the_directory_is_locked_all_the_same(tmp_pa
     lock.symlink_to(other)
     with pytest.raises(StorageError, match="held by another process"):
         await WalStorage(config).open(1, "demo")
-    assert find_user(str(tmp_path / "node")) is not None
+    assert await find_user(str(tmp_path / "node")) is not None
     await first.aclose()
-    assert find_user(str(tmp_path / "node")) is None
+    assert await find_user(str(tmp_path / "node")) is None
     second = WalStorage(config)
     await second.open(1, "demo")
     await second.aclose()

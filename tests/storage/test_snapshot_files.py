@@ -15,8 +15,9 @@ from trioraft._errors import StorageError
 from trioraft._types import EntryId
 from trioraft.storage import DiskCall, RealDisk, SimulatedDisk
 from trioraft.storage._disk import Disk, DiskFile, NoSpaceError
-from trioraft.storage._folder import Folder, SnapshotFiles, snapshot_id, snapshot_name
+from trioraft.storage._folder import Folder
 from trioraft.storage._memory import Keep
+from trioraft.storage._snapshot_files import SnapshotFiles, snapshot_id, snapshot_name
 
 KEEPS: tuple[Keep, ...] = ("none", "all", "random")
 DIRECTORY = "data/group-7/snapshots"

@@ -21,7 +21,7 @@ from trioraft.storage import (
 )
 from trioraft.storage._log_file import AHEAD_BYTES_MAX, SECTOR
 from trioraft.storage._memory import Keep
-from trioraft.storage.offline._inspection import ReadOnlyDisk
+from trioraft.storage.offline._read_only_disk import ReadOnlyDisk
 from trioraft.testing.storage_suite._parts import entry
 
 LARGE = b"L" * (100 << 10)

@@ -54,6 +54,9 @@ What is not here: when an entry is committed (`core`), what a snapshot contains 
 (``docs/disk.md``), and the tests that any storage must pass (`testing.storage_suite`).
 """
 
+import typing as _typing
+from importlib import import_module as _import_module
+
 from .._types import GroupKey as GroupKey, Member as Member
 from ._base_dir import locate as locate
 from ._contract import (
@@ -84,25 +87,63 @@ from ._memory import (
     SimulatedMount as SimulatedMount,
 )
 from ._wal import DirectoryStorage as DirectoryStorage, WalStorage as WalStorage
-from .offline._inspection import (
-    AtRestReport as AtRestReport,
-    DirectoryReport as DirectoryReport,
-    Finding as Finding,
-    GroupReport as GroupReport,
-    LogFileReport as LogFileReport,
-    SnapshotReport as SnapshotReport,
-    inspect_directory as inspect_directory,
-)
-from .offline._rebuild import (
-    Renewal as Renewal,
-    at_work as at_work,
-    draw_incarnation as draw_incarnation,
-    fill_group as fill_group,
-    has_copies as has_copies,
-    known_commit as known_commit,
-    make_directories as make_directories,
-    members_of as members_of,
-    read_backup as read_backup,
-    take_groups as take_groups,
-    verify as verify,
-)
+
+# Only the CLI needs `offline`, so its names are imported on first use.
+_LAZY: _typing.Final = {
+    "fill_group": ".offline._copies",
+    "known_commit": ".offline._copies",
+    "read_backup": ".offline._copies",
+    "take_groups": ".offline._copies",
+    "verify": ".offline._copies",
+    "inspect_directory": ".offline._inspection",
+    "make_directories": ".offline._new_directories",
+    "Renewal": ".offline._rebuild",
+    "at_work": ".offline._rebuild",
+    "draw_incarnation": ".offline._rebuild",
+    "has_copies": ".offline._rebuild",
+    "members_of": ".offline._rebuild",
+    "AtRestReport": ".offline._reports",
+    "DirectoryReport": ".offline._reports",
+    "Finding": ".offline._reports",
+    "GroupReport": ".offline._reports",
+    "LogFileReport": ".offline._reports",
+    "SnapshotReport": ".offline._reports",
+}
+
+if _typing.TYPE_CHECKING:
+    from .offline._copies import (
+        fill_group as fill_group,
+        known_commit as known_commit,
+        read_backup as read_backup,
+        take_groups as take_groups,
+        verify as verify,
+    )
+    from .offline._inspection import inspect_directory as inspect_directory
+    from .offline._new_directories import make_directories as make_directories
+    from .offline._rebuild import (
+        Renewal as Renewal,
+        at_work as at_work,
+        draw_incarnation as draw_incarnation,
+        has_copies as has_copies,
+        members_of as members_of,
+    )
+    from .offline._reports import (
+        AtRestReport as AtRestReport,
+        DirectoryReport as DirectoryReport,
+        Finding as Finding,
+        GroupReport as GroupReport,
+        LogFileReport as LogFileReport,
+        SnapshotReport as SnapshotReport,
+    )
+else:
+
+    def __getattr__(name: str) -> object:
+        if name == "__all__":  # `import *` includes the lazy names
+            return [each for each in __dir__() if not each.startswith("_")]
+        if name not in _LAZY:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        value = globals()[name] = getattr(_import_module(_LAZY[name], __name__), name)
+        return value
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *_LAZY})

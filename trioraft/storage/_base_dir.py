@@ -7,13 +7,13 @@ import os
 from pathlib import Path
 
 from .._errors import ConfigError
-from .._paths import absolute_path
+from .._paths import StrPath, absolute_path
 from ._node_directory import NODE_FILE_NAME
 
 _log = logging.getLogger("trioraft.storage")
 
 
-def locate(base_dir: str) -> str:
+def locate(base_dir: StrPath) -> str:
     """Return the absolute path of a node's directory, with a leading ``~`` expanded.
 
     Earlier releases took ``~`` literally. A node whose data is in such a directory keeps using it,
@@ -22,6 +22,7 @@ def locate(base_dir: str) -> str:
     Raises:
         ConfigError: the path cannot be resolved, or both readings of ``~`` hold a node's data.
     """
+    base_dir = os.fspath(base_dir)
     literal = f"./{base_dir}"
     if not base_dir.startswith("~") or not _has_node(literal):
         return str(absolute_path(base_dir, "base_dir"))

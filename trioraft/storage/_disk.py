@@ -24,6 +24,7 @@ import os
 import posixpath
 import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
 from weakref import WeakSet
 
@@ -32,6 +33,7 @@ import trio
 
 from .._errors import ConfigError, repr_of
 from .._fairness import giving_way
+from .._paths import StrPath
 from ._disk_thread import DiskThread, Ring, wait_for_descriptor
 
 T = TypeVar("T")
@@ -257,7 +259,8 @@ class RealDisk:
         disk._abandon_on_cancel = True
         return disk
 
-    async def for_log(self, directory: str, *, sync_on_write: bool = False) -> Disk:
+    async def for_log(self, directory: StrPath, *, sync_on_write: bool = False) -> Disk:
+        directory = os.fspath(directory)
         disk, method = self.abandoning(), "a thread"
         disk._writer = DiskThread()
         if self._tries_ring:
@@ -297,18 +300,24 @@ class RealDisk:
     def leave(self) -> None:
         pass
 
-    async def make_directory(self, path: str) -> None:
-        await self._run(_make_directory, path)
+    async def make_directory(self, path: StrPath) -> None:
+        await self._run(_make_directory, os.fspath(path))
 
-    async def list_directory(self, path: str) -> list[str]:
-        return await self._run(lambda: sorted(os.listdir(path)))
+    async def list_directory(self, path: StrPath) -> list[str]:
+        async def with_path() -> list[str]:
+            return [child.name for child in await trio.Path(path).iterdir()]
+
+        return sorted(await self._run(lambda: os.listdir(path), with_path=with_path))
 
     async def read_file(
-        self, path: str, *, offset: int = 0, size: int | None = None, settle: bool = False
+        self, path: StrPath, *, offset: int = 0, size: int | None = None, settle: bool = False
     ) -> bytes:
-        return await self._run(_read_file, path, offset, size, settle)
+        is_plain = not offset and size is None and not settle
+        with_path = trio.Path(path).read_bytes if is_plain else None
+        return await self._run(_read_file, path, offset, size, settle, with_path=with_path)
 
-    async def open(self, path: str, *, create: bool = False) -> DiskFile:
+    async def open(self, path: StrPath, *, create: bool = False) -> DiskFile:
+        path = os.fspath(path)
         if create:
             return await self._run(_open, path, create)
         return await self._run(_open, path, create, limiter=self._readers())
@@ -344,22 +353,26 @@ class RealDisk:
     async def truncate(self, file: DiskFile, size: int) -> None:
         await self._run(_truncate, file.handle, size)
 
-    async def replace_file(self, path: str, data: bytes) -> DiskFile:
+    async def replace_file(self, path: StrPath, data: bytes) -> DiskFile:
+        path = os.fspath(path)
         return await self._run(_replace_file, path, data)
 
-    async def rename(self, source: str, target: str) -> None:
+    async def rename(self, source: StrPath, target: StrPath) -> None:
         await self._run(_rename, source, target)
 
-    async def remove(self, path: str) -> None:
-        await self._run(_remove, path)
+    async def remove(self, path: StrPath) -> None:
+        with suppress(FileNotFoundError):
+            await self._run(os.remove, path, with_path=trio.Path(path).unlink)
 
-    async def remove_directory(self, path: str) -> None:
-        await self._run(_remove_directory, path)
+    async def remove_directory(self, path: StrPath) -> None:
+        with suppress(FileNotFoundError):
+            await self._run(os.rmdir, path, with_path=trio.Path(path).rmdir)
 
-    async def sync_directory(self, path: str) -> None:
+    async def sync_directory(self, path: StrPath) -> None:
         await self._run(_sync_directory, path)
 
-    async def lock(self, path: str) -> DiskFile:
+    async def lock(self, path: StrPath) -> DiskFile:
+        path = os.fspath(path)
         return await self._run(_lock, path)
 
     def close(self, file: DiskFile) -> None:
@@ -388,12 +401,28 @@ class RealDisk:
         function: Callable[..., T],
         *arguments: Any,
         limiter: trio.CapacityLimiter | None = None,
+        with_path: Callable[[], Awaitable[T]] | None = None,
     ) -> T:
+        """Run ``function(*arguments)`` in a worker thread.
+
+        Args:
+            with_path: the same operation as a `trio.Path` call, which is preferred. It is not used
+                on an abandoning disk, because a `trio.Path` call cannot be abandoned, or while the
+                application occupies all of Trio's default threads.
+        """
         if self._limiter is None:
             self._limiter = trio.CapacityLimiter(DISK_THREADS)
         while True:
             try:
                 with giving_way():
+                    if with_path is not None and not self._abandon_on_cancel:
+                        # Our limiter bounds how many of the application's threads a hung disk
+                        # can occupy.
+                        async with self._limiter:
+                            # NB: no other task runs between this check and the moment at which
+                            # `trio.Path` takes its token, so it never waits for one.
+                            if trio.to_thread.current_default_thread_limiter().available_tokens > 0:
+                                return await with_path()
                     return await trio.to_thread.run_sync(
                         function,
                         *arguments,
@@ -425,7 +454,8 @@ class _RingDisk(RealDisk):
     def leave(self) -> None:
         self._ring.close()
 
-    async def open(self, path: str, *, create: bool = False) -> DiskFile:
+    async def open(self, path: StrPath, *, create: bool = False) -> DiskFile:
+        path = os.fspath(path)
         # NB: a directory of log files may be a link to another disk.
         [parent] = await self._ring.stat(posixpath.dirname(path) or ".")
         syncs_writes = parent.st_dev == self.dsync_device
@@ -470,7 +500,8 @@ class _RingDisk(RealDisk):
     async def sync(self, file: DiskFile) -> None:
         await self._ring.sync(file.handle)
 
-    async def replace_file(self, path: str, data: bytes) -> DiskFile:
+    async def replace_file(self, path: StrPath, data: bytes) -> DiskFile:
+        path = os.fspath(path)
         file = await self.open(path + TEMPORARY_SUFFIX, create=True)
         try:
             await self.append(file, 0, data, sync=True)
@@ -482,7 +513,8 @@ class _RingDisk(RealDisk):
         file.path = path
         return file
 
-    async def sync_directory(self, path: str) -> None:
+    async def sync_directory(self, path: StrPath) -> None:
+        path = os.fspath(path)
         descriptor = await self._ring.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             await self._ring.sync(descriptor, metadata=True)
@@ -633,20 +665,6 @@ def _rename(source: str, target: str) -> None:
         raise _no_space(error) from None
 
 
-def _remove(path: str) -> None:
-    try:
-        os.remove(path)
-    except FileNotFoundError:
-        pass
-
-
-def _remove_directory(path: str) -> None:
-    try:
-        os.rmdir(path)
-    except FileNotFoundError:
-        pass
-
-
 def _read(descriptor: int, offset: int, size: int) -> bytes:
     # One `pread` returns less than asked for at the end of the file, and for very large sizes
     # elsewhere too.
@@ -740,7 +758,8 @@ def _name_holder(path: str) -> DiskFile | None:
     """Replace the file by one that names this process, and return it locked."""
     try:
         # NB: a link in this place is removed, and not followed.
-        _remove(path)
+        with suppress(FileNotFoundError):
+            os.remove(path)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         file = _opened(path, os.open(path, flags, 0o600))
     except OSError:

@@ -31,11 +31,12 @@ from .._types import EntryId, GroupId, GroupKey, NodeId
 from ._contract import GroupRecord, LogStorage, NodeRecord, RecoveredGroup
 from ._disk import Disk, remove_leftovers
 from ._disk_wrappers import DiskPool
-from ._folder import SNAPSHOT_DIRECTORY
-from ._group_files import LOGS_DIRECTORY, group_directory_name, group_of_directory
+from ._group_files import group_directory_name, group_of_directory
 from ._log_file import FIRST_FILE, LOG_DIRECTORY, LogEnd
 from ._metadata_index import Table
 from ._recovery import Recovery, recover
+from ._segment_files import LOGS_DIRECTORY
+from ._snapshot_files import SNAPSHOT_DIRECTORY
 from ._wal import DirectoryStorage, WriteAheadLog, not_here
 
 WRITERS = 4

@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import copy
 import errno
+import os
 import posixpath
 import random
 import secrets
@@ -41,6 +42,7 @@ import attrs
 import trio
 
 from .._errors import StorageError
+from .._paths import StrPath
 from ._contract import MIB, StorageConfig
 from ._disk import NO_SPACE, TEMPORARY_SUFFIX, DiskFile, NoSpaceError
 from ._wal import WalStorage
@@ -242,26 +244,30 @@ class SimulatedDisk:
         twin._root = copy.deepcopy(self._root)
         return twin
 
-    def contents(self, path: str) -> bytes:
+    def contents(self, path: StrPath) -> bytes:
         """The content that a read of the file returns now."""
+        path = os.fspath(path)
         return bytes(self._file(path).data)
 
-    def overwrite(self, path: str, data: bytes) -> None:
+    def overwrite(self, path: StrPath, data: bytes) -> None:
         """Replace a file on the physical disk without the knowledge of any mount, like decay or an
         operator does.
         """
+        path = os.fspath(path)
         directory, name = self._parent(path)
         file = _File(bytearray(data), bytearray(data))
         directory.entries[name] = directory.durable[name] = file
 
-    def delete(self, path: str) -> None:
+    def delete(self, path: StrPath) -> None:
         """Remove a file from the physical disk without the knowledge of any mount."""
+        path = os.fspath(path)
         directory, name = self._parent(path)
         directory.entries.pop(name, None)
         directory.durable.pop(name, None)
 
-    def names(self, path: str) -> list[str]:
+    def names(self, path: StrPath) -> list[str]:
         """The names in a directory, sorted."""
+        path = os.fspath(path)
         return sorted(self._directory(path).entries)
 
     # -- for mounts --------------------------------------------------------------------------------
@@ -316,7 +322,7 @@ class SimulatedMount:
     def abandoning(self) -> SimulatedMount:
         return self
 
-    async def for_log(self, directory: str, *, sync_on_write: bool = False) -> SimulatedMount:
+    async def for_log(self, directory: StrPath, *, sync_on_write: bool = False) -> SimulatedMount:
         return self
 
     def leave(self) -> None:
@@ -326,7 +332,8 @@ class SimulatedMount:
     def sync_method(self) -> str:
         return "simulated"
 
-    async def make_directory(self, path: str) -> None:
+    async def make_directory(self, path: StrPath) -> None:
+        path = os.fspath(path)
         await self._step("mkdir", path)
         directory = self._disk._root
         for part in [part for part in posixpath.normpath(path).split("/") if part not in ("", ".")]:
@@ -338,13 +345,15 @@ class SimulatedMount:
             directory.sync()
             directory = child
 
-    async def list_directory(self, path: str) -> list[str]:
+    async def list_directory(self, path: StrPath) -> list[str]:
+        path = os.fspath(path)
         await self._step("list", path)
         return sorted(self._disk._directory(path).entries)
 
     async def read_file(
-        self, path: str, *, offset: int = 0, size: int | None = None, settle: bool = False
+        self, path: StrPath, *, offset: int = 0, size: int | None = None, settle: bool = False
     ) -> bytes:
+        path = os.fspath(path)
         await self._step("read", path)
         file = self._disk._file(path)
         if settle:
@@ -352,7 +361,8 @@ class SimulatedMount:
             file.data = bytearray(file.durable)
         return bytes(file.data[offset : None if size is None else offset + size])
 
-    async def open(self, path: str, *, create: bool = False) -> DiskFile:
+    async def open(self, path: StrPath, *, create: bool = False) -> DiskFile:
+        path = os.fspath(path)
         await self._step("create" if create else "open", path)
         if not create:
             return DiskFile(path, self._disk._file(path))
@@ -392,14 +402,16 @@ class SimulatedMount:
         file.handle.cut(size)
         await self._sync(file.path, file.handle)
 
-    async def replace_file(self, path: str, data: bytes) -> DiskFile:
+    async def replace_file(self, path: StrPath, data: bytes) -> DiskFile:
+        path = os.fspath(path)
         file = await self.open(path + TEMPORARY_SUFFIX, create=True)
         await self.append(file, 0, data, sync=True)
         await self.rename(path + TEMPORARY_SUFFIX, path)
         await self.sync_directory(posixpath.dirname(path))
         return DiskFile(path, file.handle)
 
-    async def rename(self, source: str, target: str) -> None:
+    async def rename(self, source: StrPath, target: StrPath) -> None:
+        source, target = os.fspath(source), os.fspath(target)
         await self._step("rename", target)
         file = self._disk._file(source)
         (directory, old), (other, new) = self._disk._parent(source), self._disk._parent(target)
@@ -407,13 +419,15 @@ class SimulatedMount:
             raise OSError(errno.EXDEV, "rename across directories is not simulated", target)
         directory.change({old: None, new: file})
 
-    async def remove(self, path: str) -> None:
+    async def remove(self, path: StrPath) -> None:
+        path = os.fspath(path)
         await self._step("remove", path)
         directory, name = self._disk._parent(path)
         if name in directory.entries:
             directory.change({name: None})
 
-    async def remove_directory(self, path: str) -> None:
+    async def remove_directory(self, path: StrPath) -> None:
+        path = os.fspath(path)
         await self._step("rmdir", path)
         try:
             parent, name = self._disk._parent(path)
@@ -428,12 +442,14 @@ class SimulatedMount:
             raise OSError(errno.ENOTEMPTY, "the directory is not empty", path)
         parent.change({name: None})
 
-    async def sync_directory(self, path: str) -> None:
+    async def sync_directory(self, path: StrPath) -> None:
+        path = os.fspath(path)
         await self._step("sync_directory", path)
         if not self._disk.lying:
             self._disk._directory(path).sync()
 
-    async def lock(self, path: str) -> DiskFile:
+    async def lock(self, path: StrPath) -> DiskFile:
+        path = os.fspath(path)
         await self._step("lock", path)
         if any(path in mount._locks for mount in self._disk._mounts):
             raise BlockingIOError(errno.EWOULDBLOCK, "held by another process")

@@ -29,14 +29,15 @@ from ...wire import (
     read_manifest,
 )
 from .._disk import Disk, DiskFile
-from .._folder import SNAPSHOT_DIRECTORY, snapshot_name
-from .._group_files import HEADER_SIZE, LOGS_DIRECTORY, group_directory_name, group_of_directory
+from .._group_files import group_directory_name, group_of_directory
 from .._group_metadata import AtRest, Extent, Row
 from .._log_file import LOG_DIRECTORY, BadBytesError, LogEnd, log_number
 from .._metadata_index import Body, LogFiles, Table
 from .._node_directory import NodeFile
 from .._recovery import LogBytes, Recovery, _Reader, recover
 from .._segment import ENTRIES_SEGMENT, SegmentKind, decode_row, decode_segment_header
+from .._segment_files import HEADER_SIZE, LOGS_DIRECTORY
+from .._snapshot_files import SNAPSHOT_DIRECTORY, snapshot_name
 from ._encodings import (
     ENTRIES_HEADER,
     SessionRecords,

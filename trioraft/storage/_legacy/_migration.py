@@ -28,8 +28,7 @@ from ..._types import NOTHING, GroupId, GroupKey
 from ...core import Entry
 from ...wire import SnapshotEncoder, SnapshotManifest
 from .._disk import TEMPORARY_SUFFIX, Disk, DiskFile, NoSpaceError
-from .._folder import SNAPSHOT_DIRECTORY, snapshot_id
-from .._group_files import LOGS_DIRECTORY, at_rest_first, group_of_directory
+from .._group_files import group_of_directory
 from .._group_metadata import Row
 from .._log_file import (
     FIRST_FILE,
@@ -44,6 +43,8 @@ from .._log_file import (
 from .._metadata_index import EncodedRows, Table
 from .._node_directory import Journal, NodeFile, write_node_file
 from .._segment import encode_carried, encode_end_of_checkpoint
+from .._segment_files import LOGS_DIRECTORY, at_rest_first
+from .._snapshot_files import SNAPSHOT_DIRECTORY, snapshot_id
 from ._directory import RELEASE, LegacyDirectory, is_group_log, names_in
 
 _log = logging.getLogger("trioraft.storage")

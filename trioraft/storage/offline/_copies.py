@@ -1,0 +1,288 @@
+"""Copies a group from a storage into the backup format, and creates a group from such a copy."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+)
+from typing import Final
+
+import trio
+
+from ..._errors import CorruptSnapshotError, StorageError, WireError
+from ..._paths import StrPath
+from ..._types import NOTHING, GroupId, GroupKey
+from ...core import Configuration, Entry, EntryKind, HardState, InstallSnapshot, LoadEntries
+from ...wire import (
+    BackupPart,
+    BackupReader,
+    BackupWriter,
+    GroupCopied,
+    GroupCopy,
+    SnapshotBytesError,
+    SnapshotRenewal,
+    seal,
+)
+from .._contract import GroupRecord, MultiRaftStorage, RecoveredGroup
+
+PIECE_BYTES: Final = 256 << 10
+"""How much of a copy is read at once."""
+ENTRIES_MAX: Final = 4096
+"""How many entries are read at once. Entries may be small."""
+SMALL_BYTES: Final = 64 << 10
+"""A group whose copy is smaller is begun together with others."""
+SMALL_GROUPS_MAX: Final = 64
+
+
+async def copy_group(  # noqa: ASYNC900  # all callers close it
+    storage: MultiRaftStorage, group_id: GroupId, writer: BackupWriter
+) -> AsyncGenerator[bytes]:
+    """Yield the copy of a group that is on the disk: its newest snapshot, and all entries behind
+    it.
+
+    Raises:
+        StorageError: a part of the group cannot be read.
+    """
+    found = storage.recovered[group_id]
+    if found.record is None or found.failure is not None:
+        raise found.failure or StorageError("missing", f"group {group_id}", "there is no replica")
+    durable, log = found.durable, storage.get_log_storage(group_id)
+    outline, snapshot, commit = durable.outline, durable.snapshot, known_commit(found)
+    reader = None if snapshot == NOTHING else await log.snapshots.open(snapshot)
+    try:
+        size = 0 if reader is None else reader.size
+        yield writer.begin_group(
+            GroupCopy(
+                found.record.key,
+                snapshot,
+                size,
+                outline.last,
+                commit,
+                durable.hard_state.term,
+                found.record.class_name,
+            )
+        )
+        if reader is not None:
+            for offset in range(0, size, PIECE_BYTES):
+                yield writer.add_piece(await reader.read(offset, min(PIECE_BYTES, size - offset)))
+    finally:
+        if reader is not None:
+            reader.close()
+    following = snapshot.index + 1
+    while following <= outline.last_index:
+        last = min(outline.last_index, following + ENTRIES_MAX - 1)
+        entries = await log.read(LoadEntries(None, following, last, PIECE_BYTES))
+        yield writer.add_entries(entries)
+        following += len(entries)
+    yield writer.end_group()
+
+
+def known_commit(found: RecoveredGroup) -> int:
+    """Return the index up to which a replica knows its log to be committed."""
+    durable = found.durable
+    return max(durable.commit, durable.snapshot.index, durable.outline.start.index)
+
+
+async def read_backup(  # noqa: ASYNC900  # all callers close it
+    read: Callable[[int, int], Awaitable[bytes]], size: int, path: StrPath
+) -> AsyncGenerator[BackupPart]:
+    """Yield the parts of a backup.
+
+    Args:
+        read: returns so many bytes at an offset.
+        size: that of the whole file.
+        path: for messages.
+
+    Raises:
+        StorageError: ``backup``: it was cut short, or is damaged.
+    """
+    reader = BackupReader()
+    try:
+        for offset in range(0, size, PIECE_BYTES):
+            for part in reader.feed(await read(offset, min(PIECE_BYTES, size - offset))):
+                yield part
+        reader.finish()
+    except WireError as error:
+        text = f"{error}, behind offset {reader.offset}: nothing of it is used"
+        raise StorageError("backup", os.fspath(path), text) from None
+
+
+async def verify(parts: AsyncIterator[BackupPart]) -> list[GroupCopy]:
+    """Read all parts of a backup, and check the snapshots in it. Returns what it has of each group.
+
+    Raises:
+        StorageError: something in it is damaged.
+    """
+    copies = list[GroupCopy]()
+    renewal: SnapshotRenewal | None = None
+    async for part in parts:
+        if isinstance(part, GroupCopy):
+            copies.append(part)
+            renewal = None
+            if part.snapshot_bytes:
+                renewal = SnapshotRenewal(part.snapshot_bytes, part.key, Configuration(()))
+        elif isinstance(part, bytes) and renewal is not None:
+            try:
+                for _ in renewal.feed(part):
+                    pass
+            except SnapshotBytesError as error:
+                raise _damaged(copies[-1], error) from None
+        elif isinstance(part, GroupCopied) and renewal is not None and renewal.renewed is None:
+            raise _damaged(part.copy, SnapshotBytesError(0, "it is cut short"))
+    return copies
+
+
+def _damaged(copy: GroupCopy, error: SnapshotBytesError) -> CorruptSnapshotError:
+    return CorruptSnapshotError(f"the snapshot of {copy.key}", error.offset, str(error))
+
+
+async def take_groups(
+    parts: AsyncIterator[BackupPart],
+    begin: Callable[[GroupCopy, AsyncIterator[BackupPart]], Awaitable[None]],
+) -> None:
+    """Call `begin` for each group of a backup, with the parts that follow. Small groups are begun
+    at the same time, so that they share syncs.
+    """
+    small: list[tuple[GroupCopy, list[BackupPart]]] = []
+
+    async def begin_small() -> None:
+        async with trio.open_nursery() as nursery:
+            for copy, taken in small:
+                nursery.start_soon(begin, copy, _Chain(taken))
+        small.clear()
+
+    async for part in parts:
+        if not isinstance(part, GroupCopy):
+            continue
+        taken, size = list[BackupPart](), 0
+        while size < SMALL_BYTES and not (taken and isinstance(taken[-1], GroupCopied)):
+            taken.append(following := await anext(parts))
+            if isinstance(following, bytes):
+                size += len(following)
+            elif isinstance(following, tuple):
+                size += sum(len(entry.record) for entry in following)
+        if isinstance(taken[-1], GroupCopied):
+            small.append((part, taken))
+        else:
+            await begin(part, _Chain(taken, parts))
+        if len(small) >= SMALL_GROUPS_MAX:
+            await begin_small()
+    await begin_small()
+
+
+class _Chain(AsyncIterator[BackupPart]):
+    """Parts that were read already, and then the others."""
+
+    def __init__(
+        self, taken: Iterable[BackupPart], rest: AsyncIterator[BackupPart] | None = None
+    ) -> None:
+        self._taken, self._rest = iter(taken), rest
+
+    async def __anext__(self) -> BackupPart:
+        for part in self._taken:
+            return part
+        if self._rest is None:
+            raise StopAsyncIteration
+        return await anext(self._rest)
+
+
+class _Writes:
+    """Writes to the log of one group, and waits for each write."""
+
+    def __init__(self, storage: MultiRaftStorage, group_id: GroupId) -> None:
+        self._storage, self.log = storage, storage.get_log_storage(group_id)
+        self._durable = 0
+        self._failure: StorageError | None = None
+        self._news = trio.Event()
+        self.log.attach(self)
+
+    def persisted(self, sequence: int) -> None:
+        self._durable = sequence
+        self._news.set()
+
+    def storage_failed(self, error: StorageError) -> None:
+        self._failure = error
+        self._news.set()
+
+    def space_changed(self, available: bool) -> None:
+        pass  # `at_work` looks at the space
+
+    async def write(
+        self,
+        state: HardState | None,
+        entries: tuple[Entry, ...] = (),
+        install: InstallSnapshot | None = None,
+    ) -> None:
+        sequence = self._storage.next_sequence()
+        self.log.write(sequence, state, entries, install)
+        while self._durable < sequence:
+            if self._failure is not None:
+                raise self._failure
+            self._news = trio.Event()
+            await self._news.wait()
+
+
+async def fill_group(
+    storage: MultiRaftStorage,
+    record: GroupRecord,
+    copy: GroupCopy,
+    parts: AsyncIterator[BackupPart],
+) -> None:
+    """Begin a group with the state of a copy.
+
+    Args:
+        record: that of the new group, whose configuration has its founders.
+        parts: those that follow `copy`. They are taken up to the end of the group.
+
+    Raises:
+        StorageError: the copy is damaged, or nothing can be written.
+    """
+    await storage.create_group(record)
+    writes = _Writes(storage, record.key.group_id)
+    # This is a term of its own, without a leader: nothing is known of the votes in earlier ones.
+    state, install = HardState(max(copy.term, copy.last.term) + 1), None
+    if copy.snapshot != NOTHING:
+        install = await _renew_snapshot(writes, record, copy, parts)
+    await writes.write(state, install=install)
+    async for part in parts:
+        if isinstance(part, GroupCopied):
+            return
+        if isinstance(part, tuple):
+            await writes.write(None, tuple(_renewed(entry, record.key) for entry in part))
+
+
+async def _renew_snapshot(
+    writes: _Writes, record: GroupRecord, copy: GroupCopy, parts: AsyncIterator[BackupPart]
+) -> InstallSnapshot:
+    renewal = SnapshotRenewal(copy.snapshot_bytes, record.key, record.configuration)
+    file = await writes.log.snapshots.create(copy.snapshot)
+    try:
+        while renewal.renewed is None:
+            part = await anext(parts)
+            if not isinstance(part, bytes):
+                raise CorruptSnapshotError(str(copy.key), 0, "its snapshot is cut short")
+            for data in renewal.feed(part):
+                await file.append(data)
+        await file.commit()
+    except SnapshotBytesError as error:
+        raise _damaged(copy, error) from None
+    finally:
+        await file.discard()  # noqa: ASYNC102  # `discard` also works when cancelled
+    manifest = renewal.renewed
+    return InstallSnapshot(
+        record.me, record.me, copy.term, manifest.at, manifest.configuration, manifest.time
+    )
+
+
+def _renewed(entry: Entry, key: GroupKey) -> Entry:
+    """Return an entry of the old group as one of the new group."""
+    is_change = entry.kind is EntryKind.CONFIGURATION
+    kind, payload = (EntryKind.NOOP, b"") if is_change else (entry.kind, entry.payload)
+    renewed = Entry(entry.index, entry.term, kind, payload, entry.time)
+    seal(key, renewed)
+    return renewed

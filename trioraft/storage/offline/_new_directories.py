@@ -1,0 +1,117 @@
+"""Creates the directories of new nodes, all or nothing."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Sequence,
+)
+from typing import Final, TypeVar
+
+from ..._errors import StorageError
+from ..._paths import StrPath
+from .._disk import Disk
+from .._node_directory import NODE_FILE_NAME, UNFINISHED, lock_directory
+from ._rebuild import (
+    clear_unfinished,
+)
+
+PathT = TypeVar("PathT", bound=StrPath)
+
+MARK: Final = "new-directory"
+_BEGUN: Final = "begun: "
+_FILLED: Final = "filled: "
+_FOREIGN_NAMES: Final = frozenset({"lock", "lost+found", UNFINISHED})
+"""Names that an empty directory may have."""
+
+
+async def make_directories(
+    disk: Disk, purpose: str, base_dirs: Sequence[PathT], fill: Callable[[PathT], Awaitable[None]]
+) -> None:
+    """Make directories of nodes that never started. Either no node can start in any of them, or all
+    are complete.
+
+    Args:
+        purpose: what they are made for, in one line. A call that was interrupted is finished by a
+            call with the same purpose.
+        fill: makes everything in one directory. It is not called if an interrupted call had filled
+            all of them.
+
+    Raises:
+        StorageError: ``foreign``: a directory is in use or not empty, and nothing was changed;
+            ``locked``, ``full``, ``unwritable``; or what `fill` raised.
+    """
+    filled = f"{_FILLED}{purpose}"
+    paths = [os.fspath(base_dir) for base_dir in base_dirs]
+    marks = [await _read_mark(disk, path) for path in paths]
+    if filled not in marks:
+        for path, mark in zip(paths, marks, strict=True):
+            await _check_new(disk, path, mark)
+        for path in paths:
+            await _begin(disk, path, f"{_BEGUN}{purpose}")
+        for base_dir in base_dirs:
+            await fill(base_dir)
+        for path in paths:
+            await _mark(disk, path, filled)
+    for path in paths:
+        await clear_unfinished(disk, path)
+
+
+async def _read_mark(disk: Disk, base_dir: str) -> str:
+    """Return what the mark in a directory says; "" if there is none."""
+    try:
+        data = await disk.read_file(posixpath.join(base_dir, UNFINISHED, MARK))
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+    return data.decode(errors="replace").strip()
+
+
+async def _check_new(disk: Disk, base_dir: str, mark: str) -> None:
+    try:
+        names = await disk.list_directory(base_dir)
+    except FileNotFoundError:
+        return
+    except NotADirectoryError:
+        raise StorageError("foreign", base_dir, "this is a file: name a new directory") from None
+    if mark.startswith(_FILLED):
+        what = f"it is complete, and was made for something else ({mark.removeprefix(_FILLED)})"
+    elif mark or _FOREIGN_NAMES.issuperset(names):
+        return
+    else:
+        what = "this is the directory of a node" if NODE_FILE_NAME in names else "it is not empty"
+    text = f"{what}: name a new directory, or move this one away first; nothing was changed"
+    raise StorageError("foreign", base_dir, text)
+
+
+async def _begin(disk: Disk, base_dir: str, mark: str) -> None:
+    """Mark a directory, and remove what an interrupted call has left in it."""
+    lock = await lock_directory(disk, base_dir)
+    try:
+        await _check_new(disk, base_dir, await _read_mark(disk, base_dir))  # no node started since
+        await _mark(disk, base_dir, mark)
+        for name in await disk.list_directory(base_dir):
+            if name not in _FOREIGN_NAMES:
+                await _remove_tree(disk, posixpath.join(base_dir, name))
+        await disk.sync_directory(base_dir)
+    finally:
+        disk.close(lock)
+
+
+async def _mark(disk: Disk, base_dir: str, mark: str) -> None:
+    path = posixpath.join(base_dir, UNFINISHED)
+    await disk.make_directory(path)
+    disk.close(await disk.replace_file(posixpath.join(path, MARK), f"{mark}\n".encode()))
+
+
+async def _remove_tree(disk: Disk, path: str) -> None:
+    try:
+        names = await disk.list_directory(path)
+    except NotADirectoryError:
+        await disk.remove(path)
+        return
+    for name in names:
+        await _remove_tree(disk, posixpath.join(path, name))
+    await disk.remove_directory(path)

@@ -1,0 +1,126 @@
+"""A disk that can only read, so that an inspection cannot modify a directory."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import NoReturn, Self
+
+from ..._errors import (
+    InvariantError,
+)
+from ..._paths import StrPath
+from .._disk import DiskFile, RealDisk
+from .._log_file import (
+    AHEAD_BYTES_MAX,
+    aligned,
+)
+
+
+def _measure(path: str) -> tuple[int, int]:
+    """Return the size of a file, and where the zeros begin that were written ahead of a log."""
+    with Path(path).open("rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        start = max(size - AHEAD_BYTES_MAX, 0)
+        end = os.pread(file.fileno(), size - start, start)
+    return size, aligned(start + len(end.rstrip(b"\0")))
+
+
+class ReadOnlyDisk(RealDisk):
+    """The file system, for an inspection: it opens no file for writing, and syncs, makes, renames
+    and removes nothing.
+
+    If a file grows during the inspection, `read_file` returns it at the length that it had at the
+    first read, and with the zeros at its end that it had then. So two reads of a file return the
+    same.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.bytes_read = 0
+        self.sizes: dict[str, int] = {}
+        """The length that each file had at the first read."""
+        self._zeros_from: dict[str, int] = {}
+        """Where the zeros at the end of each file began at the first read."""
+
+    async def read_file(
+        self, path: StrPath, *, offset: int = 0, size: int | None = None, settle: bool = False
+    ) -> bytes:
+        path = os.fspath(path)
+        try:
+            if path not in self.sizes:
+                self.sizes[path], self._zeros_from[path] = await self._run(_measure, path)
+            rest = max(self.sizes[path] - offset, 0)
+            data = await super().read_file(
+                path, offset=offset, size=rest if size is None else min(size, rest)
+            )
+        except OSError as error:
+            error.filename = path
+            raise
+        self.bytes_read += len(data)
+        return data[: max(self._zeros_from[path] - offset, 0)].ljust(len(data), b"\0")
+
+    async def has_changed(self, path: str) -> bool:
+        """Return whether a file has changed at its end, or vanished, since it was first read."""
+        try:
+            return await self._run(_measure, path) != (self.sizes[path], self._zeros_from[path])
+        except FileNotFoundError:
+            return True
+
+    async def open(self, path: StrPath, *, create: bool = False) -> DiskFile:
+        path = os.fspath(path)
+        if create:
+            _refuse(f"make {path}")
+        return await self._run(_open, path)
+
+    async def read(self, file: DiskFile, offset: int, size: int) -> bytes:
+        try:
+            data = await super().read(file, offset, size)
+        except OSError as error:
+            error.filename = file.path
+            raise
+        self.bytes_read += len(data)
+        return data
+
+    def abandoning(self) -> Self:
+        return self
+
+    async def make_directory(self, path: StrPath) -> None:
+        _refuse(f"make {path}")
+
+    async def append(
+        self, file: DiskFile, offset: int, data: bytes | bytearray, *, sync: bool
+    ) -> None:
+        _refuse(f"write to {file.path}")
+
+    async def sync(self, file: DiskFile) -> None:
+        _refuse(f"sync {file.path}")
+
+    async def truncate(self, file: DiskFile, size: int) -> None:
+        _refuse(f"cut {file.path}")
+
+    async def replace_file(self, path: StrPath, data: bytes) -> DiskFile:
+        _refuse(f"write {path}")
+
+    async def rename(self, source: StrPath, target: StrPath) -> None:
+        _refuse(f"rename {source}")
+
+    async def remove(self, path: StrPath) -> None:
+        _refuse(f"remove {path}")
+
+    async def remove_directory(self, path: StrPath) -> None:
+        _refuse(f"remove {path}")
+
+    async def sync_directory(self, path: StrPath) -> None:
+        _refuse(f"sync {path}")
+
+    async def lock(self, path: StrPath) -> DiskFile:
+        _refuse(f"lock {path}")
+
+
+def _open(path: str) -> DiskFile:
+    return DiskFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+
+
+def _refuse(what: str) -> NoReturn:
+    raise InvariantError(f"an inspection tried to {what}")
