@@ -21,9 +21,9 @@ from trioraft.storage._contract import LogStorage, NodeRecord, RecoveredGroup
 from trioraft.storage._disk import Disk
 from trioraft.storage._group_files import GroupDirectories
 from trioraft.storage._group_log import GroupLog, LogReader
-from trioraft.storage._group_metadata import Row
+from trioraft.storage._group_metadata import GroupMetadata
 from trioraft.storage._log_file import LogEnd, decode_batch_header
-from trioraft.storage._metadata_index import Table
+from trioraft.storage._metadata_index import MetadataIndex
 from trioraft.storage._recovery import Recovery, recover
 from trioraft.testing.storage_suite._parts import HeldGroup, Listener, entries, record
 
@@ -145,9 +145,9 @@ async def state_of(storage: MultiRaftStorage) -> dict[int, Found]:
     """All that a storage found."""
     state = {}
     for group_id, found in storage.recovered.items():
-        is_living = found.record is not None and found.failure is None
+        is_live = found.record is not None and found.failure is None
         state[group_id] = _found(
-            found, await read_all(storage.get_log_storage(group_id), found) if is_living else ()
+            found, await read_all(storage.get_log_storage(group_id), found) if is_live else ()
         )
     return state
 
@@ -172,12 +172,13 @@ class Log:
     @property
     def groups(self) -> dict[int, RecoveredGroup]:
         return {
-            group_id: row.recovered() for group_id, row in sorted(self.recovery.table.rows.items())
+            group_id: row.recovered()
+            for group_id, row in sorted(self.recovery.metadata_index.by_group.items())
         }
 
     @property
     def damage(self) -> StorageError | None:
-        return self.recovery.table.damage
+        return self.recovery.metadata_index.corruption
 
     @property
     def cut(self) -> int | None:
@@ -194,23 +195,23 @@ async def read(disk: SimulatedDisk, store_id: bytes | None = None) -> Log:
         store_id = disk.contents(f"{LOG}/{disk.names(LOG)[0]}")[64:80]
     mount = disk.mount()
     recovery = await recover(mount, LOG, store_id, least=LogEnd())
-    table = recovery.table
+    table = recovery.metadata_index
     reader, directories = LogReader(mount, table), GroupDirectories(mount, BASE, store_id)
     log = Log(
         recovery,
         {
-            group_id: await _read_row(row, table, reader, directories)
-            for group_id, row in table.rows.items()
+            group_id: await _read_group(row, table, reader, directories)
+            for group_id, row in table.by_group.items()
         },
     )
     reader.close()
     return log
 
 
-async def _read_row(
-    row: Row, table: Table, reader: LogReader, directories: GroupDirectories
+async def _read_group(
+    row: GroupMetadata, table: MetadataIndex, reader: LogReader, directories: GroupDirectories
 ) -> tuple[Entry, ...]:
-    if row.record is None or not row.is_living:
+    if row.record is None or not row.is_live:
         return ()
     committer: Any = Committer
     log = GroupLog(

@@ -37,11 +37,11 @@ from trioraft._errors import REPLACE_REPLICA, StorageError
 from trioraft._types import GroupKey
 from trioraft.core import HardState
 from trioraft.storage import DiskCall, SimulatedDisk, WalStorage, _committer as committer_module
-from trioraft.storage._committer import Mark
-from trioraft.storage._group_metadata import Row
+from trioraft.storage._committer import SyncPoint
+from trioraft.storage._group_metadata import GroupMetadata
 from trioraft.storage._log_file import decode_batch_header, decode_group_ids
 from trioraft.storage._memory import Keep
-from trioraft.storage._segment import encode_carried
+from trioraft.storage._segment import encode_rewritten
 
 KEEPS: tuple[Keep, ...] = ("none", "all", "random")
 GROUPS = [GroupKey(number) for number in range(1, 9)]
@@ -76,13 +76,13 @@ async def test_a_new_file_begins_with_all_rows(disk: SimulatedDisk) -> None:
         assert disk.names(LOG) == ["00000001.wal"]
         await groups[2].write_and_wait(*entries(G2, 4, 6, term=2))
         assert disk.names(LOG) == ["00000001.wal", "00000002.wal"]
-        assert storage._opened().table.files.is_complete(2)
+        assert storage._opened().metadata_index.files.is_complete(2)
     assert len(batches(disk.contents(SECOND))) == 4, "several for the checkpoint, one for the write"
     expected = await found_on(disk)
     assert expected[3].tombstone == GROUPS[2]
     assert len(expected[2].entries) == 5
     recovery = (await read(disk)).recovery
-    assert recovery.table.files.is_complete(2)
+    assert recovery.metadata_index.files.is_complete(2)
     assert recovery.end.checkpoint_size == batches(disk.contents(SECOND))[-1]
 
 
@@ -95,8 +95,10 @@ async def test_a_start_may_begin_with_any_file_that_has_a_checkpoint(disk: Simul
         groups = await fill(storage)
         await groups[2].write_and_wait(*entries(G2, 4, 6, term=2))
         for key in (G1, G2):
-            mark, moved = Mark(), (await state_of(storage))[key.group_id].entries
-            storage._opened().committer.submit(key.group_id, encode_carried(key, moved), mark=mark)
+            mark, moved = SyncPoint(), (await state_of(storage))[key.group_id].entries
+            storage._opened().committer.submit(
+                key.group_id, encode_rewritten(key, moved), sync_point=mark
+            )
             await mark.wait()
     before = await found_on(disk)
     disk.delete(FIRST)
@@ -124,8 +126,8 @@ async def test_a_log_that_begins_with_no_checkpoint_refuses_everything(disk: Sim
     data = disk.contents(SECOND)
     disk.overwrite(SECOND, patched(data, batches(data)[-2] + 100, b"?"))
     log = await read(disk)
-    assert log.damage is not None
-    assert (log.damage.path, "checkpoint" in str(log.damage)) == (SECOND, True)
+    assert log.corruption is not None
+    assert (log.corruption.path, "checkpoint" in str(log.corruption)) == (SECOND, True)
     assert log.groups.keys() == {key.group_id for key in GROUPS}
     assert all(group.failure is not None for group in log.groups.values())
 
@@ -135,9 +137,9 @@ async def test_a_row_that_contradicts_what_was_read_is_damage(disk: SimulatedDis
     storage = wal(disk.mount(), max_log_file_size=12_000)
     async with serving(storage):
         groups = await fill(storage)
-        storage._opened().table.rows[1].hard_state = HardState(9, 9)
-        storage._opened().table.rows[20] = Row.living(record(GroupKey(20)))
-        storage._opened().table.encoded_rows.forget({1})
+        storage._opened().metadata_index.by_group[1].hard_state = HardState(9, 9)
+        storage._opened().metadata_index.by_group[20] = GroupMetadata.live(record(GroupKey(20)))
+        storage._opened().metadata_index.checkpoint_cache.forget({1})
         await groups[2].write_and_wait(*entries(G2, 4, 6, term=2))
     log = await read(disk)
     failed = {
@@ -192,8 +194,8 @@ async def _goes_on(disk: SimulatedDisk, found: dict[int, object]) -> None:
     storage = wal(disk.mount(), max_log_file_size=12_000)
     async with serving(storage):
         await start_group(storage, GroupKey(30))
-        newest = storage._opened().table.files.numbers[-1]
-        assert newest == 1 or storage._opened().table.files.is_complete(newest)
+        newest = storage._opened().metadata_index.files.numbers[-1]
+        assert newest == 1 or storage._opened().metadata_index.files.is_complete(newest)
     disk.crash("none")
     after: dict[int, object] = dict(await found_on(disk))
     assert after.pop(30)
@@ -225,7 +227,9 @@ async def test_no_space_within_a_checkpoint(
         await trio.sleep(3)
         assert groups[2].listener.confirmed == last
         assert groups[1].listener.heard[-1] is True
-        assert storage._opened().table.files.is_complete(storage._opened().table.files.numbers[-1])
+        assert storage._opened().metadata_index.files.is_complete(
+            storage._opened().metadata_index.files.numbers[-1]
+        )
         after = await state_of(storage)
         assert [name for name in disk.names(LOG) if name.endswith(".wal")] == [
             "00000001.wal",
@@ -270,9 +274,11 @@ async def test_every_byte_of_a_checkpoint_flipped(disk: SimulatedDisk) -> None:
         await group.write_and_wait(*entries(G2, 3, 4, payload=b"p" * 11_000))
         await group.write_and_wait(*entries(G2, 4, 5))
         for key in (G1, G2):
-            mark = Mark()
+            mark = SyncPoint()
             moved = (await state_of(storage))[key.group_id].entries[:1000]
-            storage._opened().committer.submit(key.group_id, encode_carried(key, moved), mark=mark)
+            storage._opened().committer.submit(
+                key.group_id, encode_rewritten(key, moved), sync_point=mark
+            )
             await mark.wait()
     data = disk.contents(SECOND)
     alone = disk.fork(random.Random(2))
@@ -288,15 +294,15 @@ async def test_every_byte_of_a_checkpoint_flipped(disk: SimulatedDisk) -> None:
             log = await read(twin, store_id)
             assert log.cut is None, place
             failures = [group.failure for group in log.groups.values() if group.failure is not None]
-            if log.damage is not None:
-                failures.append(log.damage)
+            if log.corruption is not None:
+                failures.append(log.corruption)
             for failure in failures:
                 assert isinstance(failure, StorageError)
                 assert failure.path == SECOND, place
                 assert "offset" in str(failure)
             for number, group in whole.groups.items():
                 if number not in log.groups:
-                    assert log.damage is not None, place
+                    assert log.corruption is not None, place
                 elif log.groups[number].failure is None:
                     assert log.groups[number] == group, place
                     assert log.entries[number] == whole.entries[number]
@@ -321,7 +327,7 @@ async def test_damage_in_an_old_file_keeps_all_files(
             await two.write_and_wait(*entries(G2, index, index + 1, term=2, payload=b"p" * 3000))
             two.compact(index)
         await trio.sleep(100)
-        assert storage._opened().table.removable() == []
+        assert storage._opened().metadata_index.removable() == []
         count = len(disk.names(LOG))
         assert count > 4
     assert disk.contents(FIRST) == damaged
@@ -353,7 +359,7 @@ async def test_ST_14_an_idle_group_outlives_fifty_files(
         await idle.write_and_wait(*entries(G1, 1, 6), state=HardState(4, 2))
         before = (await state_of(storage))[1]
         index = 0
-        while storage._opened().table.files.numbers[-1] <= 50:
+        while storage._opened().metadata_index.files.numbers[-1] <= 50:
             index += 1
             for group in (two, three):
                 await group.write_and_wait(
@@ -362,7 +368,7 @@ async def test_ST_14_an_idle_group_outlives_fifty_files(
                 if index % 7 == 0:
                     group.compact(index - 3)
         await trio.sleep(100)
-        assert storage._opened().table.files.numbers[0] > 45
+        assert storage._opened().metadata_index.files.numbers[0] > 45
         assert (await state_of(storage))[1] == before
     for _ in range(2):
         disk.crash("none")
@@ -407,7 +413,7 @@ async def only_checkpoint(disk: SimulatedDisk) -> str:
                 )
                 group.compact(index)
         await trio.sleep(100)
-        file = storage._opened().table.files.numbers[0]
+        file = storage._opened().metadata_index.files.numbers[0]
         assert file > 1
     return f"{LOG}/{file:08}.wal"
 
@@ -435,8 +441,10 @@ async def test_rot_in_one_batch_of_the_only_checkpoint_takes_only_those_whom_it_
         assert "does not match its checksum" in str(found.pop(number).failure)
         assert found == {other: whole[other] for other in found}
         log = await read(twin)
-        assert not log.recovery.table.files.is_complete(log.recovery.table.files.numbers[0])
-        assert log.recovery.table.removable() == []
+        assert not log.recovery.metadata_index.files.is_complete(
+            log.recovery.metadata_index.files.numbers[0]
+        )
+        assert log.recovery.metadata_index.removable() == []
 
 
 async def test_where_it_is_not_known_what_a_checkpoint_lacks_all_are_refused_by_name(

@@ -52,8 +52,8 @@ from trioraft.core import (
 )
 from trioraft.storage import DiskCall, SimulatedDisk, StorageConfig, WalStorage
 from trioraft.storage._cleaner import RETRY_SECONDS_MAX
-from trioraft.storage._group_metadata import Row
-from trioraft.storage._metadata_index import Table
+from trioraft.storage._group_metadata import GroupMetadata
+from trioraft.storage._metadata_index import MetadataIndex
 from trioraft.wire import seal
 
 quiet = trio.testing.wait_all_tasks_blocked
@@ -77,7 +77,7 @@ def files_of(disk: SimulatedDisk, group_id: int, part: str = "logs") -> list[str
 
 async def fill(group: Group, first: int, *, files: int = 1, size: int = 1000) -> int:
     """Write on until so many log files have begun; return the next index."""
-    table = group.storage._opened().table  # type: ignore[attr-defined]  # of the one in use
+    table = group.storage._opened().metadata_index  # type: ignore[attr-defined]  # of the one in use
     target = table.files.numbers[-1] + files
     while table.files.numbers[-1] < target:
         await group.write_and_wait(*entries(group.key, first, first + 1, payload=bytes(size)))
@@ -129,8 +129,8 @@ async def test_what_a_snapshot_frees_is_never_copied(disk: SimulatedDisk) -> Non
         assert log_files(disk) == [7]
         statistics = cleaning(storage)
     assert statistics.files_removed == 6
-    assert statistics.bytes_carried == statistics.bytes_at_rest == 0
-    assert statistics.trouble is None
+    assert statistics.bytes_rewritten == statistics.bytes_in_segment_files == 0
+    assert statistics.last_error is None
 
 
 async def test_nothing_is_moved_before_two_newer_files_are_there(disk: SimulatedDisk) -> None:
@@ -140,10 +140,10 @@ async def test_nothing_is_moved_before_two_newer_files_are_there(disk: Simulated
         await one.write_and_wait(*entries(G1, 1, 4), state=HardState(1, 2))
         following = await fill_and_forget(two, 1, files=1)
         assert log_files(disk) == [1, 2]
-        assert cleaning(storage).bytes_carried == 0
+        assert cleaning(storage).bytes_rewritten == 0
         await fill_and_forget(two, following, files=1)
         assert log_files(disk) == [3]
-        assert cleaning(storage).bytes_carried > 0
+        assert cleaning(storage).bytes_rewritten > 0
     assert [str(entry) for entry in (await found_on(disk))[1].entries] == ["1@1", "2@1", "3@1"]
 
 
@@ -158,8 +158,8 @@ async def test_small_remainders_are_carried_and_large_ones_go_to_rest(disk: Simu
         assert files_of(disk, 1) == []
         assert files_of(disk, 2) == ["1.log"]
         statistics = cleaning(storage)
-        assert 0 < statistics.bytes_carried < 2000
-        assert 20_000 < statistics.bytes_at_rest < 25_000
+        assert 0 < statistics.bytes_rewritten < 2000
+        assert 20_000 < statistics.bytes_in_segment_files < 25_000
         assert statistics.log_files == 1
         assert await read_all(large.log, storage.recovered[2]) == entries(
             G2, 1, 21, payload=bytes(1000)
@@ -178,7 +178,7 @@ async def test_only_a_part_of_a_file_is_carried(disk: SimulatedDisk) -> None:
             await group.write_and_wait(*entries(group.key, 1, 3, payload=bytes(1000)))
         await fill_and_forget(await start_group(storage, G1), 1, files=2)
         assert log_files(disk) == [3]
-        assert 4000 < cleaning(storage).bytes_carried <= (1 << 16) // 8
+        assert 4000 < cleaning(storage).bytes_rewritten <= (1 << 16) // 8
         at_rest = [number for number in range(2, 22) if files_of(disk, number)]
         assert 16 <= len(at_rest) <= 18
     found = await found_on(disk)
@@ -264,7 +264,7 @@ async def test_a_start_goes_on_with_what_was_left_to_do(disk: SimulatedDisk) -> 
         group = await start_group(storage, G1)
         await fill_and_forget(group, 1, files=4)
         assert log_files(disk) == [1, 2, 3, 4, 5]
-        trouble = cleaning(storage).trouble
+        trouble = cleaning(storage).last_error
         assert trouble is not None
         assert "00000001.wal: on purpose" in trouble
     disk.hook = None
@@ -389,7 +389,7 @@ async def test_removed_and_made_anew_while_it_is_moved(disk: SimulatedDisk, verb
         await quiet()
         assert files_of(disk, 1) == []
         assert log_files(disk) == [3]
-        assert cleaning(storage).trouble is None
+        assert cleaning(storage).last_error is None
     disk.crash("all")
     assert (await found_on(disk))[1].entries == entries(again, 1, 3)
 
@@ -507,7 +507,7 @@ async def test_nothing_goes_while_a_group_is_damaged(disk: SimulatedDisk) -> Non
         assert log_files(disk) == list(range(1, before[-1] + 4)), "nothing lost, nothing deleted"
         await storage.remove_group(G1)
         await fill_and_forget(two, following, files=1)
-        assert log_files(disk) == [before[-1] + 4], "healed"
+        assert log_files(disk) == [before[-1] + 4], "is_repaired"
 
 
 async def test_rot_in_what_is_to_be_moved_is_left_where_it_is(
@@ -524,13 +524,13 @@ async def test_rot_in_what_is_to_be_moved_is_left_where_it_is(
         data = disk.contents(first)
         disk.overwrite(first, patched(data, data.index(b"to rot"), b"R"))
         following = await fill_and_forget(two, following, files=1)
-        trouble = cleaning(storage).trouble
+        trouble = cleaning(storage).last_error
         assert trouble is not None
-        assert trouble.startswith(f"{first}: corrupt at offset")
-        assert cleaning(storage).bytes_carried > 0, "the others' entries are moved all the same"
+        assert trouble.startswith(f"{first}: damaged at offset")
+        assert cleaning(storage).bytes_rewritten > 0, "the others' entries are moved all the same"
         await fill_and_forget(two, following, files=2)
         await trio.sleep(2 * RETRY_SECONDS_MAX)
-        assert cleaning(storage).trouble == trouble
+        assert cleaning(storage).last_error == trouble
         assert log_files(disk) == [1, 2, 3, 4, 5]
     disk.overwrite(first, data)
     async with serving(wal(disk.mount(), max_log_file_size=8192)):
@@ -583,7 +583,7 @@ async def test_a_full_disk_stops_only_what_needs_space(
         await one.write_and_wait(*log)
         disk.hook = refusing("write", "group-1/logs", errno.ENOSPC)
         await fill_and_forget(two, 1, files=4)
-        trouble = cleaning(storage).trouble
+        trouble = cleaning(storage).last_error
         assert trouble is not None
         assert "no space" in trouble
         assert log_files(disk) == [1, 2, 3, 4, 5]
@@ -606,7 +606,9 @@ async def test_moving_waits_while_the_log_is_full(
         two.write(*entries(G2, following, following + 1))
         await trio.sleep(100)
         assert storage.is_full
-        assert str(cleaning(storage).trouble) == f"{LOG}: nothing is moved while the disk is full"
+        assert (
+            str(cleaning(storage).last_error) == f"{LOG}: nothing is moved while the disk is full"
+        )
         assert files_of(disk, 1) == []
         disk.hook = None
         await trio.sleep(100)
@@ -628,12 +630,12 @@ async def test_tidying_that_fails_is_tried_again(
         disk.hook = refusing("list", f"group-1/{part}")
         group.compact(following - 1)
         await quiet()
-        assert cleaning(storage).trouble == f"{BASE}/group-1/{part}: on purpose"
+        assert cleaning(storage).last_error == f"{BASE}/group-1/{part}: on purpose"
         assert files_of(disk, 1) != []
         disk.hook = None
         await trio.sleep(10)
         assert files_of(disk, 1) == files_of(disk, 1, "snapshots") == []
-        assert cleaning(storage).trouble is None
+        assert cleaning(storage).last_error is None
 
 
 async def test_a_directory_that_cannot_be_removed_stops_no_move(
@@ -652,10 +654,10 @@ async def test_a_directory_that_cannot_be_removed_stops_no_move(
         for _ in range(5):
             following = await fill_and_forget(two, following, files=5)
             assert len(log_files(disk)) <= 3
-            assert cleaning(storage).trouble == f"{BASE}/group-3: on purpose"
+            assert cleaning(storage).last_error == f"{BASE}/group-3: on purpose"
         disk.hook = None
         await trio.sleep(2 * RETRY_SECONDS_MAX)
-        assert cleaning(storage).trouble is None
+        assert cleaning(storage).last_error is None
         assert disk.names(BASE).count("group-3") == 0
     assert (await found_on(disk))[1].entries == log
 
@@ -673,13 +675,13 @@ async def test_what_one_directory_refuses_is_carried(
         disk.hook = refusing(verb, "group-1/logs")
         following = await fill_and_forget(two, 1, files=9)
         assert len(log_files(disk)) <= 3
-        assert (trouble := cleaning(storage).trouble) is not None
+        assert (trouble := cleaning(storage).last_error) is not None
         assert trouble.endswith("on purpose")
-        assert cleaning(storage).bytes_at_rest == 0
+        assert cleaning(storage).bytes_in_segment_files == 0
         assert await read_all(one.log, storage.recovered[1]) == log
         disk.hook = None
         await fill_and_forget(two, following, files=3)
-        assert cleaning(storage).trouble is None
+        assert cleaning(storage).last_error is None
         assert files_of(disk, 1) != []
     disk.crash("none")
     assert (await found_on(disk))[1].entries == log
@@ -688,7 +690,7 @@ async def test_what_one_directory_refuses_is_carried(
 async def test_what_one_directory_refuses_is_carried_in_pieces(
     disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("trioraft.storage._cleaner.TOLD_BYTES_MIN", 4000)
+    monkeypatch.setattr("trioraft.storage._cleaner.SUBMIT_BYTES_MIN", 4000)
     monkeypatch.setattr("trioraft.storage._cleaner.PIECE_BYTES", 1000)
     storage = wal(disk.mount(), max_log_file_size=1 << 16)
     tries = 0
@@ -807,7 +809,7 @@ async def test_a_failed_log_is_left_alone(
         calls = sum(disk.calls.values())
         cleaner = storage._opened().cleaner
         assert cleaner is not None
-        cleaner.tidy(1)
+        cleaner.schedule_prune(1)
         await trio.sleep(200)
         assert sum(disk.calls.values()) == calls
         assert log_files(disk)[0] == 1
@@ -949,7 +951,7 @@ async def test_a_power_cut_at_every_step(seed: int) -> None:
         await quiet()
         statistics = cleaning(history.storage)
     assert statistics.files_removed > 0
-    assert statistics.bytes_at_rest > 0
+    assert statistics.bytes_in_segment_files > 0
     counts = await check_all(history, share=0.03)
     print(f"{len(history.moments)} steps, {sum(counts.values())} power cuts: {dict(counts)}")
 
@@ -981,11 +983,11 @@ async def test_a_file_that_is_deleted_too_early_would_be_noticed(
 ) -> None:
     """Planted: a log file goes although another group still needs it."""
 
-    def removable(table: Table) -> list[int]:
+    def removable(table: MetadataIndex) -> list[int]:
         return table.files.numbers[:-2]
 
-    monkeypatch.setattr(Table, "removable", removable)
-    monkeypatch.setattr("trioraft.storage._cleaner.OldestFile.is_emptied", lambda oldest: True)
+    monkeypatch.setattr(MetadataIndex, "removable", removable)
+    monkeypatch.setattr("trioraft.storage._cleaner.OldestFile.is_unused", lambda oldest: True)
     history = History(random.Random(0), max_log_file_size=4096)
     async with serving(history.storage):
         history.disk.hook = history.note
@@ -1003,7 +1005,7 @@ async def test_truncated_entries_that_come_back_would_be_noticed(
     """Planted: what was carried says that entries are there, and not only where they are."""
 
     def carry(
-        row: Row, first: int, last: int, term: int, file: int, offset: int, length: int
+        row: GroupMetadata, first: int, last: int, term: int, file: int, offset: int, length: int
     ) -> bool:
         row._truncate(first - 1)
         row.outline.extend(last, term)
@@ -1013,7 +1015,7 @@ async def test_truncated_entries_that_come_back_would_be_noticed(
     if not is_planted:
         await check(await replaced_while_carried(), "all")
         return
-    monkeypatch.setattr(Row, "carry", carry)
+    monkeypatch.setattr(GroupMetadata, "carry", carry)
     # NB: it shows only if the cleaner's turn comes before that of the writer, and Trio draws the
     # order of tasks at random. Two times of three it does.
     for _ in range(20):
@@ -1046,7 +1048,7 @@ async def replaced_while_carried() -> Moment:
         await trio.sleep(100)
         gate.may_pass.set()
         await quiet()
-        assert cleaning(history.storage).bytes_carried > 0
+        assert cleaning(history.storage).bytes_rewritten > 0
         history.disk.hook = None
         await history.note(DiskCall(0, "end", "of the story"))
     return history.moments[-1]

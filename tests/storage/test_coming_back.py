@@ -40,11 +40,11 @@ from trioraft.storage import (
     SimulatedDisk,
     StorageConfig,
 )
-from trioraft.storage._metadata_index import Body, Table
+from trioraft.storage._metadata_index import BatchBody, MetadataIndex
 from trioraft.storage._segment import (
-    encode_at_rest,
-    encode_carried,
     encode_group,
+    encode_rewritten,
+    encode_segment_file,
     encode_tombstone,
     encode_write,
 )
@@ -136,9 +136,9 @@ async def test_what_was_moved_for_the_first_life_is_not_said_of_the_second(
         await quiet()
         assert not storage._opened().cleaner._mover.in_flight
         assert await payloads(storage, 2) == {b"2" * size}
-        row = storage._opened().table.rows[2]
-        assert not row.at_rest
-        places = list(row.places(1))
+        row = storage._opened().metadata_index.by_group[2]
+        assert not row.segment_files
+        places = list(row.locations(1))
         assert [(place.first, place.last) for place in places] == [(1, 2)], (
             "in one piece, as it was written"
         )
@@ -179,13 +179,13 @@ async def test_reading_for_the_first_life_while_the_second_begins(disk: Simulate
 # -- what the log says -----------------------------------------------------------------------------
 
 
-def said(*segments: bytes, table: Table | None = None) -> Table:
+def said(*segments: bytes, table: MetadataIndex | None = None) -> MetadataIndex:
     """What a table makes of segments, each in a batch of its own."""
     if table is None:
-        table = Table("wal")
+        table = MetadataIndex("wal")
         table.add_file(1)
     for number, data in enumerate(segments):
-        table.apply(Body({1}, table.files.numbers[-1], number, data, 0, len(data), 0))
+        table.apply(BatchBody({1}, table.files.numbers[-1], number, data, 0, len(data), 0))
     return table
 
 
@@ -197,11 +197,11 @@ GRAVE = encode_tombstone(G1, Member(1, NUMBER))
 
 
 def test_the_first_lifes_moves_behind_its_tombstone_say_nothing() -> None:
-    carried = encode_carried(G1, entries(G1, 1, 3))
-    at_rest = encode_at_rest(G1, 1, 3, 500, [(1, 1)])
+    carried = encode_rewritten(G1, entries(G1, 1, 3))
+    at_rest = encode_segment_file(G1, 1, 3, 500, [(1, 1)])
     table = said(*FIRST_LIFE, GRAVE, carried, at_rest, encode_group(BACK))
-    row = table.rows[1]
-    assert (row.failure, row.outline.last_index, list(row.places(1))) == (None, 0, [])
+    row = table.by_group[1]
+    assert (row.failure, row.outline.last_index, list(row.locations(1))) == (None, 0, [])
     assert row.recovered().record == BACK
 
 
@@ -248,7 +248,7 @@ def test_the_first_lifes_moves_behind_its_tombstone_say_nothing() -> None:
     ],
 )
 def test_what_cannot_be_is_damage(segments: Sequence[bytes], text: str) -> None:
-    failure = said(encode_group(record(G1)), *segments).rows[1].failure
+    failure = said(encode_group(record(G1)), *segments).by_group[1].failure
     assert isinstance(failure, CorruptLogError)
     assert text in str(failure)
 

@@ -34,7 +34,7 @@ from trioraft._errors import GroupNotFoundError, InvariantError, StorageError
 from trioraft._types import GroupKey
 from trioraft.core import Entry, EntryKind, HardState
 from trioraft.storage import DiskCall, RealDisk, SimulatedDisk, StorageConfig, WalStorage
-from trioraft.storage._committer import Mark
+from trioraft.storage._committer import SyncPoint
 from trioraft.storage._disk_thread import DiskThread
 from trioraft.storage._log_file import decode_batch_header
 
@@ -93,8 +93,8 @@ async def test_a_group_hears_of_its_writes_and_not_of_marks_behind_them(
         before = storage.sync_count
         group.write(*entries(G1, 1, 2))
         last = group.write(*entries(G1, 2, 3))
-        mark = Mark()
-        storage._opened().committer.submit(1, b"", mark=mark)
+        mark = SyncPoint()
+        storage._opened().committer.submit(1, b"", sync_point=mark)
         await mark.wait()
         assert storage.sync_count == before + 1, "one batch"
         assert group.listener.heard == [last]
@@ -546,7 +546,9 @@ async def test_a_hung_write_is_given_up_at_shutdown(
 async def test_a_mark_tells_its_end_whatever_became_of_it() -> None:
     told: list[str] = []
     for act in ("durable", "fail"):
-        mark = Mark(lambda: told.append("durable"), lambda act=act: told.append(f"end of {act}"))  # type: ignore[misc]  # bound now
+        mark = SyncPoint(
+            lambda: told.append("durable"), lambda act=act: told.append(f"end of {act}")
+        )  # type: ignore[misc]  # bound now
         for _ in range(2):
             mark.durable() if act == "durable" else mark.fail(StorageError("closed", "", ""))
     assert told == ["durable", "end of durable", "end of fail"]

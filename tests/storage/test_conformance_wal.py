@@ -207,8 +207,8 @@ async def test_recovery_rules(case: Case) -> None:
             disk, _ = await one_batch_each(3)
             disk.overwrite(SECOND, disk.contents(FIRST))
             recovery = await read(disk)
-            assert recovery.damage is not None
-            assert recovery.damage.path == SECOND
+            assert recovery.corruption is not None
+            assert recovery.corruption.path == SECOND
         case name:
             pytest.fail(f"no test for {name!r}")
 

@@ -14,9 +14,13 @@ from tests.storage.kit import LOG, Group, entries, found_on, hold, record, servi
 from trioraft._types import GroupId, GroupKey
 from trioraft.core import HardState
 from trioraft.storage import SimulatedDisk, WalStorage, _metadata_index as encoded_rows_module
-from trioraft.storage._group_metadata import Row
-from trioraft.storage._metadata_index import PREPARE_FROM, EncodedRows
-from trioraft.storage._segment import EncodedConfigurations, encode_row, encode_row_content
+from trioraft.storage._group_metadata import GroupMetadata
+from trioraft.storage._metadata_index import PREPARE_FROM, CheckpointCache
+from trioraft.storage._segment import (
+    EncodedConfigurations,
+    encode_metadata,
+    encode_metadata_content,
+)
 
 GROUPS = 100
 
@@ -26,22 +30,22 @@ def noted_encodings() -> Iterator[list[GroupId]]:
     """The groups whose rows are encoded, in order."""
     noted: list[GroupId] = []
 
-    def encode(row: Row, encoded: EncodedConfigurations) -> bytes:
+    def encode(row: GroupMetadata, encoded: EncodedConfigurations) -> bytes:
         noted.append(row.group_id)
-        return encode_row_content(row, encoded)
+        return encode_metadata_content(row, encoded)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(encoded_rows_module, "encode_row_content", encode)
+        patch.setattr(encoded_rows_module, "encode_metadata_content", encode)
         yield noted
 
 
-def living(*numbers: int) -> dict[GroupId, Row]:
-    return {number: Row.living(record(GroupKey(number))) for number in numbers}
+def living(*numbers: int) -> dict[GroupId, GroupMetadata]:
+    return {number: GroupMetadata.live(record(GroupKey(number))) for number in numbers}
 
 
-def fresh(rows: dict[GroupId, Row]) -> dict[GroupId, bytes]:
+def fresh(rows: dict[GroupId, GroupMetadata]) -> dict[GroupId, bytes]:
     return {
-        number: encode_row(row.key, encode_row_content(row, {}))
+        number: encode_metadata(row.key, encode_metadata_content(row, {}))
         for number, row in rows.items()
         if row.key is not None
     }
@@ -52,7 +56,7 @@ def fresh(rows: dict[GroupId, Row]) -> dict[GroupId, bytes]:
 
 def test_the_pass_keeps_step_with_the_file() -> None:
     rows = living(*range(100))
-    encoded = EncodedRows(rows)
+    encoded = CheckpointCache(rows)
     with noted_encodings() as noted:
         for fullness, count in (
             (0.1, 0),
@@ -70,7 +74,7 @@ def test_the_pass_keeps_step_with_the_file() -> None:
 
 
 def test_it_goes_on_piece_by_piece_until_it_has_caught_up() -> None:
-    encoded = EncodedRows(living(*range(100)))
+    encoded = CheckpointCache(living(*range(100)))
     with noted_encodings() as noted:
         assert not encoded.prepare(0.5, 7)
         more = [encoded.prepare(0.75, 7) for _ in range(9)]
@@ -79,7 +83,7 @@ def test_it_goes_on_piece_by_piece_until_it_has_caught_up() -> None:
 
 def test_a_file_that_is_full_at_once_is_left_to_the_checkpoint() -> None:
     rows = living(*range(10))
-    encoded = EncodedRows(rows)
+    encoded = CheckpointCache(rows)
     with noted_encodings() as noted:
         assert not encoded.prepare(0.4, 1000)
         assert not encoded.prepare(1.1, 1000)
@@ -89,7 +93,7 @@ def test_a_file_that_is_full_at_once_is_left_to_the_checkpoint() -> None:
 
 def test_what_changes_behind_the_pass_is_encoded_again_by_the_checkpoint_only() -> None:
     rows = living(1, 2, 3)
-    encoded = EncodedRows(rows)
+    encoded = CheckpointCache(rows)
     with noted_encodings() as noted:
         encoded.prepare(0.5, 1000)
         encoded.prepare(1.0, 1000)
@@ -106,7 +110,7 @@ def test_what_changes_behind_the_pass_is_encoded_again_by_the_checkpoint_only() 
 
 def test_each_file_has_a_pass_of_its_own() -> None:
     rows = living(1, 2, 3)
-    encoded = EncodedRows(rows)
+    encoded = CheckpointCache(rows)
     encoded.prepare(0.5, 1000)
     assert dict(encoded.take_all()) == fresh(rows)
     rows[2].hard_state = HardState(7, 3)
@@ -118,8 +122,8 @@ def test_each_file_has_a_pass_of_its_own() -> None:
 
 
 def test_a_group_that_is_refused_has_no_row() -> None:
-    rows = living(1, 2) | {3: Row(3)}
-    encoded = EncodedRows(rows)
+    rows = living(1, 2) | {3: GroupMetadata(3)}
+    encoded = CheckpointCache(rows)
     encoded.prepare(0.5, 1000)
     encoded.prepare(1.0, 1000)
     expected = fresh(rows)
@@ -158,20 +162,23 @@ async def test_a_roll_over_finds_the_rows_ready_except_of_groups_that_wrote_sinc
             changed = noted[0]
             await groups[changed].write_and_wait(state=HardState(9, 3))
             index = await fill(storage, groups[1], index, 1.0)
-            assert (storage._opened().table.files.numbers, sorted(noted)) == (
+            assert (storage._opened().metadata_index.files.numbers, sorted(noted)) == (
                 [1],
                 list(range(1, GROUPS + 1)),
             ), "one pass"
             noted.clear()
             await groups[3].write_and_wait(state=HardState(8, 2))
-            assert (storage._opened().table.files.numbers, set(noted) - {1}) == (
+            assert (storage._opened().metadata_index.files.numbers, set(noted) - {1}) == (
                 [1, 2],
                 {changed},
             ), "group 1 wrote all the time"
             noted.clear()
             await fill(storage, groups[1], index, 1.0)
             await groups[1].write_and_wait(state=HardState(5, 2))
-            assert (storage._opened().table.files.numbers, set(noted)) == ([1, 2, 3], {1, 3})
+            assert (storage._opened().metadata_index.files.numbers, set(noted)) == (
+                [1, 2, 3],
+                {1, 3},
+            )
     # NB: a start compares each row with what comes before its checkpoint.
     found = await found_on(disk)
     assert [number for number, group in found.items() if group.failure is not None] == []
@@ -198,7 +205,7 @@ async def test_a_table_that_changes_all_the_time_rolls_over_all_the_same() -> No
                 await groups[GROUPS].listener.wait_confirmed(last)
                 if (after := storage._opened().file.end).number == before.number:
                     largest = max(largest, after.size - before.size)
-            files = len(storage._opened().table.files.numbers)
+            files = len(storage._opened().metadata_index.files.numbers)
             assert files > 5
             assert len(noted) <= 2 * GROUPS * files
         assert len(noted) > GROUPS * files, "there were passes"

@@ -16,11 +16,11 @@ import trio.testing
 
 from trioraft._errors import StorageError
 from trioraft.storage import StorageConfig
-from trioraft.storage._committer import Committer, Common, Mark
+from trioraft.storage._committer import Committer, SharedLogState, SyncPoint
 from trioraft.storage._disk import NoSpaceError
 from trioraft.storage._disk_wrappers import Shutdown
-from trioraft.storage._log_file import Written
-from trioraft.storage._metadata_index import Table
+from trioraft.storage._log_file import WrittenBatch
+from trioraft.storage._metadata_index import MetadataIndex
 
 MIB = 1 << 20
 HUGE = bytes(8 * MIB)
@@ -45,14 +45,14 @@ class Batches:
 
     async def append(
         self, groups: Collection[int], segments: Sequence[bytes], *, sync: bool = False
-    ) -> Written:
+    ) -> WrittenBatch:
         self.before_each()
         self.tried.append(list(segments))
         await self.gate.wait()
         if self.errors:
             raise self.errors.pop(0)
         self.written.append(list(segments))
-        return Written(1, 0, bytearray(), 0, 0)
+        return WrittenBatch(1, 0, bytearray(), 0, 0)
 
 
 class Ear:
@@ -79,8 +79,8 @@ def log() -> Batches:
 
 @asynccontextmanager
 async def committing(log: Batches) -> AsyncIterator[Committer]:
-    config, common = StorageConfig(space_poll_interval=1.0), Common(Shutdown(1.0))
-    committer = Committer(log, Table(log.directory), config, common)  # type: ignore[arg-type]  # of any type
+    config, common = StorageConfig(space_poll_interval=1.0), SharedLogState(Shutdown(1.0))
+    committer = Committer(log, MetadataIndex(log.directory), config, common)  # type: ignore[arg-type]  # of any type
     async with trio.open_nursery() as nursery:
         nursery.start_soon(committer.serve)
         yield committer
@@ -103,7 +103,7 @@ async def test_MG_17_a_small_write_behind_ten_huge_ones_is_in_the_very_next_batc
         await trio.testing.wait_all_tasks_blocked()
         assert ear.heard == [(11, 2)]
         assert log.written == [[HUGE], [b"small", HUGE], *[[HUGE]] * 8]
-        assert committer._common.queued_bytes == 0
+        assert committer._shared_state.queued_bytes == 0
 
 
 async def test_all_groups_of_a_batch_hear_of_it_in_one_stretch(log: Batches) -> None:
@@ -121,7 +121,7 @@ async def test_all_groups_of_a_batch_hear_of_it_in_one_stretch(log: Batches) -> 
             heard.append(sequence)
 
     async with committing(log) as committer:
-        committer._common.stretch = Stretch()
+        committer._shared_state.stretch = Stretch()
         for group_id in (1, 2, 3):
             committer.attach(group_id, Listener(log))
             committer.submit(group_id, b"small", group_id)
@@ -190,7 +190,7 @@ async def test_order_within_a_group_and_bounds_hold_for_any_mix(log: Batches, se
         log.before_each = lambda: some(rng.randrange(6)) if len(log.tried) < 20 else None
         some(30)
         await trio.testing.wait_all_tasks_blocked()
-        assert committer._common.queued_bytes == 0
+        assert committer._shared_state.queued_bytes == 0
     for ear in ears.values():
         assert ear.heard == sorted(ear.heard)
     assert sum(map(len, log.written)) == sum(map(len, submitted.values()))
@@ -214,7 +214,9 @@ async def test_writes_and_marks_of_a_group_keep_their_order(log: Batches, seed: 
             order[group_id].append(data)
             if rng.random() < 0.2:
                 expected.append(data)
-                committer.submit(group_id, data, mark=Mark(lambda data=data: marks.append(data)))  # type: ignore[misc]  # bound now
+                committer.submit(
+                    group_id, data, sync_point=SyncPoint(lambda data=data: marks.append(data))
+                )  # type: ignore[misc]  # bound now
             else:
                 committer.submit(group_id, data, number)
         await trio.testing.wait_all_tasks_blocked()
@@ -243,13 +245,13 @@ async def test_a_failure_reaches_the_marks_that_wait_for_their_turn(log: Batches
         ear = Ear(log)
         committer.attach(1, ear)
         log.errors = [OSError(5, "simulated")]
-        mark = Mark(lambda: pytest.fail("it was not written"))
+        mark = SyncPoint(lambda: pytest.fail("it was not written"))
         committer.submit(1, HUGE, 1)
         committer.submit(1, HUGE, 2)
-        committer.submit(1, b"mark", mark=mark)
+        committer.submit(1, b"mark", sync_point=mark)
         with pytest.raises(StorageError, match="may or may not"):
             await mark.wait()
         assert [error.kind for error in ear.errors] == ["io"]
         committer.submit(1, HUGE, 3)
         await trio.testing.wait_all_tasks_blocked()
-        assert (len(log.tried), log.written, committer._common.queued_bytes) == (1, [], 0)
+        assert (len(log.tried), log.written, committer._shared_state.queued_bytes) == (1, [], 0)

@@ -131,7 +131,7 @@ async def test_full_files_are_followed_and_go_when_nothing_in_them_is_needed(
         group.log.compact(Compaction(EntryId(1, 18), EntryId(1, 18), 18))
         await group.write_and_wait(entry(ONE, 21))
         await trio.testing.wait_all_tasks_blocked()
-        kept = storage._logs[1].table.files
+        kept = storage._logs[1].metadata_index.files
         assert len(disk.names(LOG)) <= 2
         assert all(kept.groups_in(number) for number in kept.numbers[:-1]), (
             "only what has entries behind 18, or is written to"

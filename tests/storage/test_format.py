@@ -38,7 +38,7 @@ from trioraft.storage import (
     _segment as row_bytes_module,
     _segment as segment_module,
 )
-from trioraft.storage._group_metadata import AtRest, Configurations, Row
+from trioraft.storage._group_metadata import ConfigurationCache, GroupMetadata, SegmentFileRange
 from trioraft.storage._log_file import (
     BadBytesError,
     FileHeader,
@@ -53,11 +53,11 @@ from trioraft.storage._segment import (
     SegmentKind,
     decode_entries,
     decode_group,
-    decode_row,
+    decode_metadata,
     decode_segment_header,
     encode_group,
     encode_member,
-    encode_row_content,
+    encode_metadata_content,
     encode_write,
 )
 from trioraft.testing.storage_suite._parts import joining
@@ -107,8 +107,8 @@ def test_the_tables_of_the_page_are_the_layouts_of_the_code() -> None:
     assert [int(row[0]) for row in header] == offsets(segment_module._ENTRIES)
     assert segment_module.ENTRIES_HEADER_SIZE == 44
     numbers = [int(row[0]) for row in living if row[0].isdecimal()]
-    assert set(numbers[:-1]) <= set(offsets(row_bytes_module._LIVING))
-    assert numbers[-1] == row_bytes_module._LIVING.size
+    assert set(numbers[:-1]) <= set(offsets(row_bytes_module._LIVE_GROUP))
+    assert numbers[-1] == row_bytes_module._LIVE_GROUP.size
     kinds = [row[0].split(" ", 1) for row in rows_behind("The **body**", 1)]
     assert [(int(number), name.strip("*")) for number, name in kinds] == [
         (kind, named(kind)) for kind in SegmentKind
@@ -324,7 +324,7 @@ def test_any_configuration_comes_back(ids: list[int], data: st.DataObject) -> No
     encoded = encode_group(made)
     kind, key, start, end = decode_segment_header(encoded, 0, len(encoded))
     assert (kind, end) == (SegmentKind.GROUP, len(encoded))
-    found = decode_group(key, encoded[start:end], Configurations())
+    found = decode_group(key, encoded[start:end], ConfigurationCache())
     assert (found, found.configuration.index) == (made, configuration.index), (
         "the index is no part of being equal"
     )
@@ -333,7 +333,7 @@ def test_any_configuration_comes_back(ids: list[int], data: st.DataObject) -> No
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_are_a_group_or_refused(content: bytes) -> None:
     try:
-        decode_group(G1, content, Configurations())
+        decode_group(G1, content, ConfigurationCache())
     except BadBytesError:
         pass
 
@@ -342,7 +342,7 @@ def test_every_cut_of_a_group_record_is_refused() -> None:
     encoded = encode_group(record(G1))[20:]
     for size in range(len(encoded)):
         with pytest.raises(BadBytesError):
-            decode_group(G1, encoded[:size], Configurations())
+            decode_group(G1, encoded[:size], ConfigurationCache())
 
 
 def test_a_group_without_a_class_has_the_bytes_of_earlier_versions() -> None:
@@ -358,7 +358,9 @@ def test_a_group_without_a_class_has_the_bytes_of_earlier_versions() -> None:
 def test_a_class_that_has_no_name_is_refused(name: bytes) -> None:
     head = struct.pack("<IQQB", 2, 3, 17, 2)
     with pytest.raises(BadBytesError):
-        decode_group(G1, head + name + encode_configuration(Configuration({2})), Configurations())
+        decode_group(
+            G1, head + name + encode_configuration(Configuration({2})), ConfigurationCache()
+        )
 
 
 # -- rows ------------------------------------------------------------------------------------------
@@ -367,10 +369,10 @@ positions = st.builds(EntryId, st.integers(1, 40), st.integers(1, 1 << 40))
 
 
 @st.composite
-def rows_of_groups(draw: st.DrawFn) -> Row:
+def rows_of_groups(draw: st.DrawFn) -> GroupMetadata:
     joins = joining(G1, draw(st.just(EntryId(0, 0)) | positions))
     made = draw(st.sampled_from([record(G1, *draw(st.sets(nodes, min_size=1, max_size=4))), joins]))
-    row = Row.living(attrs.evolve(made, class_name=draw(class_names)))
+    row = GroupMetadata.live(attrs.evolve(made, class_name=draw(class_names)))
     if draw(st.booleans()):
         genesis = draw(st.just(0) | st.integers(2, (1 << 32) - 1))
         row.learn_number(EntryId(41, draw(st.integers(0, 1 << 40))), genesis)
@@ -383,8 +385,8 @@ def rows_of_groups(draw: st.DrawFn) -> Row:
     row.outline.time = draw(st.integers(0, 1 << 50))
     row.snapshot = EntryId(start.term, start.index + draw(st.integers(0, 9)))
     row.commit = draw(st.integers(0, 1 << 40))
-    row.at_rest = tuple(
-        AtRest(draw(st.integers(1, low)), low, high - 1, draw(st.integers(0, 1 << 40)))
+    row.segment_files = tuple(
+        SegmentFileRange(draw(st.integers(1, low)), low, high - 1, draw(st.integers(0, 1 << 40)))
         for low, high in pairwise([start.index + 1, *ends])
         if low < high and draw(st.booleans())
     )
@@ -397,28 +399,28 @@ def rows_of_groups(draw: st.DrawFn) -> Row:
 
 
 @given(rows_of_groups())
-def test_any_row_comes_back(row: Row) -> None:
-    content = encode_row_content(row, {})
-    again = decode_row(G1, content, Configurations())
-    assert encode_row_content(again, {}) == content
+def test_any_row_comes_back(row: GroupMetadata) -> None:
+    content = encode_metadata_content(row, {})
+    again = decode_metadata(G1, content, ConfigurationCache())
+    assert encode_metadata_content(again, {}) == content
     assert again.durable() == row.durable()
-    assert (again.record, again.at_rest) == (row.record, row.at_rest)
+    assert (again.record, again.segment_files) == (row.record, row.segment_files)
     for size in range(len(content)):
         if size != len(encode_member(Member(1))):
             with pytest.raises(BadBytesError):
-                decode_row(G1, content[:size], Configurations())
+                decode_metadata(G1, content[:size], ConfigurationCache())
 
 
 @given(st.binary(max_size=400))
 def test_arbitrary_bytes_are_a_row_or_refused(content: bytes) -> None:
     try:
-        decode_row(G1, content, Configurations())
+        decode_metadata(G1, content, ConfigurationCache())
     except BadBytesError:
         pass
 
 
 def test_equal_configurations_are_one_object() -> None:
-    known = Configurations()
+    known = ConfigurationCache()
     one = decode_group(G1, encode_group(record(G1))[20:], known).configuration
     two = decode_group(G2, encode_group(record(G2))[20:], known).configuration
     assert one is two

@@ -18,17 +18,17 @@ from trioraft.core import Entry, EntryKind
 from trioraft.storage import DiskCall, SimulatedDisk
 from trioraft.storage._disk import Disk
 from trioraft.storage._folder import Folder
-from trioraft.storage._group_metadata import AtRest
+from trioraft.storage._group_metadata import SegmentFileRange
 from trioraft.storage._memory import Keep
 from trioraft.storage._segment_files import (
     HEADER_SIZE,
     ROW_STRIDE,
-    AtRestFiles,
-    AtRestHeader,
-    at_rest_first,
-    at_rest_name,
-    decode_at_rest_header,
-    encode_at_rest_header,
+    SegmentFileHeader,
+    SegmentFiles,
+    decode_segment_file_header,
+    encode_segment_file_header,
+    segment_file_first,
+    segment_file_name,
 )
 from trioraft.wire import seal
 
@@ -44,8 +44,8 @@ def metal() -> SimulatedDisk:
     return SimulatedDisk(random.Random(1), dead_calls="raise")
 
 
-def files_on(disk: Disk, *, key: GroupKey = KEY, store_id: bytes = STORE) -> AtRestFiles:
-    return AtRestFiles(Folder(disk, DIRECTORY), store_id, key)
+def files_on(disk: Disk, *, key: GroupKey = KEY, store_id: bytes = STORE) -> SegmentFiles:
+    return SegmentFiles(Folder(disk, DIRECTORY), store_id, key)
 
 
 def entries(low: int, high: int, term: int = 3, size: int = 20) -> list[Entry]:
@@ -58,15 +58,17 @@ def entries(low: int, high: int, term: int = 3, size: int = 20) -> list[Entry]:
     return made
 
 
-async def write(files: AtRestFiles, log: list[Entry], piece: int = 7) -> AtRest:
+async def write(files: SegmentFiles, log: list[Entry], piece: int = 7) -> SegmentFileRange:
     writer = await files.create(log[0].index)
     for start in range(0, len(log), piece):
         await writer.append(log[start : start + piece])
     header = await writer.commit(log_position=99)
-    return AtRest(header.first.index, header.first.index, header.last.index, header.size)
+    return SegmentFileRange(header.first.index, header.first.index, header.last.index, header.size)
 
 
-async def read_all(files: AtRestFiles, place: AtRest, bytes_max: int = 1000) -> list[Entry]:
+async def read_all(
+    files: SegmentFiles, place: SegmentFileRange, bytes_max: int = 1000
+) -> list[Entry]:
     found: list[Entry] = []
     while not found or found[-1].index < place.last:
         found += await files.read(
@@ -82,11 +84,11 @@ async def test_what_is_written_is_read_back(metal: SimulatedDisk) -> None:
     files = files_on(metal.mount())
     log = entries(150, 161) + entries(161, 200, term=5)
     place = await write(files, log)
-    assert place == AtRest(150, 150, 199, len(metal.contents(PATH)))
+    assert place == SegmentFileRange(150, 150, 199, len(metal.contents(PATH)))
     found = await read_all(files, place)
     assert found == log
     assert [entry.record for entry in found] == [entry.record for entry in log]
-    header = decode_at_rest_header(metal.contents(PATH), PATH)
+    header = decode_segment_file_header(metal.contents(PATH), PATH)
     assert (header.first, header.last, header.log_position, header.key) == (
         EntryId(3, 150),
         EntryId(5, 199),
@@ -164,8 +166,8 @@ async def test_what_is_written_is_one_log(metal: SimulatedDisk) -> None:
 
 
 def test_names() -> None:
-    assert at_rest_name(150) == "150.log"
-    assert at_rest_first("150.log") == 150
+    assert segment_file_name(150) == "150.log"
+    assert segment_file_first("150.log") == 150
     for name in (
         "0.log",
         "0150.log",
@@ -176,7 +178,7 @@ def test_names() -> None:
         "-1.log",
         "١٥٠.log",
     ):
-        assert at_rest_first(name) is None, name
+        assert segment_file_first(name) is None, name
 
 
 # -- damage ----------------------------------------------------------------------------------------
@@ -219,9 +221,9 @@ async def test_ST_4_a_rotten_length_allocates_nothing(metal: SimulatedDisk) -> N
     with pytest.raises(CorruptLogError, match="ends inside a record") as caught:
         await files.read(place, 150, 155, 100)
     assert caught.value.offset == HEADER_SIZE
-    header = decode_at_rest_header(metal.contents(PATH), PATH)
+    header = decode_segment_file_header(metal.contents(PATH), PATH)
     for table_bytes in (0, 15):
-        wrong = AtRestHeader(
+        wrong = SegmentFileHeader(
             STORE,
             KEY,
             header.first,
@@ -231,7 +233,7 @@ async def test_ST_4_a_rotten_length_allocates_nothing(metal: SimulatedDisk) -> N
             table_bytes,
             0,
         )
-        metal.overwrite(PATH, encode_at_rest_header(wrong) + bytes(data[HEADER_SIZE:]))
+        metal.overwrite(PATH, encode_segment_file_header(wrong) + bytes(data[HEADER_SIZE:]))
         with pytest.raises(CorruptLogError, match="a table of"):
             await files.read(place, 150, 155, 100)
 
@@ -240,7 +242,7 @@ async def test_a_table_that_lies(metal: SimulatedDisk) -> None:
     files = files_on(metal.mount())
     place = await write(files, entries(150, 156))
     data = metal.contents(PATH)
-    header = decode_at_rest_header(data, PATH)
+    header = decode_segment_file_header(data, PATH)
     for row in (
         (151, HEADER_SIZE),
         (150, HEADER_SIZE + 1),
@@ -249,10 +251,10 @@ async def test_a_table_that_lies(metal: SimulatedDisk) -> None:
         (149, HEADER_SIZE),
     ):
         table = struct.pack("<QQ", *row)
-        wrong = AtRestHeader(
+        wrong = SegmentFileHeader(
             STORE, KEY, header.first, header.last, 1, header.records_bytes, 16, zlib.crc32(table)
         )
-        metal.overwrite(PATH, encode_at_rest_header(wrong) + data[HEADER_SIZE:-16] + table)
+        metal.overwrite(PATH, encode_segment_file_header(wrong) + data[HEADER_SIZE:-16] + table)
         with pytest.raises(CorruptLogError, match=PATH):
             await files.read(place, 150, 155, 100)
 
@@ -283,7 +285,7 @@ async def test_ST_22_a_version_from_the_future(metal: SimulatedDisk) -> None:
 async def test_a_missing_file(metal: SimulatedDisk) -> None:
     files = files_on(metal.mount())
     with pytest.raises(CorruptLogError, match=f"{PATH}.*missing.*group 7"):
-        await files.read(AtRest(150, 150, 155, 1000), 150, 155, 100)
+        await files.read(SegmentFileRange(150, 150, 155, 1000), 150, 155, 100)
 
 
 async def test_a_file_that_cannot_be_read(metal: SimulatedDisk) -> None:
@@ -308,8 +310,8 @@ async def test_a_power_cut_at_every_step() -> None:
     """A file under its name is whole."""
     rng = random.Random(5)
     metal = SimulatedDisk(rng)
-    moments: list[tuple[SimulatedDisk, AtRest | None, str]] = []
-    place: AtRest | None = None
+    moments: list[tuple[SimulatedDisk, SegmentFileRange | None, str]] = []
+    place: SegmentFileRange | None = None
 
     async def note(call: DiskCall) -> None:
         moments.append(

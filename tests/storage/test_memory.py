@@ -10,7 +10,7 @@ from trioraft._errors import StorageError
 from trioraft._types import EntryId
 from trioraft.core import Compaction
 from trioraft.storage import MemoryStorage, _committer
-from trioraft.storage._metadata_index import Body
+from trioraft.storage._metadata_index import BatchBody
 from trioraft.testing.storage_suite._parts import (
     ONE,
     TWO,
@@ -111,14 +111,14 @@ async def test_a_removed_group_has_no_snapshots_and_no_log() -> None:
 
 async def test_nothing_is_confirmed_after_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also if the log fails when a large batch is written, and half of it is applied."""
-    monkeypatch.setattr(_committer, "WRITES_PER_CHECKPOINT", 1)
+    monkeypatch.setattr(_committer, "WRITES_PER_YIELD", 1)
     storage = MemoryStorage()
     async with serving(storage):
         group = await start_group(storage, ONE)
-        table = storage._opened().table
+        table = storage._opened().metadata_index
         apply = table.apply
 
-        def apply_and_fail(body: Body) -> list[int]:
+        def apply_and_fail(body: BatchBody) -> list[int]:
             storage.fail(StorageError("io", "memory", "simulated"))
             return apply(body)
 

@@ -32,17 +32,17 @@ from trioraft.core import (
     encode_configuration,
 )
 from trioraft.storage import SimulatedDisk, WalStorage, _committer as committer_module
-from trioraft.storage._committer import Mark
-from trioraft.storage._group_metadata import AtRest, Extent, Extents, Row
+from trioraft.storage._committer import SyncPoint
+from trioraft.storage._group_metadata import Extent, Extents, GroupMetadata, SegmentFileRange
 from trioraft.storage._log_file import BadBytesError, LogEnd
-from trioraft.storage._metadata_index import Body, Table
+from trioraft.storage._metadata_index import BatchBody, MetadataIndex
 from trioraft.storage._recovery import recover
 from trioraft.storage._segment import (
-    encode_at_rest,
-    encode_carried,
     encode_group,
-    encode_row,
-    encode_row_content,
+    encode_metadata,
+    encode_metadata_content,
+    encode_rewritten,
+    encode_segment_file,
     encode_tombstone,
     encode_write,
 )
@@ -85,8 +85,8 @@ def test_extents_say_of_each_entry_where_it_is(seed: int) -> None:
         assert extents.count() == len(model)
         for index in range(start + 1, last + 1):
             assert (
-                found[extents.place_of(index)].file,
-                found[extents.place_of(index)].offset,
+                found[extents.position_of(index)].file,
+                found[extents.position_of(index)].offset,
             ) == model[index]
         for file in {each.file for each in found}:
             assert extents.is_in(file)
@@ -97,9 +97,9 @@ def test_extents_say_of_each_entry_where_it_is(seed: int) -> None:
 # -- rows ------------------------------------------------------------------------------------------
 
 
-def row_of(*runs: tuple[int, int]) -> Row:
+def row_of(*runs: tuple[int, int]) -> GroupMetadata:
     """A row whose log has these runs: last index, term."""
-    row = Row.living(record(GroupKey(7)))
+    row = GroupMetadata.live(record(GroupKey(7)))
     for number, (last, term) in enumerate(runs, 1):
         first = row.outline.last_index + 1
         row.extend(last, term)
@@ -107,10 +107,10 @@ def row_of(*runs: tuple[int, int]) -> Row:
     return row
 
 
-def places(row: Row) -> list[tuple[int, int, int | str]]:
+def places(row: GroupMetadata) -> list[tuple[int, int, int | str]]:
     return [
-        (each.first, each.last, each.name if isinstance(each, AtRest) else each.file)
-        for each in row.places(row.outline.start.index + 1)
+        (each.first, each.last, each.name if isinstance(each, SegmentFileRange) else each.file)
+        for each in row.locations(row.outline.start.index + 1)
     ]
 
 
@@ -142,9 +142,9 @@ def test_SN_1_an_install_over_a_matching_tail_keeps_it() -> None:
 def test_an_older_install_changes_nothing() -> None:
     row = row_of((20, 2))
     row.install(EntryId(2, 15), Configuration.bootstrap({4}))
-    before = encode_row_content(row, {})
+    before = encode_metadata_content(row, {})
     row.install(EntryId(2, 9), Configuration.bootstrap({5}))
-    assert encode_row_content(row, {}) == before
+    assert encode_metadata_content(row, {}) == before
 
 
 def test_a_log_is_cut_once_and_stays_cut() -> None:
@@ -187,21 +187,21 @@ def test_what_was_moved_counts_only_where_the_log_still_has_it() -> None:
     """
     row = row_of((10, 2), (20, 3), (25, 5))
     row.compact(EntryId(2, 4), EntryId(2, 4), 4)
-    assert row.carry(1, 10, 2, 9, 0, 50)
+    assert row.relocate(1, 10, 2, 9, 0, 50)
     assert places(row) == [(5, 10, 9), (11, 20, 2), (21, 25, 3)]
-    assert not row.carry(1, 4, 2, 10, 0, 50)
-    assert not row.carry(21, 25, 4, 10, 0, 50)
-    assert not row.carry(26, 30, 5, 10, 0, 50)
-    assert row.carry(18, 30, 3, 10, 0, 50)
+    assert not row.relocate(1, 4, 2, 10, 0, 50)
+    assert not row.relocate(21, 25, 4, 10, 0, 50)
+    assert not row.relocate(26, 30, 5, 10, 0, 50)
+    assert row.relocate(18, 30, 3, 10, 0, 50)
     assert places(row) == [(5, 10, 9), (11, 17, 2), (18, 20, 10), (21, 25, 3)]
-    row.rest(3, 23, 1000, [(3, 2), (11, 3), (21, 4)])
+    row.move_to_segment_file(3, 23, 1000, [(3, 2), (11, 3), (21, 4)])
     assert places(row) == [(5, 20, "3.log"), (21, 25, 3)]
     row.replace_from(15, 6)
     assert places(row) == [(5, 14, "3.log")]
-    row.rest(1, 4, 1000, [(1, 2)])
-    row.rest(15, 16, 1000, [(15, 3)])
+    row.move_to_segment_file(1, 4, 1000, [(1, 2)])
+    row.move_to_segment_file(15, 16, 1000, [(15, 3)])
     assert places(row) == [(5, 14, "3.log")]
-    assert row.carry(7, 8, 2, 11, 0, 50)
+    assert row.relocate(7, 8, 2, 11, 0, 50)
     assert places(row) == [(5, 6, "3.log"), (7, 8, 11), (9, 14, "3.log")]
     assert row.find_gap() is None
 
@@ -210,11 +210,11 @@ def test_what_a_log_takes_is_told_roughly() -> None:
     """Of the log files as it is; of a file at rest as much as is left of its entries."""
     row = row_of((10, 2))
     taken = row.durable().log_bytes
-    assert taken == sum(place.length for place in row.places(1) if isinstance(place, Extent)) > 0
+    assert taken == sum(place.length for place in row.locations(1) if isinstance(place, Extent)) > 0
     row.extend(30, 2)
     row.add_extent(11, 30, 3, 0, 700)
     assert row.durable().log_bytes == taken + 700
-    row.rest(11, 30, 2000, [(11, 2)])
+    row.move_to_segment_file(11, 30, 2000, [(11, 2)])
     assert row.durable().log_bytes == taken + 2000
     row.compact(EntryId(2, 25), EntryId(2, 25), 25)
     assert row.durable().log_bytes == 500
@@ -229,9 +229,9 @@ def test_a_gap_is_named() -> None:
     row.extend(20, 2)
     row.add_extent(16, 20, 4, 0, 9)
     assert row.find_gap() == (11, 15)
-    assert row.carry(12, 15, 2, 5, 0, 9)
+    assert row.relocate(12, 15, 2, 5, 0, 9)
     assert row.find_gap() == (11, 11)
-    assert row.carry(11, 11, 2, 5, 0, 9)
+    assert row.relocate(11, 11, 2, 5, 0, 9)
     assert row.find_gap() is None
 
 
@@ -297,7 +297,9 @@ class Life:
         state = HardState(model.state.term + rng.choice((0, 0, 1)) or 1, rng.choice((None, 1, 2)))
         changes = state.term != model.state.term
         low = rng.randint(max(model.start, model.last - 3) + 1, model.last + 1)
-        before = self.storage._opened().table.rows[model.key.group_id].outline.at(low - 1)
+        before = (
+            self.storage._opened().metadata_index.by_group[model.key.group_id].outline.at(low - 1)
+        )
         terms = sorted(
             rng.choices((max(before, state.term - 1, 1), state.term), k=rng.randint(0, 6))
         )
@@ -346,16 +348,18 @@ class Life:
             return
         if self.rng.random() < 0.3:
             await self.write(model, group)
-        await self._mark(model.key, encode_carried(model.key, copied))
+        await self._mark(model.key, encode_rewritten(model.key, copied))
 
     async def rest(self, model: Model, group: Group) -> None:
         if (copied := await self._copy(model)) is None:
             return
-        row = self.storage._opened().table.rows[model.key.group_id]
-        if any(each.origin == copied[0].index for each in row.at_rest):
+        row = self.storage._opened().metadata_index.by_group[model.key.group_id]
+        if any(each.origin == copied[0].index for each in row.segment_files):
             return
         writer = (
-            await self.storage._opened().directories.of(model.key).at_rest.create(copied[0].index)
+            await self.storage._opened()
+            .directories.of(model.key)
+            .segment_files.create(copied[0].index)
         )
         await writer.append(copied)
         header = await writer.commit(log_position=0)
@@ -367,7 +371,7 @@ class Life:
             await self.write(model, group)
         await self._mark(
             model.key,
-            encode_at_rest(model.key, copied[0].index, copied[-1].index, header.size, runs),
+            encode_segment_file(model.key, copied[0].index, copied[-1].index, header.size, runs),
         )
 
     async def remove(self, model: Model, group: Group) -> None:
@@ -384,30 +388,31 @@ class Life:
         return model.log[low - model.start - 1 :][: self.rng.randint(1, 8)]
 
     async def _mark(self, key: GroupKey, data: bytes) -> None:
-        mark = Mark()
-        self.storage._opened().committer.submit(key.group_id, data, mark=mark)
+        mark = SyncPoint()
+        self.storage._opened().committer.submit(key.group_id, data, sync_point=mark)
         await mark.wait()
 
 
-def outline(table: Table) -> dict[int, object]:
+def outline(table: MetadataIndex) -> dict[int, object]:
     """All of a table, in a form that can be compared."""
     return {
         group_id: (
             row.key,
-            None if row.failure else encode_row_content(row, {}),
+            None if row.failure else encode_metadata_content(row, {}),
             str(row.failure),
-            list(row.places(0)),
+            list(row.locations(0)),
         )
-        for group_id, row in sorted(table.rows.items())
+        for group_id, row in sorted(table.by_group.items())
     }
 
 
-def assert_kept_rows_are_true(table: Table) -> None:
+def assert_kept_rows_are_true(table: MetadataIndex) -> None:
     """What is ready for the next checkpoint is what would be encoded now."""
-    for group_id, segment in table.encoded_rows._kept.items():
-        row = table.rows[group_id]
+    for group_id, segment in table.checkpoint_cache._kept.items():
+        row = table.by_group[group_id]
         assert row.failure is not None or (
-            row.key is not None and segment == encode_row(row.key, encode_row_content(row, {}))
+            row.key is not None
+            and segment == encode_metadata(row.key, encode_metadata_content(row, {}))
         )
 
 
@@ -428,12 +433,12 @@ async def test_the_table_of_a_running_node_is_what_a_start_would_read(seed: int)
             twin.crash("none")
             replayed = (
                 await recover(twin.mount(), LOG, disk.contents(FIRST)[64:80], least=LogEnd())
-            ).table
-            assert outline(replayed) == outline(storage._opened().table), done
-            assert_kept_rows_are_true(storage._opened().table)
-            assert replayed.files.numbers == storage._opened().table.files.numbers
+            ).metadata_index
+            assert outline(replayed) == outline(storage._opened().metadata_index), done
+            assert_kept_rows_are_true(storage._opened().metadata_index)
+            assert replayed.files.numbers == storage._opened().metadata_index.files.numbers
             assert {file: replayed.files.groups_in(file) for file in replayed.files.numbers} == {
-                file: storage._opened().table.files.groups_in(file)
+                file: storage._opened().metadata_index.files.groups_in(file)
                 for file in replayed.files.numbers
             }
         for model in life.models.values():
@@ -455,7 +460,7 @@ async def test_the_table_of_a_running_node_is_what_a_start_would_read(seed: int)
 
 async def test_a_large_batch_is_applied_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other tasks run in between, and no group is told before all of it is applied."""
-    monkeypatch.setattr(committer_module, "WRITES_PER_CHECKPOINT", 7)
+    monkeypatch.setattr(committer_module, "WRITES_PER_YIELD", 7)
     disk = SimulatedDisk(random.Random(1))
     storage = wal(disk.mount())
     async with serving(storage):
@@ -465,22 +470,24 @@ async def test_a_large_batch_is_applied_in_pieces(monkeypatch: pytest.MonkeyPatc
             group.write(sealed(group.key, index, 1))
             other.write(sealed(other.key, index, 1))
         while other.listener.confirmed == 0:
-            seen.add(storage._opened().table.rows[1].outline.last_index)
+            seen.add(storage._opened().metadata_index.by_group[1].outline.last_index)
             assert group.listener.confirmed == 0
             await trio.lowlevel.checkpoint()
         assert len(seen) > 3
         assert group.listener.heard == [99]
         found = await state_of(storage)
         assert [len(found[number].entries) for number in (1, 2)] == [50, 50]
-    replayed = (await recover(disk.mount(), LOG, disk.contents(FIRST)[64:80], least=LogEnd())).table
-    assert outline(replayed) == outline(storage._opened().table)
+    replayed = (
+        await recover(disk.mount(), LOG, disk.contents(FIRST)[64:80], least=LogEnd())
+    ).metadata_index
+    assert outline(replayed) == outline(storage._opened().metadata_index)
 
 
 # -- what comes late -------------------------------------------------------------------------------
 
 
 def test_what_comes_behind_the_tombstone_of_its_own_replica_is_passed_over() -> None:
-    table, key = Table(LOG), GroupKey(7, 2)
+    table, key = MetadataIndex(LOG), GroupKey(7, 2)
     table.add_file(1)
     entry = Entry(1, 3, EntryKind.COMMAND, b"late")
     seal(key, entry)
@@ -488,12 +495,12 @@ def test_what_comes_behind_the_tombstone_of_its_own_replica_is_passed_over() -> 
 
     def apply(*segments: bytes) -> list[int]:
         data = b"".join(segments)
-        return table.apply(Body({7}, 1, 512, data, 0, len(data), 512))
+        return table.apply(BatchBody({7}, 1, 512, data, 0, len(data), 512))
 
     assert apply(encode_group(record(key)), encode_tombstone(key, record(key).me), write) == []
-    assert table.rows[7].recovered().tombstone == key
-    assert table.rows[7].outline.last_index == 0
-    assert not table.has_damage
+    assert table.by_group[7].recovered().tombstone == key
+    assert table.by_group[7].outline.last_index == 0
+    assert not table.has_corruption
     assert apply(encode_write(GroupKey(7, 1), HardState(3, 1), (), None)) == [7], (
         "of any other one: damage"
     )
@@ -523,25 +530,27 @@ def test_the_short_way_through_a_batch_comes_to_the_same(
             batches.append(encode_tombstone(key, record(key).me))
 
     def applied() -> list[Any]:
-        table, failed = Table(LOG), list[list[int]]()
+        table, failed = MetadataIndex(LOG), list[list[int]]()
         table.add_file(1)
         for number, data in enumerate(batches):
-            failed.append(table.apply(Body({1, 2}, 1, number, data, 0, len(data), number << 9)))
-        rows = [(row.outline, row.tombstone, places(row)) for row in table.rows.values()]
+            failed.append(
+                table.apply(BatchBody({1, 2}, 1, number, data, 0, len(data), number << 9))
+            )
+        rows = [(row.outline, row.tombstone, places(row)) for row in table.by_group.values()]
         return [failed, rows, table._seen, table.files.groups_put_in(1)]
 
     short = applied()
-    monkeypatch.setattr(Row, "append", lambda *_: False)
+    monkeypatch.setattr(GroupMetadata, "append", lambda *_: False)
     assert applied() == short
 
 
 def test_a_batch_has_nothing_of_a_group_that_it_does_not_name() -> None:
     """Otherwise damage to the batch would not be known to concern that group."""
-    table, key = Table(LOG), GroupKey(7)
+    table, key = MetadataIndex(LOG), GroupKey(7)
     table.add_file(1)
 
     def apply(group_id: int, data: bytes) -> list[int]:
-        return table.apply(Body({group_id}, 1, 512, data, 0, len(data), 512))
+        return table.apply(BatchBody({group_id}, 1, 512, data, 0, len(data), 512))
 
     assert apply(7, encode_group(record(key))) == []
     entry = Entry(1, 3, EntryKind.COMMAND, b"x")
@@ -549,9 +558,9 @@ def test_a_batch_has_nothing_of_a_group_that_it_does_not_name() -> None:
     write = encode_write(key, None, (entry,))
     with pytest.raises(BadBytesError, match="which the batch does not name"):
         apply(8, write)
-    assert table.rows[7].outline.last_index == 0
+    assert table.by_group[7].outline.last_index == 0
     assert apply(7, write) == []
-    assert table.rows[7].outline.last_index == 1
+    assert table.by_group[7].outline.last_index == 1
 
 
 def test_what_was_cut_off_is_what_the_log_held_and_what_was_truncated_is_not() -> None:

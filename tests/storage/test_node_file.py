@@ -30,7 +30,7 @@ from trioraft.storage import (
 )
 from trioraft.storage._log_file import LogEnd
 from trioraft.storage._node_directory import NodeFile, parse_node_file, render_node_file
-from trioraft.storage.offline._lock_holder import find_user
+from trioraft.storage.offline._lock_holder import find_lock_holder
 from trioraft.testing.storage_suite._parts import entry
 
 PATH = "data/node.toml"
@@ -196,7 +196,7 @@ async def test_nothing_is_written_down_while_the_storage_is_opened_again(
     is_opening, goes_on = trio.Event(), trio.Event()
 
     async def hold(_call: DiskCall) -> None:
-        if storage._home._lock is not None:
+        if storage._node_directory._lock is not None:
             is_opening.set()
             await goes_on.wait()
 
@@ -349,9 +349,9 @@ async def test_without_the_file_lock_the_directory_is_locked_all_the_same(tmp_pa
     lock.symlink_to(other)
     with pytest.raises(StorageError, match="held by another process"):
         await WalStorage(config).open(1, "demo")
-    assert await find_user(str(tmp_path / "node")) is not None
+    assert await find_lock_holder(str(tmp_path / "node")) is not None
     await first.aclose()
-    assert await find_user(str(tmp_path / "node")) is None
+    assert await find_lock_holder(str(tmp_path / "node")) is None
     second = WalStorage(config)
     await second.open(1, "demo")
     await second.aclose()

@@ -31,9 +31,9 @@ from trioraft._errors import CorruptLogError, StorageError
 from trioraft._types import EntryId
 from trioraft.core import Entry, LoadEntries
 from trioraft.storage import DiskCall, SimulatedDisk, _group_log as log_reader_module
-from trioraft.storage._committer import Mark
+from trioraft.storage._committer import SyncPoint
 from trioraft.storage._group_log import READ_BYTES_MAX
-from trioraft.storage._segment import encode_carried
+from trioraft.storage._segment import encode_rewritten
 from trioraft.testing.storage_suite._parts import entry
 
 EVERYTHING = 1 << 40
@@ -256,16 +256,16 @@ async def test_what_moves_while_it_is_read_is_read_from_its_new_place(disk: Simu
         async def move(call: DiskCall) -> None:
             if call.verb == "open" and call.path == FIRST:
                 disk.hook = None
-                mark = Mark()
-                storage._opened().committer.submit(1, encode_carried(G1, [old]), mark=mark)
+                mark = SyncPoint()
+                storage._opened().committer.submit(1, encode_rewritten(G1, [old]), sync_point=mark)
                 await mark.wait()
-                assert storage._opened().table.removable() == [1]
-                storage._opened().table.files.remove(1)
+                assert storage._opened().metadata_index.removable() == [1]
+                storage._opened().metadata_index.files.remove(1)
                 disk.delete(FIRST)
 
         disk.hook = move
         assert await load(group, 1, 2) == ids(1, 3)
-        assert storage._opened().table.files.numbers == [2]
+        assert storage._opened().metadata_index.files.numbers == [2]
 
 
 async def test_what_is_replaced_while_it_is_read_is_not_handed_on(disk: SimulatedDisk) -> None:
@@ -294,7 +294,9 @@ async def test_what_rotted_is_refused_with_path_and_offset(disk: SimulatedDisk, 
         await group.write_and_wait(*entries(G1, 1, 4))
         await group.write_and_wait(*entries(G1, 4, 7))
         (extent,) = [
-            each for each in storage._opened().table.rows[1].extents_in(1) if each.first == 1
+            each
+            for each in storage._opened().metadata_index.by_group[1].extents_in(1)
+            if each.first == 1
         ]
         data = disk.contents(FIRST)
         if kind == "flip":
@@ -322,7 +324,7 @@ async def test_records_of_other_positions_are_refused(
     async with serving(storage):
         group = await start_group(storage, G1)
         await group.write_and_wait(*entries(G1, 1, 3, payload=b"same size"))
-        (extent,) = storage._opened().table.rows[1].extents_in(1)
+        (extent,) = storage._opened().metadata_index.by_group[1].extents_in(1)
         first, second, term = wrong
         records = (
             entry(G1, first, term, b"same size").record

@@ -224,7 +224,7 @@ async def test_every_bit_of_the_file_header_flipped(disk: SimulatedDisk) -> None
     for place in range(80):
         disk.overwrite(FIRST, patched(data, place, bytes([data[place] ^ 4])))
         refuses(await _read_as(disk, data), offset=0)
-        assert (await _read_as(disk, data)).damage is not None
+        assert (await _read_as(disk, data)).corruption is not None
 
 
 async def _read_as(disk: SimulatedDisk, original: bytes) -> Log:
@@ -539,9 +539,9 @@ async def test_ST_11_a_file_of_another_store_is_refused(disk: SimulatedDisk, nam
     store_id = disk.contents(FIRST)[64:80]
     disk.overwrite(name, other.contents(name))
     recovery = await _read_as(disk, bytes(64) + store_id)
-    assert recovery.damage is not None
-    assert recovery.damage.path == name
-    assert "another store" in str(recovery.damage)
+    assert recovery.corruption is not None
+    assert recovery.corruption.path == name
+    assert "another store" in str(recovery.corruption)
     assert all(group.failure is not None for group in recovery.groups.values())
 
 
@@ -550,8 +550,8 @@ async def test_ST_11_files_that_changed_places_are_refused(disk: SimulatedDisk) 
     data = disk.contents(SECOND)
     disk.overwrite(THIRD, data)
     recovery = await read(disk)
-    assert recovery.damage is not None
-    assert "made as number 2" in str(recovery.damage)
+    assert recovery.corruption is not None
+    assert "made as number 2" in str(recovery.corruption)
 
 
 async def test_a_batch_of_another_file_is_no_batch_of_this_one(disk: SimulatedDisk) -> None:
@@ -639,7 +639,7 @@ async def test_recovery_of_a_log_of_many_groups_names_each(disk: SimulatedDisk) 
     disk.overwrite(FIRST, patched(data, start + 2 * SECTOR, b"????"))
     recovery = await read(disk)
     assert recovery.cut is None
-    assert recovery.damage is not None
+    assert recovery.corruption is not None
 
 
 # -- batches that no committer wrote ---------------------------------------------------------------
@@ -723,18 +723,18 @@ async def test_what_lies_behind_a_batch_was_written_after_its_sync(disk: Simulat
 async def test_healing_counts_for_damage_before_it_only(disk: SimulatedDisk) -> None:
     data = await three_batches(disk)
     first, second = GroupKey(1, 2), encode_write(G2, HardState(9, 1), ())
-    healed = forged(
+    is_repaired = forged(
         data,
         [second],
         [encode_tombstone(G1, Member(1)), encode_group(record(first))],
         [encode_write(first, HardState(4, 1), ())],
     )
-    before, _, after = batches(healed)[-3:]
-    disk.overwrite(FIRST, patched(healed, before, b"?"))
+    before, _, after = batches(is_repaired)[-3:]
+    disk.overwrite(FIRST, patched(is_repaired, before, b"?"))
     recovery = await read(disk)
     refuses(recovery, 2, offset=before)
     assert recovery.groups[1].durable.hard_state == HardState(4, 1)
-    disk.overwrite(FIRST, patched(healed, after, b"?"))
+    disk.overwrite(FIRST, patched(is_repaired, after, b"?"))
     refuses(await read(disk), 1, 2, offset=after)
 
 

@@ -311,13 +311,13 @@ async def test_a_removal_that_fails_is_tried_again(
             await storage.remove_group(G1)
             await trio.sleep(RETRY_SECONDS_MAX)
             assert not is_gone(disk)
-            assert cleaning(storage).trouble == f"{OWN}: on purpose"
+            assert cleaning(storage).last_error == f"{OWN}: on purpose"
             with pytest.raises(StorageError, match="on purpose"):
                 await storage.create_group(record(AGAIN))
         disk.hook = None
         await trio.sleep(2 * RETRY_SECONDS_MAX)
         assert is_gone(disk)
-        assert cleaning(storage).trouble is None
+        assert cleaning(storage).last_error is None
         await storage.create_group(record(AGAIN))
 
 

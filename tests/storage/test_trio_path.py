@@ -92,12 +92,14 @@ async def test_housekeeping_uses_trio_path(
         ("iterdir", tmp_path.name),
         ("read_bytes", "node.toml"),
         ("unlink", "node.toml.tmp"),
-        ("unlink", "1-1.snap"),
-        ("rmdir", "snapshots"),
+        ("unlink", "9-1.snap.3.tmp"),
     }
     assert ("unlink", "4-1.snap") not in path_calls, "a shutdown can abandon the cleaner's calls"
 
     path_calls.clear()
+    (tmp_path / "empty").mkdir()
+    await RealDisk().remove_directory(tmp_path / "empty")
+    assert path_calls == {("rmdir", "empty")}
     report = await inspect_directory(trio.Path(tmp_path))
     assert (report.base_dir, sorted(report.groups)) == (str(tmp_path), [1, 2])
     assert path_calls >= {("iterdir", "wal"), ("stat", tmp_path.name)}

@@ -53,15 +53,15 @@ from ._contract import GroupRecord, StorageConfig, WriteListener
 from ._disk import NoSpaceError
 from ._disk_wrappers import HungError, Shutdown
 from ._group_metadata import Tombstone
-from ._log_file import LogFile, Written
-from ._metadata_index import Body, Table
+from ._log_file import LogFile, WrittenBatch
+from ._metadata_index import BatchBody, MetadataIndex
 from ._segment import encode_end_of_checkpoint
 
 CHECKPOINT_BATCH_BYTES = 1 << 20
 # Other tasks get their turn (a checkpoint of Trio) after so many rows or writes. Each row or write
 # takes a few microseconds.
-ROWS_PER_CHECKPOINT = 256
-WRITES_PER_CHECKPOINT = 1024
+GROUPS_PER_YIELD = 256
+WRITES_PER_YIELD = 1024
 
 
 def _do_nothing() -> None:
@@ -69,7 +69,7 @@ def _do_nothing() -> None:
 
 
 @attrs.define(eq=False)
-class Mark:
+class SyncPoint:
     """A segment on which something else depends: a group is made or removed, a log is cut, or
     entries are moved.
 
@@ -106,10 +106,10 @@ class Mark:
 
 # The group, its segments, the sequence number of the write (0: it is no write), and the mark. NB: a
 # plain tuple, since there is one for each write of each group.
-_Item: TypeAlias = tuple[GroupId, bytes, int, Mark | None]
+_Item: TypeAlias = tuple[GroupId, bytes, int, SyncPoint | None]
 
 
-class Common:
+class SharedLogState:
     """What the logs of a storage share. They are on one disk, so a full disk or a failure concerns
     them all.
 
@@ -119,10 +119,10 @@ class Common:
     """
 
     def __init__(
-        self, shutdown: Shutdown, turns: AbstractAsyncContextManager[object] | None = None
+        self, shutdown: Shutdown, write_slots: AbstractAsyncContextManager[object] | None = None
     ) -> None:
         self.shutdown = shutdown
-        self.turns = nullcontext() if turns is None else turns
+        self.write_slots = nullcontext() if write_slots is None else write_slots
         self.stretch: AbstractContextManager[object] = nullcontext()
         """Groups hear within it that their writes are durable."""
         self.committers: list[Committer] = []
@@ -169,18 +169,24 @@ class Common:
 class Committer:
     """The queue of a log and the task that empties it."""
 
-    def __init__(self, log: LogFile, table: Table, config: StorageConfig, common: Common) -> None:
+    def __init__(
+        self,
+        log: LogFile,
+        metadata_index: MetadataIndex,
+        config: StorageConfig,
+        shared: SharedLogState,
+    ) -> None:
         self.on_new_file: Callable[[], None] = _do_nothing
         """Called when a new file has its checkpoint: older files may be cleaned now."""
-        self._common = common
-        common.committers.append(self)
+        self._shared_state = shared
+        shared.committers.append(self)
         self._log = log
-        self._table = table
+        self._metadata_index = metadata_index
         self._config = config
         self._queue = FairQueue[GroupId, _Item]()
         self._batch: list[_Item] = []
         self._batch_bytes = 0
-        self._news = Wakeup()
+        self._wakeup = Wakeup()
         self._scope: trio.CancelScope  # since `serve`
 
     # -- what groups call: nothing here waits ------------------------------------------------------
@@ -189,42 +195,42 @@ class Committer:
         """Set the listener for a group's writes. If the log has failed or the disk is full, the
         listener is told at once.
         """
-        common = self._common
-        common.listeners[group_id] = listener
-        if common.failure is not None:
-            listener.storage_failed(common.failure)
-        elif common.full:
+        shared = self._shared_state
+        shared.listeners[group_id] = listener
+        if shared.failure is not None:
+            listener.storage_failed(shared.failure)
+        elif shared.full:
             listener.space_changed(False)
 
     def detach(self, group_id: GroupId) -> None:
-        self._common.listeners.pop(group_id, None)
+        self._shared_state.listeners.pop(group_id, None)
 
     def submit(
-        self, group_id: GroupId, data: bytes, sequence: int = 0, mark: Mark | None = None
+        self, group_id: GroupId, data: bytes, sequence: int = 0, sync_point: SyncPoint | None = None
     ) -> None:
         """Queue segments of one group. After a failure nothing is queued, and `mark` fails at
         once.
         """
-        common = self._common
-        if common.failure is not None:
-            if mark is not None:
-                mark.fail(common.failure)
+        shared = self._shared_state
+        if shared.failure is not None:
+            if sync_point is not None:
+                sync_point.fail(shared.failure)
             return
         size = len(data)
-        self._queue.put(group_id, (group_id, data, sequence, mark), size)
-        common.queued_bytes += size
-        if self._news.task is not None:
-            self._news.set()
+        self._queue.put(group_id, (group_id, data, sequence, sync_point), size)
+        shared.queued_bytes += size
+        if self._wakeup.task is not None:
+            self._wakeup.set()
 
     @property
     def failure(self) -> StorageError | None:
         """Why the log takes nothing now."""
-        return self._common.failure
+        return self._shared_state.failure
 
     @property
     def is_full(self) -> bool:
         """Whether this log finds no space."""
-        return self in self._common.full
+        return self in self._shared_state.full
 
     # -- the task ----------------------------------------------------------------------------------
 
@@ -234,22 +240,22 @@ class Committer:
         *Cancellation:* the batch that is being written is finished and confirmed first, within the
         bound of `Shutdown`. What is still queued is for `Common.drop`.
         """
-        common = self._common
+        shared = self._shared_state
         try:
             # NB: this scope shields each batch, one after the other. To make a scope takes as long
             # as most of the other work for a small batch.
-            with common.shutdown.bound() as self._scope:
+            with shared.shutdown.bound() as self._scope:
                 self._scope.shield = False
                 await self._work()
         except HungError as error:
             text = f"a write hung: {error.strerror}"
-            common.fail(StorageError("hung", self._log.directory, text))
+            shared.fail(StorageError("hung", self._log.directory, text))
             await trio.sleep_forever()
 
     async def _work(self) -> None:
         while True:
-            if not self._queue.count or self._common.failure is not None:
-                await self._news.wait()
+            if not self._queue.count or self._shared_state.failure is not None:
+                await self._wakeup.wait()
                 continue
             queue = self._queue
             self._batch_bytes = queue.size
@@ -258,7 +264,9 @@ class Committer:
             await self._commit_batch()
             # Do a part of the work of the next checkpoint, so that no write waits long for all of
             # it.
-            while self._table.encoded_rows.prepare(self._log.fullness, ROWS_PER_CHECKPOINT):  # noqa: ASYNC110  # no polling: it works, in pieces
+            while self._metadata_index.checkpoint_cache.prepare(
+                self._log.fullness, GROUPS_PER_YIELD
+            ):  # noqa: ASYNC110  # no polling: it works, in pieces
                 await trio.lowlevel.checkpoint()
             if self._queue.count:
                 # Other tasks run first: groups that have something to write, and senders, which
@@ -270,9 +278,9 @@ class Committer:
         """See one batch through: write it, and try again while the disk is full. Return when the
         batch is confirmed or the log has failed.
         """
-        group_ids, segments, _, all_marks = zip(*self._batch, strict=True)
-        groups, marks = set(group_ids), [*filter(None, all_marks)]
-        while (written := await self._write(groups, segments, sync=bool(marks))) is None:
+        group_ids, segments, _, all_sync_points = zip(*self._batch, strict=True)
+        groups, sync_points = set(group_ids), [*filter(None, all_sync_points)]
+        while (written := await self._write(groups, segments, sync=bool(sync_points))) is None:
             self._scope.shield = False
             if self.failure is not None:
                 return
@@ -280,43 +288,47 @@ class Committer:
             await trio.sleep(self._config.space_poll_interval)
         self._scope.shield = False
         failed = await self._apply(groups, written)
-        if self._common.failure is not None:
+        if self._shared_state.failure is not None:
             return  # another log has failed meanwhile, and all groups were told
-        if self._common.full:
+        if self._shared_state.full:
             self._set_full(False)
-        self._confirm(marks, failed)
+        self._confirm(sync_points, failed)
 
-    async def _apply(self, groups: set[GroupId], written: Written) -> list[GroupId]:
+    async def _apply(self, groups: set[GroupId], written: WrittenBatch) -> list[GroupId]:
         """Apply the batch to the table, in pieces of `WRITES_PER_CHECKPOINT` writes. Return the
         groups that failed in it.
         """
         file, offset, data, start, end = written
         failed: list[GroupId] = []
-        for place in range(WRITES_PER_CHECKPOINT, len(self._batch), WRITES_PER_CHECKPOINT):
-            piece = self._batch[place - WRITES_PER_CHECKPOINT : place]
+        for position in range(WRITES_PER_YIELD, len(self._batch), WRITES_PER_YIELD):
+            piece = self._batch[position - WRITES_PER_YIELD : position]
             following = start + sum(len(data) for _, data, _, _ in piece)
-            failed += self._table.apply(Body(groups, file, offset, data, start, following, offset))
+            failed += self._metadata_index.apply(
+                BatchBody(groups, file, offset, data, start, following, offset)
+            )
             start = following
             with trio.CancelScope(shield=True):
                 await trio.lowlevel.checkpoint()
-        return failed + self._table.apply(Body(groups, file, offset, data, start, end, offset))
+        return failed + self._metadata_index.apply(
+            BatchBody(groups, file, offset, data, start, end, offset)
+        )
 
     async def _write(
         self, groups: set[GroupId], segments: Sequence[bytes], *, sync: bool
-    ) -> Written | None:
+    ) -> WrittenBatch | None:
         """Write the batch. In a new file, write the checkpoint first. Return None if the disk is
         full or the log has failed. The caller ends the shield that this begins.
         """
-        common = self._common
-        async with common.turns:
-            if common.failure is not None:
+        shared = self._shared_state
+        async with shared.write_slots:
+            if shared.failure is not None:
                 return None
-            common.writing[self] = trio.current_time()
+            shared.writing[self] = trio.current_time()
             self._scope.shield = True
             try:
                 if self._log.is_full:
                     await self._log.start_file()
-                    self._table.add_file(self._log.end.number)
+                    self._metadata_index.add_file(self._log.end.number)
                 if not self._log.end.checkpoint_size:
                     await self._write_checkpoint()
                 return await self._log.append(groups, segments, sync=sync)
@@ -327,9 +339,9 @@ class Committer:
                     f"writing or syncing failed ({error.strerror or error}): what was not confirmed"
                     " may or may not be on the disk"
                 )
-                common.fail(StorageError("io", self._log.directory, text))
+                shared.fail(StorageError("io", self._log.directory, text))
             finally:
-                del common.writing[self]
+                del shared.writing[self]
         return None
 
     async def _write_checkpoint(self) -> None:
@@ -338,78 +350,78 @@ class Committer:
         """
         groups: list[GroupId] = []
         segments: list[bytes] = []
-        rows = size = 0
+        count = size = 0
         # NB: a restart must not begin with a checkpoint that lacks a refused group: the group would
         # come back empty, and could vote a second time.
-        is_whole = not self._table.has_damage
-        for group_id, row in self._table.encoded_rows.take_all():
+        is_whole = not self._metadata_index.has_corruption
+        for group_id, metadata in self._metadata_index.checkpoint_cache.take_all():
             groups.append(group_id)
-            segments.append(row)
-            size += len(row)
-            rows += 1
+            segments.append(metadata)
+            size += len(metadata)
+            count += 1
             if size >= CHECKPOINT_BATCH_BYTES:
                 await self._log.append(groups, segments, sync=True)
                 groups, segments, size = [], [], 0
-            if rows % ROWS_PER_CHECKPOINT == 0:
+            if count % GROUPS_PER_YIELD == 0:
                 await trio.lowlevel.checkpoint()
-        segments.append(encode_end_of_checkpoint(rows, is_whole=is_whole))
+        segments.append(encode_end_of_checkpoint(count, is_whole=is_whole))
         await self._log.append(groups, segments, sync=True)
         self._log.finish_checkpoint()
         if is_whole:
-            self._table.files.set_complete(self._log.end.number)
+            self._metadata_index.files.set_complete(self._log.end.number)
         self.on_new_file()
 
-    def _confirm(self, marks: list[Mark], failed: list[GroupId]) -> None:
+    def _confirm(self, sync_points: list[SyncPoint], failed: list[GroupId]) -> None:
         batch, self._batch = self._batch, []
         # The last sequence number of each group is all that its listener needs. A dict keeps the
         # last value.
         last = {group_id: sequence for group_id, _, sequence, _ in batch if sequence}
-        self._common.queued_bytes -= self._batch_bytes
+        self._shared_state.queued_bytes -= self._batch_bytes
         for group_id in failed:
-            self._tell_failure(group_id, batch)
+            self._report_failure(group_id, batch)
             last.pop(group_id, None)
-        for mark in marks:
-            mark.durable()
-        find_listener = self._common.listeners.get
-        with self._common.stretch:
+        for sync_point in sync_points:
+            sync_point.durable()
+        find_listener = self._shared_state.listeners.get
+        with self._shared_state.stretch:
             for group_id, sequence in last.items():
                 listener = find_listener(group_id)
                 if listener is not None:
                     listener.persisted(sequence)
 
-    def _tell_failure(self, group_id: GroupId, batch: list[_Item]) -> None:
+    def _report_failure(self, group_id: GroupId, batch: list[_Item]) -> None:
         """Tell the listener and the marks of a group that it has failed. From now on nothing of
         that group is confirmed.
         """
-        failure = self._table.rows[group_id].failure
+        failure = self._metadata_index.by_group[group_id].failure
         if failure is None:
             return
-        for its_group, _, _, mark in batch:
-            if mark is not None and its_group == group_id:
-                mark.fail(failure)
-        listener = self._common.listeners.pop(group_id, None)
+        for its_group, _, _, sync_point in batch:
+            if sync_point is not None and its_group == group_id:
+                sync_point.fail(failure)
+        listener = self._shared_state.listeners.pop(group_id, None)
         if listener is not None:
             listener.storage_failed(failure)
 
     def _set_full(self, full: bool) -> None:
         if full != self.is_full:
-            self._common.set_full(self, full)
+            self._shared_state.set_full(self, full)
 
     def drop(self, error: StorageError) -> None:
         """Drop all that is not confirmed, and tell its marks."""
         dropped, self._batch = self._batch + self._queue.take_all(), []
-        self._common.queued_bytes -= sum(len(data) for _, data, _, _ in dropped)
-        for _, _, _, mark in dropped:
-            if mark is not None:
-                mark.fail(error)
+        self._shared_state.queued_bytes -= sum(len(data) for _, data, _, _ in dropped)
+        for _, _, _, sync_point in dropped:
+            if sync_point is not None:
+                sync_point.fail(error)
 
 
-Subject: TypeAlias = GroupRecord | Tombstone
+GroupChange: TypeAlias = GroupRecord | Tombstone
 """What a mark says: that a group is there, or that it was removed."""
 
 
 @attrs.define(eq=False)
-class GroupMarks:
+class PendingGroupChanges:
     """The marks that make and remove groups, while they are on their way to the log: at most one
     for each group.
 
@@ -420,16 +432,16 @@ class GroupMarks:
     """
 
     _on_removed: Callable[[GroupId], None]
-    _under_way: dict[GroupId, tuple[Subject, Mark]] = attrs.Factory(dict)
+    _in_flight: dict[GroupId, tuple[GroupChange, SyncPoint]] = attrs.Factory(dict)
 
     def removal(self, group_id: GroupId) -> Tombstone | None:
         """Return the tombstone of a group if it is on its way to the log. The group already
         counts as removed everywhere: what came behind the tombstone would be lost.
         """
-        subject, _ = self._under_way.get(group_id, (None, None))
-        return subject if isinstance(subject, Tombstone) else None
+        change, _ = self._in_flight.get(group_id, (None, None))
+        return change if isinstance(change, Tombstone) else None
 
-    async def wait_for_others(self, group_id: GroupId, subject: Subject | None = None) -> None:
+    async def wait_for_others(self, group_id: GroupId, change: GroupChange | None = None) -> None:
         """Wait until the mark that an earlier, cancelled caller began is finished. So a replica is
         never made between a removal and its tombstone.
 
@@ -437,29 +449,29 @@ class GroupMarks:
             subject: a mark that says exactly this is not waited for.
         """
         await trio.lowlevel.checkpoint()
-        while (under_way := self._under_way.get(group_id)) is not None and under_way[0] != subject:
-            await under_way[1].wait()
+        while (in_flight := self._in_flight.get(group_id)) is not None and in_flight[0] != change:
+            await in_flight[1].wait()
 
-    async def write(self, committer: Committer, subject: Subject, data: bytes) -> None:
+    async def write(self, committer: Committer, change: GroupChange, data: bytes) -> None:
         """Write a mark and wait for it. If an earlier, cancelled caller has begun the same mark,
         wait for that one.
         """
-        group_id = subject.key.group_id
-        under_way = self._under_way.get(group_id)
-        if under_way is not None and under_way[0] == subject:
-            mark = under_way[1]
+        group_id = change.key.group_id
+        in_flight = self._in_flight.get(group_id)
+        if in_flight is not None and in_flight[0] == change:
+            sync_point = in_flight[1]
         else:
             # NB: the mark must not refer to itself. `gc.freeze` would keep such a cycle for ever.
-            mark = Mark(lambda: self._settle(group_id, subject))
-            self._under_way[group_id] = (subject, mark)
-            committer.submit(group_id, data, mark=mark)
-        await mark.wait()
+            sync_point = SyncPoint(lambda: self._settle(group_id, change))
+            self._in_flight[group_id] = (change, sync_point)
+            committer.submit(group_id, data, sync_point=sync_point)
+        await sync_point.wait()
 
-    def _settle(self, group_id: GroupId, subject: Subject) -> None:
-        if isinstance(subject, Tombstone):
+    def _settle(self, group_id: GroupId, change: GroupChange) -> None:
+        if isinstance(change, Tombstone):
             self._on_removed(group_id)
-        if self._under_way.get(group_id, (None, None))[0] is subject:
-            del self._under_way[group_id]
+        if self._in_flight.get(group_id, (None, None))[0] is change:
+            del self._in_flight[group_id]
 
 
 SETTLE_SECONDS: Final = 1.0
@@ -468,7 +480,7 @@ full.
 """
 
 
-async def settle(log: LogFile, table: Table, committer: Committer) -> None:
+async def settle(log: LogFile, metadata_index: MetadataIndex, committer: Committer) -> None:
     """Wait until the disk has what the table knows. With `sync_on_write` it always has; otherwise a
     mark brings a sync of all that came before the mark.
 
@@ -478,12 +490,12 @@ async def settle(log: LogFile, table: Table, committer: Committer) -> None:
     Raises:
         StorageError: the log has failed.
     """
-    group_id = next(iter(table.rows), None)
+    group_id = next(iter(metadata_index.by_group), None)
     if log.sync_on_write or group_id is None or committer.is_full:
         return
-    mark = Mark()
-    committer.submit(group_id, b"", mark=mark)
+    sync_point = SyncPoint()
+    committer.submit(group_id, b"", sync_point=sync_point)
     while not committer.is_full:
         with trio.move_on_after(SETTLE_SECONDS):
-            await mark.wait()
+            await sync_point.wait()
             return

@@ -252,7 +252,7 @@ class RealDisk:
         self._directory = ""
         self._writer: DiskThread | None = None
         self._tries_ring = io_uring
-        self._is_told = False
+        self._is_logged = False
 
     def abandoning(self) -> RealDisk:
         disk = RealDisk()
@@ -273,8 +273,8 @@ class RealDisk:
             await self.remove(path)
             await self.remove(path + TEMPORARY_SUFFIX)
         disk._directory = directory
-        if not self._is_told:
-            self._is_told = True
+        if not self._is_logged:
+            self._is_logged = True
             _log.info("%s: the log is written by %s", directory, method)
         return disk
 
@@ -460,7 +460,7 @@ class _RingDisk(RealDisk):
         [parent] = await self._ring.stat(posixpath.dirname(path) or ".")
         syncs_writes = parent.st_dev == self.dsync_device
         flags = _open_flags(create) | (os.O_DSYNC if syncs_writes else 0)
-        file = _opened(path, await _finding_space(self._ring.open(path, flags)))
+        file = _opened(path, await _translating_no_space(self._ring.open(path, flags)))
         file.syncs_writes = syncs_writes
         try:
             [file.status] = await self._ring.stat(file.handle)
@@ -485,15 +485,15 @@ class _RingDisk(RealDisk):
                 raise NoSpaceError(errno.ENOSPC, "short write")
             rest, offset = rest[written:], offset + written
         if file.syncs_writes:
-            _look_at_paths(file, self._directory)
+            _verify_paths(file, self._directory)
         elif self._directory:
             paths = file.path, self._directory
-            looks = self._ring.sync(file.handle, *paths) if sync else self._ring.stat(*paths)
+            requests = self._ring.sync(file.handle, *paths) if sync else self._ring.stat(*paths)
             try:
-                found = await looks
+                found = await requests
             except _NO_SUCH_PATH as error:
-                raise _moved_away(error) from None
-            _check_place(file.status, *found)
+                raise _log_missing_error(error) from None
+            _check_same_file(file.status, *found)
         elif sync:
             await self._ring.sync(file.handle)
 
@@ -505,7 +505,7 @@ class _RingDisk(RealDisk):
         file = await self.open(path + TEMPORARY_SUFFIX, create=True)
         try:
             await self.append(file, 0, data, sync=True)
-            await _finding_space(self._ring.rename(path + TEMPORARY_SUFFIX, path))
+            await _translating_no_space(self._ring.rename(path + TEMPORARY_SUFFIX, path))
             await self.sync_directory(os.path.dirname(path))
         except BaseException:
             self.close(file)
@@ -554,7 +554,7 @@ def _refuses_nowait(descriptor: int) -> bool:
     return False
 
 
-async def _finding_space(operation: Awaitable[T]) -> T:
+async def _translating_no_space(operation: Awaitable[T]) -> T:
     try:
         return await operation
     except OSError as error:
@@ -588,26 +588,28 @@ def _append_to_log(
     file: DiskFile, offset: int, data: bytes | bytearray, sync: bool, directory: str
 ) -> None:
     _append(file.handle, offset, data, sync)
-    _look_at_paths(file, directory)
+    _verify_paths(file, directory)
 
 
-def _look_at_paths(file: DiskFile, directory: str) -> None:
+def _verify_paths(file: DiskFile, directory: str) -> None:
     try:
         found = os.stat(file.path), os.stat(directory)
     except _NO_SUCH_PATH as error:
-        raise _moved_away(error) from None
-    _check_place(file.status, *found)
+        raise _log_missing_error(error) from None
+    _check_same_file(file.status, *found)
 
 
 _NO_SUCH_PATH: Final = (FileNotFoundError, NotADirectoryError)
 
 
-def _moved_away(error: OSError) -> OSError:
+def _log_missing_error(error: OSError) -> OSError:
     text = "the log was removed or renamed while the node ran: put it back, and restart"
     return OSError(error.errno, text)
 
 
-def _check_place(opened: os.stat_result, found: os.stat_result, directory: os.stat_result) -> None:
+def _check_same_file(
+    opened: os.stat_result, found: os.stat_result, directory: os.stat_result
+) -> None:
     """Check that a restart finds the file that is written to, and can go on.
 
     Args:

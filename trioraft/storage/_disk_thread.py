@@ -41,7 +41,7 @@ class _Job:
         self.task: trio.lowlevel.Task | None = trio.lowlevel.current_task()
         self.token = trio.lowlevel.current_trio_token()
 
-    def answer(self, result: outcome.Outcome[Any]) -> None:
+    def report(self, result: outcome.Outcome[Any]) -> None:
         try:
             self.token.run_sync_soon(self._finish, result)
         except trio.RunFinishedError:
@@ -83,7 +83,7 @@ class _Worker:
                 # NB: the thread is parked before the answer is sent: the task that gets the answer
                 # may have the next job at once.
                 self.parked.append(None)
-                job.answer(result)
+                job.report(result)
 
 
 class DiskThread:
@@ -153,7 +153,7 @@ except ImportError:  # another system, or a kernel that refuses
     linux_uring = None  # type: ignore[assignment]  # a module otherwise
 
 # The ring has places for so many operations: a sync, and looks at two paths meanwhile.
-_PLACES: Final = 4
+_QUEUE_DEPTH: Final = 4
 # The most bytes of one write: they are copied before the kernel gets them.
 _PIECE_BYTES: Final = 16 << 20
 # The flag of `statx` that asks for the status of the descriptor itself.
@@ -184,10 +184,10 @@ class Ring:
         if linux_uring is None:
             raise OSError(errno.ENOSYS, "the system has none, or refuses it")
         try:
-            self._context: Any = linux_uring.Context(max_requests=_PLACES)
+            self._context: Any = linux_uring.Context(max_requests=_QUEUE_DEPTH)
         except (OSError, SystemError) as error:
             raise OSError(errno.ENOSYS, str(error)) from error
-        self._is_at_work = False
+        self._is_busy = False
         _rings.add(self)
 
     async def open(self, path: str, flags: int, mode: int = 0o600) -> int:
@@ -226,40 +226,40 @@ class Ring:
             no time of its own.
         """
         sync = linux_uring.Operation.fsync if metadata else linux_uring.Operation.fdsync
-        looks = [linux_uring.Operation.statx(path) for path in paths]
-        await self._run(sync(descriptor), *looks)
-        return [look.get_value() for look in looks]
+        requests = [linux_uring.Operation.statx(path) for path in paths]
+        await self._run(sync(descriptor), *requests)
+        return [request.get_value() for request in requests]
 
     async def rename(self, source: str, target: str) -> None:
         """Rename as `os.replace` does."""
         await self._run(linux_uring.Operation.renameat(source, target))
 
-    async def stat(self, *places: str | int) -> list[os.stat_result]:
+    async def stat(self, *targets: str | int) -> list[os.stat_result]:
         """Return the status of paths and of descriptors, as `os.stat` does."""
-        looks = [
-            linux_uring.Operation.statx(b"", dir_fd=place, flags=_EMPTY_PATH)
-            if isinstance(place, int)
-            else linux_uring.Operation.statx(place)
-            for place in places
+        requests = [
+            linux_uring.Operation.statx(b"", dir_fd=target, flags=_EMPTY_PATH)
+            if isinstance(target, int)
+            else linux_uring.Operation.statx(target)
+            for target in targets
         ]
-        await self._run(*looks)
-        return [look.get_value() for look in looks]
+        await self._run(*requests)
+        return [request.get_value() for request in requests]
 
     async def _run(self, operation: Any, *others: Any) -> Any:
         """Carry out operations at the same time, and return the first one."""
-        if self._is_at_work:
+        if self._is_busy:
             raise OSError(errno.EIO, "the outcome of an earlier operation is unknown")
-        self._is_at_work, context = True, self._context
+        self._is_busy, context = True, self._context
         try:
             context.submit(operation, *others)
             context.flush()
             while not _have_ended(context, operation, *others):
                 await trio.lowlevel.wait_readable(context.fileno)
-            self._is_at_work = False
+            self._is_busy = False
         except (RuntimeError, OverflowError, SystemError) as error:
             raise OSError(errno.EIO, f"io_uring: {error}") from error
         finally:
-            if self._is_at_work:
+            if self._is_busy:
                 _keep(self)
         for each in (operation, *others):
             if each.error:
@@ -270,7 +270,7 @@ class Ring:
         """Close the descriptors of the ring, unless an operation may still be under way.
         Idempotent.
         """
-        if not self._is_at_work:
+        if not self._is_busy:
             self._context.close()
 
 
@@ -303,7 +303,7 @@ def _keep(ring: Ring) -> None:
 def _keep_all() -> None:
     for ring in list(_rings):
         _keep(ring)
-        ring._is_at_work = True  # the child must not use it either
+        ring._is_busy = True  # the child must not use it either
 
 
 # A forked child has the rings of its parent, in the same memory. If the child freed a ring, it

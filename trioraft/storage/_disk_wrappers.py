@@ -201,10 +201,10 @@ class DiskPool(_IndirectDisk):
 
     def __init__(self, disks: list[Disk]) -> None:
         self._disks, self._idle = disks, list(disks)
-        self._turns = trio.Semaphore(len(disks))
+        self._slots = trio.Semaphore(len(disks))
 
     async def _run(self, operation: Callable[[Disk], Awaitable[T]]) -> T:
-        async with self._turns:
+        async with self._slots:
             disk = self._idle.pop()
             try:
                 return await operation(disk)

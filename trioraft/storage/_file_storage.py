@@ -33,11 +33,11 @@ from ._disk import Disk, remove_leftovers
 from ._disk_wrappers import DiskPool
 from ._group_files import group_directory_name, group_of_directory
 from ._log_file import FIRST_FILE, LOG_DIRECTORY, LogEnd
-from ._metadata_index import Table
+from ._metadata_index import MetadataIndex
 from ._recovery import Recovery, recover
 from ._segment_files import LOGS_DIRECTORY
 from ._snapshot_files import SNAPSHOT_DIRECTORY
-from ._wal import DirectoryStorage, WriteAheadLog, not_here
+from ._wal import DirectoryStorage, WriteAheadLog, group_not_found_error
 
 WRITERS = 4
 """How many logs write at the same time. More would wait for the same disk."""
@@ -104,14 +104,14 @@ class FileStorage(DirectoryStorage):
         # point.
         await remove_leftovers(self._disk, base_dir)
         writers = DiskPool([await self._open_writer() for _ in range(WRITERS)])
-        self._begin_logs(node_file.record, writers, trio.Semaphore(WRITERS))
+        self._init_logs(node_file.record, writers, trio.Semaphore(WRITERS))
         ends = dict[GroupId | None, LogEnd]()
         for group_id, recovery in recoveries.items():
             await self._disk.make_directory(own_log_directory(base_dir, group_id))
             await self._log_of(group_id, recovery).prepare([group_directory_name(group_id)])
             if recovery.end.number > 0:
                 ends[group_id] = recovery.end
-        return await self._home.count_start(node_file, ends)
+        return await self._node_directory.count_start(node_file, ends)
 
     # -- groups ------------------------------------------------------------------------------------
 
@@ -121,8 +121,8 @@ class FileStorage(DirectoryStorage):
         log = self._logs.get(group_id)
         if log is None:
             if recovery is None:
-                table = Table(own_log_directory(self.config.base_dir, group_id))
-                recovery = Recovery(table, LogEnd(), None)
+                metadata_index = MetadataIndex(own_log_directory(self.config.base_dir, group_id))
+                recovery = Recovery(metadata_index, LogEnd(), None)
             log = self._add_log(recovery, group_id)
         return log
 
@@ -140,7 +140,7 @@ class FileStorage(DirectoryStorage):
         self._shared()
         log = self._logs.get(group_id)
         if log is None:
-            raise not_here(group_id)
+            raise group_not_found_error(group_id)
         return log.get_log_storage(group_id)
 
 

@@ -38,7 +38,7 @@ class Folder:
     _made: bool = False
     _clean: bool = False
     _preparing: trio.Lock = attrs.Factory(trio.Lock)
-    _under_way: int = 0
+    _in_flight: int = 0
     _idle: trio.Event | None = None
     _tries: int = 0
 
@@ -116,7 +116,7 @@ class Folder:
     async def aclose(self) -> None:
         """Refuse all further operations, and wait for those that are under way. Idempotent."""
         self._closed = True
-        while self._under_way:
+        while self._in_flight:
             self._idle = self._idle or trio.Event()
             await self._idle.wait()
         await trio.lowlevel.checkpoint()
@@ -141,13 +141,13 @@ class Folder:
     def _using(self, path: str) -> Iterator[None]:
         if self._closed:
             raise StorageError("removed", path, "the group was removed")
-        self._under_way += 1
+        self._in_flight += 1
         try:
             with translated(path):
                 yield
         finally:
-            self._under_way -= 1
-            if not self._under_way and self._idle is not None:
+            self._in_flight -= 1
+            if not self._in_flight and self._idle is not None:
                 self._idle.set()
                 self._idle = None
 

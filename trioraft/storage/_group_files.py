@@ -53,8 +53,8 @@ from ._folder import Folder, translated
 from ._log_file import LOG_DIRECTORY
 from ._segment_files import (
     LOGS_DIRECTORY,
-    AtRestFiles,
-    at_rest_first,
+    SegmentFiles,
+    segment_file_first,
 )
 from ._snapshot_files import SNAPSHOT_DIRECTORY, SnapshotFiles, is_in_snapshots
 
@@ -62,7 +62,9 @@ _DIRECTORY_NAME = re.compile(r"group-(0|[1-9][0-9]{0,19})\Z")
 
 # Which names in each directory of a group are the library's.
 _OURS: dict[str, Callable[[str], bool]] = {
-    LOGS_DIRECTORY: lambda name: at_rest_first(name) is not None or name.endswith(TEMPORARY_SUFFIX),
+    LOGS_DIRECTORY: lambda name: (
+        segment_file_first(name) is not None or name.endswith(TEMPORARY_SUFFIX)
+    ),
     SNAPSHOT_DIRECTORY: is_in_snapshots,
 }
 
@@ -86,14 +88,14 @@ class GroupDirectory:
 
     key: GroupKey
     snapshots: SnapshotFiles
-    at_rest: AtRestFiles
+    segment_files: SegmentFiles
 
     async def aclose(self) -> None:
         """Refuse all further operations, and wait for those that are under way. Files that are open
         for reading stay readable.
         """
         await self.snapshots.folder.aclose()
-        await self.at_rest.folder.aclose()
+        await self.segment_files.folder.aclose()
 
 
 class GroupDirectories:
@@ -109,7 +111,7 @@ class GroupDirectories:
         self._leftovers: dict[GroupId, list[GroupDirectory]] = {}
         self._unknown: set[GroupId] = set()
         self._emptying = trio.Lock()
-        self.on_left: Callable[[], None] | None = None
+        self.on_leftover: Callable[[], None] | None = None
         """Called when a directory is left over. It need not be removed at once."""
         self.foreign: dict[str, None] = {}
         """Paths of removed groups that stay, because something there is not the library's. The
@@ -145,7 +147,7 @@ class GroupDirectories:
             logs = Folder(self._disk, posixpath.join(path, LOGS_DIRECTORY))
             snapshots = Folder(self._disk, posixpath.join(path, SNAPSHOT_DIRECTORY))
             found = GroupDirectory(
-                key, SnapshotFiles(snapshots), AtRestFiles(logs, self._store_id, key)
+                key, SnapshotFiles(snapshots), SegmentFiles(logs, self._store_id, key)
             )
             self._used[key.group_id] = found
         return found
@@ -159,8 +161,8 @@ class GroupDirectories:
         used = self._used.pop(group_id, None)
         if used is not None:
             waiting.append(used)
-        if self.on_left is not None:
-            self.on_left()
+        if self.on_leftover is not None:
+            self.on_leftover()
 
     async def remove(self, group_id: GroupId) -> None:
         """Remove the directory of a group that does not exist now, if there is one. The removal is
@@ -171,10 +173,10 @@ class GroupDirectories:
         """
         # NB: nearly every new group has nothing left over. A lock is held until all other tasks
         # have run. So behind it, thousands of new groups would be made one by one.
-        if not self._is_left(group_id):
+        if not self._is_leftover(group_id):
             return
         async with self._emptying:
-            if not self._is_left(group_id):
+            if not self._is_leftover(group_id):
                 return  # another caller has removed it
             # NB: tasks of the former replica may still write. They are refused from here on, so
             # that no file comes back.
@@ -185,7 +187,7 @@ class GroupDirectories:
             self._leftovers.pop(group_id, None)
             self._unknown.discard(group_id)
 
-    def _is_left(self, group_id: GroupId) -> bool:
+    def _is_leftover(self, group_id: GroupId) -> bool:
         return group_id in self._leftovers or group_id in self._unknown
 
     async def _empty(self, path: str) -> None:

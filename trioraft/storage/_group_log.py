@@ -29,13 +29,13 @@ from ..core import (
     LoadEntries,
 )
 from ..wire import RECORD_HEADER_SIZE, open_records
-from ._committer import Committer, Mark
+from ._committer import Committer, SyncPoint
 from ._contract import LogStorage, SnapshotStorage, WriteListener
 from ._disk import Disk, DiskFile
 from ._group_files import GroupDirectories, GroupDirectory
-from ._group_metadata import AtRest, Extent, Row
+from ._group_metadata import Extent, GroupMetadata, SegmentFileRange
 from ._log_file import MISSING
-from ._metadata_index import Table
+from ._metadata_index import MetadataIndex
 from ._segment import WRITE_BYTES_MAX, encode_compacted, encode_write
 
 
@@ -58,7 +58,7 @@ READ_BYTES_MAX = 1 << 20
 
 # Decoding small records takes about a millisecond for this many bytes. Then other tasks get their
 # turn.
-OPENED_BYTES_PER_CHECKPOINT = 32 << 10
+DECODED_BYTES_PER_YIELD = 32 << 10
 
 
 @attrs.define(eq=False)
@@ -80,8 +80,8 @@ class LogReader:
     rotten record nor one that was overwritten is ever returned.
     """
 
-    def __init__(self, disk: Disk, table: Table) -> None:
-        self._disk, self._table = disk, table
+    def __init__(self, disk: Disk, metadata_index: MetadataIndex) -> None:
+        self._disk, self._metadata_index = disk, metadata_index
         self.files_open_max = FILES_OPEN_MAX
         self._open: OrderedDict[int, _OpenFile] = OrderedDict()
 
@@ -117,7 +117,7 @@ class LogReader:
                         return found
                     found.append(entry)
                 opened += extent.length
-                if opened >= OPENED_BYTES_PER_CHECKPOINT:
+                if opened >= DECODED_BYTES_PER_YIELD:
                     opened = 0
                     await trio.lowlevel.checkpoint()
         return found
@@ -160,29 +160,29 @@ class LogReader:
         key: GroupKey,
         extent: Extent,
         data: bytes,
-        place: int,
+        start: int,
         term_of: Callable[[Index], Term],
     ) -> Sequence[Entry]:
-        if len(data) < place + extent.length:
-            raise self._damage(extent, f"the file ends; {_name(key, extent)} were there")
+        if len(data) < start + extent.length:
+            raise self._corruption_error(extent, f"the file ends; {_name(key, extent)} were there")
         try:
             entries = open_records(
-                data, place, place + extent.length, group=key, payload_bytes_max=extent.length
+                data, start, start + extent.length, group=key, payload_bytes_max=extent.length
             )
         except WireError as error:
-            raise self._damage(extent, f"{error}; it held {_name(key, extent)}") from None
+            raise self._corruption_error(extent, f"{error}; it held {_name(key, extent)}") from None
         before = extent.first - entries[0].index
         entries = entries[max(before, 0) : before + extent.last - extent.first + 1]
         for index, entry in zip(range(extent.first, extent.last + 1), entries, strict=False):
             if entry.index != index or entry.term != term_of(index):
                 text = f"entry {entry} of {key} is where {index}@{term_of(index)} was"
-                raise self._damage(extent, text)
+                raise self._corruption_error(extent, text)
         if len(entries) != extent.last - extent.first + 1:
-            raise self._damage(extent, f"only a part of {_name(key, extent)} is there")
+            raise self._corruption_error(extent, f"only a part of {_name(key, extent)} is there")
         return entries
 
-    def _damage(self, extent: Extent, text: str) -> CorruptLogError:
-        return CorruptLogError(self._table.files.path_of(extent.file), extent.offset, text)
+    def _corruption_error(self, extent: Extent, text: str) -> CorruptLogError:
+        return CorruptLogError(self._metadata_index.files.path_of(extent.file), extent.offset, text)
 
     async def _read_bytes(self, extents: Sequence[Extent]) -> bytes:
         first, last = extents[0], extents[-1]
@@ -192,11 +192,11 @@ class LogReader:
                     file, first.offset, last.offset + last.length - first.offset
                 )
         except FileNotFoundError:
-            raise self._damage(first, MISSING) from None
+            raise self._corruption_error(first, MISSING) from None
         except OSError as error:
             raise StorageError(
                 "io",
-                self._table.files.path_of(first.file),
+                self._metadata_index.files.path_of(first.file),
                 f"could not be read: {error.strerror or error}",
             ) from error
 
@@ -204,13 +204,13 @@ class LogReader:
     async def _opened(self, number: int) -> AsyncIterator[DiskFile]:
         found = self._open.get(number)
         if found is None:
-            made = _OpenFile(await self._disk.open(self._table.files.path_of(number)))
+            made = _OpenFile(await self._disk.open(self._metadata_index.files.path_of(number)))
             # Another reader may have opened the file first, and the file may have been removed
             # since.
             found = self._open.setdefault(number, made)
             if found is not made:
                 self._disk.close(made.file)
-            elif number not in self._table.files.numbers:
+            elif number not in self._metadata_index.files.numbers:
                 found.is_wanted = False
                 del self._open[number]
         found.users += 1
@@ -268,12 +268,12 @@ class GroupLog(LogStorage):
     key: GroupKey
     me: Member
     """The replica, with the newest replica number that was handed over."""
-    row: Row
+    metadata: GroupMetadata
     committer: Committer
-    table: Table
+    metadata_index: MetadataIndex
     reader: LogReader
     directories: GroupDirectories
-    tidy: Callable[[GroupId], None]
+    schedule_prune: Callable[[GroupId], None]
     is_closed: bool = attrs.field(default=False, init=False)
     """The group was removed, or is about to be."""
 
@@ -303,8 +303,10 @@ class GroupLog(LogStorage):
     def compact(self, compaction: Compaction) -> None:
         self._check_open()
         group_id = self.key.group_id
-        mark = Mark(partial(self.tidy, group_id))
-        self.committer.submit(group_id, encode_compacted(self.key, compaction), mark=mark)
+        sync_point = SyncPoint(partial(self.schedule_prune, group_id))
+        self.committer.submit(
+            group_id, encode_compacted(self.key, compaction), sync_point=sync_point
+        )
 
     def _check_open(self) -> None:
         if self.is_closed:
@@ -341,19 +343,19 @@ class GroupLog(LogStorage):
             found += piece
             room -= sum(len(entry.payload) for entry in piece)
             has_room = has_room and room >= 0
-        row = self._row()
-        while found and not row.still_has(found[-1].id):
+        metadata = self._metadata()
+        while found and not metadata.still_has(found[-1].id):
             found.pop()
         return tuple(found)
 
     def read_at_once(self, load: LoadEntries) -> tuple[Entry, ...] | None:
         try:
             plan = self._plan(load.first, load.last, load.bytes_max)
-            extents = [place for place in plan if isinstance(place, Extent)]
+            extents = [location for location in plan if isinstance(location, Extent)]
             size = sum(extent.length for extent in extents)
-            if not 0 < size <= min(load.bytes_max, OPENED_BYTES_PER_CHECKPOINT):
+            if not 0 < size <= min(load.bytes_max, DECODED_BYTES_PER_YIELD):
                 return None
-            return self.reader.read_at_once(self.key, extents, self._row().outline.at)
+            return self.reader.read_at_once(self.key, extents, self._metadata().outline.at)
         except StorageError:
             return None
 
@@ -368,7 +370,7 @@ class GroupLog(LogStorage):
         """
         while plan := self._plan(first, last, bytes_max):
             try:
-                entries = await self._read_places(plan, bytes_max)
+                entries = await self._read_locations(plan, bytes_max)
             except StorageError:
                 # The log changes during the read: the entries may have been moved, cut off or
                 # replaced. If their places are the same as before, this is damage.
@@ -378,51 +380,59 @@ class GroupLog(LogStorage):
                 return entries, entries[-1].index == plan[-1].last
         return (), False
 
-    def _plan(self, first: Index, last: Index, bytes_max: int) -> list[Extent | AtRest]:
+    def _plan(self, first: Index, last: Index, bytes_max: int) -> list[Extent | SegmentFileRange]:
         """Where the next entries are, as many as may fit: several extents, or one file at rest."""
-        row, size = self._row(), 0
-        plan: list[Extent | AtRest] = []
-        if first <= row.outline.start.index:
+        metadata, size = self._metadata(), 0
+        plan: list[Extent | SegmentFileRange] = []
+        if first <= metadata.outline.start.index:
             return plan
-        for place in row.places(first):
-            if place.first > last or (plan and (size > bytes_max or isinstance(place, AtRest))):
+        for location in metadata.locations(first):
+            if location.first > last or (
+                plan and (size > bytes_max or isinstance(location, SegmentFileRange))
+            ):
                 break
-            if place.first < first or place.last > last:
-                place = place._replace(first=max(place.first, first), last=min(place.last, last))
-            plan.append(place)
-            if isinstance(place, AtRest):
+            if location.first < first or location.last > last:
+                location = location._replace(
+                    first=max(location.first, first), last=min(location.last, last)
+                )
+            plan.append(location)
+            if isinstance(location, SegmentFileRange):
                 break
-            size += place.length - RECORD_HEADER_SIZE * (place.last - place.first + 1)
+            size += location.length - RECORD_HEADER_SIZE * (location.last - location.first + 1)
         return plan
 
-    async def _read_places(self, plan: list[Extent | AtRest], bytes_max: int) -> Sequence[Entry]:
-        if isinstance(plan[0], AtRest):
-            return await self._read_at_rest(plan[0], bytes_max)
-        extents = [place for place in plan if isinstance(place, Extent)]
-        return await self.reader.read(self.key, extents, self._row().outline.at, bytes_max)
+    async def _read_locations(
+        self, plan: list[Extent | SegmentFileRange], bytes_max: int
+    ) -> Sequence[Entry]:
+        if isinstance(plan[0], SegmentFileRange):
+            return await self._read_segment_files(plan[0], bytes_max)
+        extents = [location for location in plan if isinstance(location, Extent)]
+        return await self.reader.read(self.key, extents, self._metadata().outline.at, bytes_max)
 
-    async def _read_at_rest(self, place: AtRest, bytes_max: int) -> Sequence[Entry]:
-        files = self.directory.at_rest
-        entries = await files.read(place, place.first, place.last, bytes_max)
-        terms = self._row().outline
+    async def _read_segment_files(
+        self, location: SegmentFileRange, bytes_max: int
+    ) -> Sequence[Entry]:
+        files = self.directory.segment_files
+        entries = await files.read(location, location.first, location.last, bytes_max)
+        terms = self._metadata().outline
         for entry in entries:
             if entry.term != terms.at(entry.index):
                 text = (
                     f"entry {entry} of {self.key} is where"
                     f" {entry.index}@{terms.at(entry.index)} was"
                 )
-                raise CorruptLogError(files.path(place.origin), 0, text)
+                raise CorruptLogError(files.path(location.origin), 0, text)
         return entries
 
-    def _row(self) -> Row:
+    def _metadata(self) -> GroupMetadata:
         # NB: compare rows by identity. A new replica of the group may have taken the place of this
         # one.
-        if self.table.rows.get(self.key.group_id) is not self.row:
+        if self.metadata_index.by_group.get(self.key.group_id) is not self.metadata:
             raise StorageError(
                 "removed",
-                self.table.files.path_of(self.table.files.numbers[-1]),
+                self.metadata_index.files.path_of(self.metadata_index.files.numbers[-1]),
                 f"{self.key} was removed",
             )
-        if self.row.failure is not None:
-            raise self.row.failure
-        return self.row
+        if self.metadata.failure is not None:
+            raise self.metadata.failure
+        return self.metadata

@@ -86,8 +86,8 @@ class Extents:
     def __len__(self) -> int:
         return len(self._numbers) // _WIDTH
 
-    def __getitem__(self, place: int) -> Extent:
-        return Extent._make(self._numbers[_WIDTH * place : _WIDTH * (place + 1)])
+    def __getitem__(self, position: int) -> Extent:
+        return Extent._make(self._numbers[_WIDTH * position : _WIDTH * (position + 1)])
 
     def append(self, first: Index, last: Index, file: int, offset: int, length: int) -> None:
         """Add an extent behind all others."""
@@ -95,14 +95,14 @@ class Extents:
 
     def insert(self, extent: Extent) -> None:
         """Add an extent whose entries have no other place here. Call `vacate` first."""
-        place = _WIDTH * self.place_of(extent.first)
-        self._numbers[place:place] = array("Q", extent)
+        position = _WIDTH * self.position_of(extent.first)
+        self._numbers[position:position] = array("Q", extent)
 
     def vacate(self, first: Index, last: Index) -> None:
         """Drop the entries from `first` to `last`: they were cut off, or have another place."""
-        numbers, low = self._numbers, self.place_of(first)
+        numbers, low = self._numbers, self.position_of(first)
         high = bisect_right(
-            range(len(self)), last, lo=low, key=lambda place: numbers[_WIDTH * place]
+            range(len(self)), last, lo=low, key=lambda position: numbers[_WIDTH * position]
         )
         if low < high:
             rest = array("Q")
@@ -119,16 +119,18 @@ class Extents:
     def in_file(self, file: int) -> list[Extent]:
         """Return the extents in one file."""
         files = self._numbers[2::_WIDTH]
-        return [self[place] for place, its_file in enumerate(files) if its_file == file]
+        return [self[position] for position, its_file in enumerate(files) if its_file == file]
 
-    def place_of(self, index: Index) -> int:
+    def position_of(self, index: Index) -> int:
         """Return the position of the extent that has the entry, or of the first extent behind
         the entry; `len` if there is none.
         """
         numbers = self._numbers
         if numbers and numbers[1 - _WIDTH] < index:
             return len(self)  # nearly always
-        return bisect_left(range(len(self)), index, key=lambda place: numbers[_WIDTH * place + 1])
+        return bisect_left(
+            range(len(self)), index, key=lambda position: numbers[_WIDTH * position + 1]
+        )
 
     def count(self) -> int:
         """Return how many entries have a place here."""
@@ -151,7 +153,7 @@ class Tombstone(NamedTuple):
     """Replica numbers of that incarnation up to this one are never used again."""
 
 
-class AtRest(NamedTuple):
+class SegmentFileRange(NamedTuple):
     """A file of entries in a group's own directory. The entries from `first` to `last` count."""
 
     origin: Index
@@ -168,12 +170,12 @@ class AtRest(NamedTuple):
         return f"{self.origin}.log"
 
 
-class Row:
+class GroupMetadata:
     """What is known of one group, be it living, removed or damaged."""
 
     __slots__ = (
         *("group_id", "key", "me", "record", "hard_state", "outline", "commit", "snapshot"),
-        *("at_rest", "failure", "healed", "_extents"),
+        *("segment_files", "failure", "is_repaired", "_extents"),
     )
 
     def __init__(
@@ -197,27 +199,27 @@ class Row:
         """If it names no configuration, that of `record` is in force."""
         self.commit: Index = 0
         self.snapshot: EntryId = NOTHING
-        self.at_rest: tuple[AtRest, ...] = ()
+        self.segment_files: tuple[SegmentFileRange, ...] = ()
         """The files at rest, in rising order. An entry that counts has one place only: no two
         files share it, nor do a file and an extent.
         """
         self.failure: StorageError | None = None
-        self.healed = False
+        self.is_repaired = False
         """The tombstone of this group, or of the life before this one, came after the last
         damage that named no group.
         """
         self._extents: Extents | None = None
 
     @classmethod
-    def living(cls, record: GroupRecord) -> Row:
+    def live(cls, record: GroupRecord) -> GroupMetadata:
         return cls(record.key.group_id, record.key, record.me, record)
 
     @classmethod
-    def removed(cls, tombstone: Tombstone, node_id: NodeId) -> Row:
+    def removed(cls, tombstone: Tombstone, node_id: NodeId) -> GroupMetadata:
         return cls(tombstone.key.group_id, tombstone.key, Member(node_id, tombstone.barred))
 
     @property
-    def is_living(self) -> bool:
+    def is_live(self) -> bool:
         return self.record is not None and self.failure is None
 
     @property
@@ -410,7 +412,7 @@ class Row:
         if start.index > snapshot.index:
             raise BadBytesError(f"the log was cut at {start}, beyond the snapshot {snapshot}")
         self.outline.compact(start.index)
-        self._forget_places(start.index)
+        self._forget_locations(start.index)
         self.snapshot = max(self.snapshot, snapshot, key=_index)
         self.commit = max(self.commit, commit)
 
@@ -421,13 +423,13 @@ class Row:
         if at.index < self.outline.start.index:
             return  # older than what was cut off
         if self.outline.install(at, configuration, time):
-            self._forget_places(at.index)
+            self._forget_locations(at.index)
         else:
-            self._extents, self.at_rest = None, ()
+            self._extents, self.segment_files = None, ()
         self.snapshot = max(self.snapshot, at, key=_index)
         self.commit = max(self.commit, at.index)
 
-    def carry(
+    def relocate(
         self, first: Index, last: Index, term: Term, file: int, offset: int, length: int
     ) -> bool:
         """Note that entries are in the log file `file` now. This counts only for entries that
@@ -442,7 +444,7 @@ class Row:
         self._extents.insert(Extent(first, last, file, offset, length))
         return True
 
-    def rest(
+    def move_to_segment_file(
         self, origin: Index, last: Index, size: int, runs: Sequence[tuple[Index, Term]]
     ) -> None:
         """Note that entries are in a file of the group's own now. This counts only for entries
@@ -458,8 +460,10 @@ class Row:
         if present:
             first, last = present[0][0], present[-1][1]
             self._vacate(first, last)
-            self.at_rest = tuple(
-                sorted((*self.at_rest, AtRest(origin, first, last, size)), key=_first)
+            self.segment_files = tuple(
+                sorted(
+                    (*self.segment_files, SegmentFileRange(origin, first, last, size)), key=_first
+                )
             )
 
     def still_has(self, at: EntryId) -> bool:
@@ -478,20 +482,20 @@ class Row:
         """Return the extents in one log file, in the order of their entries."""
         return [] if self._extents is None else self._extents.in_file(file)
 
-    def places(self, first: Index) -> Iterator[Extent | AtRest]:
+    def locations(self, first: Index) -> Iterator[Extent | SegmentFileRange]:
         """Yield the places of the entries from `first` on, in order. Do not use the iterator
         beyond the next await: the row changes.
         """
         extents = self._extents
-        place = 0 if extents is None else extents.place_of(first)
-        resting = [each for each in self.at_rest if each.last >= first]
-        while extents is not None and place < len(extents):
-            extent = extents[place]
-            while resting and resting[0].first < extent.first:
-                yield resting.pop(0)
+        position = 0 if extents is None else extents.position_of(first)
+        files = [each for each in self.segment_files if each.last >= first]
+        while extents is not None and position < len(extents):
+            extent = extents[position]
+            while files and files[0].first < extent.first:
+                yield files.pop(0)
             yield extent
-            place += 1
-        yield from resting
+            position += 1
+        yield from files
 
     def find_loss(self) -> str | None:
         """Return a text that says what is missing of a group whose log was read to the end;
@@ -520,7 +524,7 @@ class Row:
         each entry has a place.
         """
         start, last = self.outline.start.index, self.outline.last_index
-        count = sum(each.last - each.first + 1 for each in self.at_rest)
+        count = sum(each.last - each.first + 1 for each in self.segment_files)
         if self._extents is not None:
             count += self._extents.count()
         # No two places share an entry, and no place has an entry that the log does not have. So it
@@ -528,10 +532,10 @@ class Row:
         if count == last - start:
             return None
         following = start + 1
-        for place in self.places(following):
-            if place.first > following:
-                return following, place.first - 1
-            following = place.last + 1
+        for location in self.locations(following):
+            if location.first > following:
+                return following, location.first - 1
+            following = location.last + 1
         return following, last
 
     def _bytes(self) -> int:
@@ -540,7 +544,7 @@ class Row:
         """
         rest = sum(
             each.size * (each.last - each.first + 1) // (each.last - each.origin + 1)
-            for each in self.at_rest
+            for each in self.segment_files
         )
         return rest + (0 if self._extents is None else self._extents.bytes())
 
@@ -563,20 +567,20 @@ class Row:
         self.outline.truncate(last)
         if self._extents is not None:
             self._extents.vacate(last + 1, NEVER)
-        if self.at_rest and self.at_rest[-1].last > last:
-            self.at_rest = tuple(
+        if self.segment_files and self.segment_files[-1].last > last:
+            self.segment_files = tuple(
                 each._replace(last=min(each.last, last))
-                for each in self.at_rest
+                for each in self.segment_files
                 if each.first <= last
             )
 
-    def _forget_places(self, index: Index) -> None:
+    def _forget_locations(self, index: Index) -> None:
         """Forget the places of the entries at or below `index`, which were cut off."""
         if self._extents is not None:
             self._extents.vacate(0, index)
-        self.at_rest = tuple(
+        self.segment_files = tuple(
             each._replace(first=max(each.first, index + 1))
-            for each in self.at_rest
+            for each in self.segment_files
             if each.last > index
         )
 
@@ -584,10 +588,12 @@ class Row:
         """Forget the places of these entries: they are about to get another one."""
         if self._extents is not None:
             self._extents.vacate(first, last)
-        self.at_rest = tuple(_without(self.at_rest, first, last))
+        self.segment_files = tuple(_without(self.segment_files, first, last))
 
 
-def _without(files: Iterable[AtRest], first: Index, last: Index) -> Iterator[AtRest]:
+def _without(
+    files: Iterable[SegmentFileRange], first: Index, last: Index
+) -> Iterator[SegmentFileRange]:
     for each in files:
         if each.last < first or each.first > last:
             yield each
@@ -602,11 +608,11 @@ def _index(at: EntryId) -> Index:
     return at.index
 
 
-def _first(file: AtRest) -> Index:
+def _first(file: SegmentFileRange) -> Index:
     return file.first
 
 
-class Configurations:
+class ConfigurationCache:
     """Keeps equal configurations as one object, because most groups of a node have the same
     members. Each configuration is remembered by its bytes, for as long as it is in use.
     """

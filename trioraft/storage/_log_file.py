@@ -233,13 +233,13 @@ def count_zero_sectors(data: bytes | bytearray, start: int = 0, end: int | None 
     if end is None:
         end = len(data)
     # One search in C settles the usual case, in which there is no run of that many zeros.
-    place = data.find(ZERO_SECTOR, start + SECTOR, end)
+    position = data.find(ZERO_SECTOR, start + SECTOR, end)
     count = 0
-    while place >= 0:
-        sector = start + aligned(place - start)
+    while position >= 0:
+        sector = start + aligned(position - start)
         if data[sector : min(sector + SECTOR, end)] == ZERO_SECTOR:
             count += 1
-        place = data.find(ZERO_SECTOR, sector + SECTOR, end)
+        position = data.find(ZERO_SECTOR, sector + SECTOR, end)
     return count
 
 
@@ -314,13 +314,13 @@ def next_batch(data: bytes, offset: int, identity: bytes, after: int) -> int | N
     """Return the first sector from `offset` on where a later batch of this file starts; None if
     there is none.
     """
-    place = data.find(BATCH_MAGIC, offset)
-    while place >= 0:
-        if place % SECTOR == 0:
-            header = decode_batch_header(data, place, identity)
+    position = data.find(BATCH_MAGIC, offset)
+    while position >= 0:
+        if position % SECTOR == 0:
+            header = decode_batch_header(data, position, identity)
             if header is not None and header.sequence > after:
-                return place
-        place = data.find(BATCH_MAGIC, place + 1)
+                return position
+        position = data.find(BATCH_MAGIC, position + 1)
     return None
 
 
@@ -373,11 +373,11 @@ class LogEnd(NamedTuple):
     """
 
 
-Remember: TypeAlias = Callable[[Disk, LogEnd], Awaitable[None]]
+RecordLogEnd: TypeAlias = Callable[[Disk, LogEnd], Awaitable[None]]
 """Writes down durably where a log ends, outside of the log. Called with the disk of the log."""
 
 
-class Written(NamedTuple):
+class WrittenBatch(NamedTuple):
     """A batch that was written, and where it is."""
 
     file: int
@@ -406,14 +406,14 @@ class LogFile:
     sync_on_write: bool
     end: LogEnd
     make_identity: Callable[[], bytes]
-    remember: Remember
+    record_end: RecordLogEnd
     is_finished: bool = False
     """The next batch begins a new file, however full this one is."""
     syncs: int = 0
     """The number of syncs of batches and of cuts."""
     _file: DiskFile | None = None
     _synced: bool = True
-    _is_remembered: bool = False
+    _is_end_recorded: bool = False
     _zeros_end: int = 0
     """The zeros that were written ahead end here, or before. There are none unless this is beyond
     `end.size`.
@@ -440,7 +440,7 @@ class LogFile:
 
     async def append(
         self, group_ids: Iterable[GroupId], segments: Sequence[bytes], *, sync: bool = False
-    ) -> Written:
+    ) -> WrittenBatch:
         """Write one batch. On return it is durable, if `sync_on_write` or `sync` is set.
 
         Raises:
@@ -450,8 +450,8 @@ class LogFile:
         """
         file, end = self._file or await self._open(), self.end
         # NB: a batch of an unfinished checkpoint may be cut off by the next start.
-        is_to_remember = not self._is_remembered and end.checkpoint_size > 0
-        sync = sync or self.sync_on_write or is_to_remember
+        must_record_end = not self._is_end_recorded and end.checkpoint_size > 0
+        sync = sync or self.sync_on_write or must_record_end
         batch = encode_batch(end.identity, end.sequence + 1, group_ids, segments)
         # NB: built without `_replace`, which is slow: there is a new end for each batch.
         new_end = LogEnd(
@@ -468,16 +468,16 @@ class LogFile:
         try:
             if not (may_write_ahead and await self._write_with_zeros(file, batch.data)):
                 await self.disk.append(file, end.size, batch.data, sync=sync)
-            if is_to_remember:
-                await self.remember(self.disk, new_end)
-                self._is_remembered = True
+            if must_record_end:
+                await self.record_end(self.disk, new_end)
+                self._is_end_recorded = True
         except NoSpaceError:
             await self._cut()
             raise
         if sync:
             self._count_sync()
         self.end = new_end
-        return Written(end.number, end.size, batch.data, batch.body_start, batch.body_end)
+        return WrittenBatch(end.number, end.size, batch.data, batch.body_start, batch.body_end)
 
     async def _write_with_zeros(self, file: DiskFile, batch: bytearray) -> bool:
         """Write and sync a batch with zeros behind it. False: the batch has to be written alone,
@@ -518,7 +518,7 @@ class LogFile:
             posixpath.join(self.directory, log_name(header.number)), encode_file_header(header)
         )
         self.close()
-        self._file, self.is_finished, self._is_remembered = file, False, False
+        self._file, self.is_finished, self._is_end_recorded = file, False, False
         self.end = LogEnd(
             sequence=end.sequence,
             number=header.number,

@@ -569,20 +569,20 @@ class MemoryStorage(WalStorage):
         queue_bytes_max: int = 64 * MIB,
         random_bytes: Callable[[int], bytes] = secrets.token_bytes,
     ) -> None:
-        metal = SimulatedDisk(random.Random(0), sync_seconds=write_seconds, dead_calls="raise")
-        self._begin(metal, queue_bytes_max, random_bytes)
+        disk = SimulatedDisk(random.Random(0), sync_seconds=write_seconds, dead_calls="raise")
+        self._begin(disk, queue_bytes_max, random_bytes)
 
     def _begin(
-        self, metal: SimulatedDisk, queue_bytes_max: int, random_bytes: Callable[[int], bytes]
+        self, disk: SimulatedDisk, queue_bytes_max: int, random_bytes: Callable[[int], bytes]
     ) -> None:
         config = StorageConfig(
             base_dir="memory",
             queue_bytes_max=queue_bytes_max,
             space_poll_interval=_SPACE_POLL_SECONDS,
         )
-        super().__init__(config, metal.mount(), random_bytes=random_bytes)
-        self._metal = metal
-        self._metal.hook = self._hold
+        super().__init__(config, disk.mount(), random_bytes=random_bytes)
+        self._physical_disk = disk
+        self._physical_disk.hook = self._hold
         self._running = trio.Event()
         self._running.set()
 
@@ -594,12 +594,12 @@ class MemoryStorage(WalStorage):
         """Cut the power. What was not synced is lost, and the groups that use this object hear
         nothing more. The storage that is returned is to be opened next.
         """
-        if self._common is not None:
-            self._common.listeners.clear()
-        self._metal.crash("none")
+        if self._shared_state is not None:
+            self._shared_state.listeners.clear()
+        self._physical_disk.crash("none")
         self._running.set()
         following = MemoryStorage.__new__(MemoryStorage)
-        following._begin(self._metal, self.config.queue_bytes_max, self._random_bytes)
+        following._begin(self._physical_disk, self.config.queue_bytes_max, self._random_bytes)
         return following
 
     def pause(self) -> None:
@@ -612,7 +612,7 @@ class MemoryStorage(WalStorage):
 
     def set_space(self, available: bool) -> None:
         """Fill the disk, or make space. The groups hear of it at the next write."""
-        self._metal.capacity = None if available else 0
+        self._physical_disk.capacity = None if available else 0
 
     def fail(self, error: StorageError) -> None:
         """Fail the log, as a failed sync does."""

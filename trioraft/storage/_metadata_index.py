@@ -33,17 +33,16 @@ from .._errors import CorruptLogError, GroupExistsError, StorageError
 from .._types import NOTHING, EntryId, GroupId, GroupKey
 from ..core import EntryKind
 from ._contract import GroupRecord
-from ._group_metadata import Configurations, Row, Tombstone
+from ._group_metadata import ConfigurationCache, GroupMetadata, Tombstone
 from ._log_file import BadBytesError, log_name
 from ._segment import (
     ENTRIES_HEADER_SIZE,
     ENTRIES_SEGMENT,
     MEMBER_SIZE,
-    OF_NO_GROUP,
+    NO_GROUP,
     SEGMENT_HEADER_SIZE,
     EncodedConfigurations,
     SegmentKind,
-    decode_at_rest,
     decode_compacted,
     decode_end_of_checkpoint,
     decode_entries,
@@ -51,12 +50,13 @@ from ._segment import (
     decode_group,
     decode_installed,
     decode_member,
+    decode_metadata,
     decode_number,
-    decode_row,
+    decode_segment_file,
     decode_segment_header,
     decode_vote,
-    encode_row,
-    encode_row_content,
+    encode_metadata,
+    encode_metadata_content,
 )
 
 PREPARE_FROM = 0.5
@@ -66,7 +66,7 @@ of the file.
 """
 
 
-class EncodedRows:
+class CheckpointCache:
     """The row of each group as a segment, so that a checkpoint finds most of them ready.
 
     A checkpoint holds up all writes. With thousands of groups, most of that time would go into
@@ -82,8 +82,8 @@ class EncodedRows:
     what is kept is always what would be encoded now.
     """
 
-    def __init__(self, rows: Mapping[GroupId, Row]) -> None:
-        self._rows = rows
+    def __init__(self, by_group: Mapping[GroupId, GroupMetadata]) -> None:
+        self._by_group = by_group
         self._kept: dict[GroupId, bytes] = {}
         self._configurations: EncodedConfigurations = {}
         # The groups that the pass still has to encode; None: the pass has not begun.
@@ -105,7 +105,7 @@ class EncodedRows:
         """
         if self._ahead is None:
             if PREPARE_FROM <= fullness < 1.0:
-                self._ahead = list(self._rows.keys() - self._kept.keys())
+                self._ahead = list(self._by_group.keys() - self._kept.keys())
                 self._count, self._begun = len(self._ahead), fullness
             return False
         share = min((fullness - self._begun) / (1.0 - self._begun), 1.0)
@@ -119,7 +119,7 @@ class EncodedRows:
         checkpoint. This ends the pass. The table must not change meanwhile.
         """
         self._ahead = None
-        for group_id in self._rows:
+        for group_id in self._by_group:
             segment = self._find(group_id)
             if segment is not None:
                 yield group_id, segment
@@ -127,13 +127,13 @@ class EncodedRows:
 
     def _find(self, group_id: GroupId) -> bytes | None:
         """Return the segment of a group; None: a checkpoint says nothing of that group."""
-        row = self._rows[group_id]
-        if row.failure is not None or row.key is None:
+        metadata = self._by_group[group_id]
+        if metadata.failure is not None or metadata.key is None:
             return None
         segment = self._kept.get(group_id)
         if segment is None:
-            segment = self._kept[group_id] = encode_row(
-                row.key, encode_row_content(row, self._configurations)
+            segment = self._kept[group_id] = encode_metadata(
+                metadata.key, encode_metadata_content(metadata, self._configurations)
             )
         return segment
 
@@ -147,10 +147,10 @@ class LogFiles:
         rows: those of all groups. They are not changed here.
     """
 
-    def __init__(self, directory: str, rows: Mapping[GroupId, Row]) -> None:
+    def __init__(self, directory: str, by_group: Mapping[GroupId, GroupMetadata]) -> None:
         self.numbers: list[int] = []
         """The numbers of the files, oldest first. The last file is the one that is written to."""
-        self.directory, self._rows = directory, rows
+        self.directory, self._by_group = directory, by_group
         self._complete: set[int] = set()
         self._groups_in: dict[int, set[GroupId]] = {}
 
@@ -180,7 +180,7 @@ class LogFiles:
         found = [
             group_id
             for group_id in known
-            if (row := self._rows.get(group_id)) is not None and row.is_in(number)
+            if (metadata := self._by_group.get(group_id)) is not None and metadata.is_in(number)
         ]
         known.intersection_update(found)
         return sorted(found)
@@ -199,15 +199,15 @@ class LogFiles:
         without.
         """
         count = 0
-        for place, number in enumerate(self.numbers[:-1], 1):
+        for position, number in enumerate(self.numbers[:-1], 1):
             if self.groups_in(number):
                 break
-            if self.is_complete(self.numbers[place]):
-                count = place
+            if self.is_complete(self.numbers[position]):
+                count = position
         return self.numbers[:count]
 
 
-class Body(NamedTuple):
+class BatchBody(NamedTuple):
     """The body of a batch that matched its checksum: ``data[start:end]``."""
 
     groups: AbstractSet[GroupId]
@@ -223,7 +223,7 @@ class Body(NamedTuple):
     """Where in the file ``data[0]`` is."""
 
 
-class Table:
+class MetadataIndex:
     """What the log says, as of the last batch that was applied.
 
     Args:
@@ -231,15 +231,15 @@ class Table:
     """
 
     def __init__(self, directory: str) -> None:
-        self.rows: dict[GroupId, Row] = {}
-        self.files = LogFiles(directory, self.rows)
-        self.damage: CorruptLogError | None = None
+        self.by_group: dict[GroupId, GroupMetadata] = {}
+        self.files = LogFiles(directory, self.by_group)
+        self.corruption: CorruptLogError | None = None
         """Damage that may have held records of any group. While it is set, no group may be made
         either, unless its tombstone is younger than the damage.
         """
-        self.encoded_rows = EncodedRows(self.rows)
+        self.checkpoint_cache = CheckpointCache(self.by_group)
         """The rows as a checkpoint writes them."""
-        self.configurations = Configurations()
+        self.configurations = ConfigurationCache()
         self.skips_unknown = False
         """The log does not begin with its first file, and no checkpoint of all groups was read
         yet.
@@ -252,11 +252,11 @@ class Table:
         self._numbers: dict[GroupKey, EntryId] = {}
         # Rows that a checkpoint has of unknown groups. They count once the checkpoint is known to
         # be complete.
-        self._new_rows: dict[GroupId, Row] = {}
+        self._new_groups: dict[GroupId, GroupMetadata] = {}
         self._encoded: EncodedConfigurations = {}
         # Of the newest file: how many segments were read, how many of them were rows of a
         # checkpoint, and which groups are named by damaged batches.
-        self._segments_read = self._rows_read = 0
+        self._segments_read = self._metadata_read = 0
         self._lost: set[GroupId] = set()
         self.has_checkpoint = False
         """Whether the newest file, as far as it was read, begins with a complete checkpoint."""
@@ -265,7 +265,7 @@ class Table:
         """Note that there is a new file. All that is applied from now on is in that file."""
         self.files.add(number)
         self._forget_checkpoint()
-        self._segments_read = self._rows_read = 0
+        self._segments_read = self._metadata_read = 0
         self._lost.clear()
         self.has_checkpoint = False
 
@@ -273,67 +273,66 @@ class Table:
         """Return the oldest files, as many as no restart needs. Remove them in this order, one
         by one, each durably before the next.
         """
-        return [] if self.has_damage else self.files.unneeded()
+        return [] if self.has_corruption else self.files.unneeded()
 
     @property
-    def has_only_rows(self) -> bool:
+    def has_only_metadata(self) -> bool:
         """Whether nothing but a part of a checkpoint was read of the newest file."""
-        return self._segments_read == self._rows_read
+        return self._segments_read == self._metadata_read
 
     # -- damage ------------------------------------------------------------------------------------
 
     @property
-    def has_damage(self) -> bool:
+    def has_corruption(self) -> bool:
         """Whether any group is refused. No file is removed then, because it may hold records of
         that group.
         """
-        return self.damage is not None or bool(self._failed)
+        return self.corruption is not None or bool(self._failed)
 
-    def may_make(self, group_id: GroupId) -> bool:
+    def may_create(self, group_id: GroupId) -> bool:
         """Return whether a group may be made, as far as damage that named no group is concerned.
         The part that cannot be read may hold a vote of this group, unless the tombstone of
         the group is younger.
         """
-        row = self.rows.get(group_id)
-        return self.damage is None or (row is not None and row.healed)
+        metadata = self.by_group.get(group_id)
+        return self.corruption is None or (metadata is not None and metadata.is_repaired)
 
-    def damage_all(self, error: CorruptLogError) -> None:
+    def fail_all(self, error: CorruptLogError) -> None:
         """Refuse all groups: those that are known, and any that may have been in the part that
         cannot be read.
         """
-        for row in self.rows.values():
-            self.fail(row, self._earlier(row) or error)
-            row.healed = False
-        self.damage = self.damage or error
+        for metadata in self.by_group.values():
+            self.fail(metadata, self._global_corruption(metadata) or error)
+            metadata.is_repaired = False
+        self.corruption = self.corruption or error
 
-    def damage_batch(
-        self, group_ids: Collection[GroupId], file: int, offset: int, text: str
-    ) -> None:
+    def fail_batch(self, group_ids: Collection[GroupId], file: int, offset: int, text: str) -> None:
         """Refuse the groups that a batch of the newest file names: the batch is damaged, and
         nothing of it counts.
         """
         self._lost.update(group_ids)
-        self._damage_some(group_ids, file, offset, text)
+        self._fail_groups(group_ids, file, offset, text)
 
     def drop_others(self, group_id: GroupId) -> list[GroupId]:
         """Forget all groups but one. Return those that were there, in rising order."""
-        others = sorted((self.rows.keys() | self._seen.keys()) - {group_id, OF_NO_GROUP.group_id})
+        others = sorted((self.by_group.keys() | self._seen.keys()) - {group_id, NO_GROUP.group_id})
         for other in others:
-            self.rows.pop(other, None)
+            self.by_group.pop(other, None)
             self._seen.pop(other, None)
             self._failed.discard(other)
         return others
 
-    def refuse_unknown(self) -> None:
+    def fail_unknown(self) -> None:
         """Refuse the groups of which something was read, but not how they began: they must not
         vanish silently. This is called after the last file.
         """
-        for group_id in sorted(self._seen.keys() - self.rows.keys()):
-            self.rows[group_id] = row = Row(group_id)
+        for group_id in sorted(self._seen.keys() - self.by_group.keys()):
+            self.by_group[group_id] = metadata = GroupMetadata(group_id)
             lost = f"how group {group_id} began is in no file, and in no checkpoint that counts"
             self.fail(
-                row,
-                self.damage or CorruptLogError(self.files.path_of(self.files.numbers[0]), 0, lost),
+                metadata,
+                self.corruption
+                or CorruptLogError(self.files.path_of(self.files.numbers[0]), 0, lost),
             )
 
     def seen(self, group_id: GroupId) -> Tombstone:
@@ -348,36 +347,36 @@ class Table:
         if replica > self._numbers.get(key, NOTHING):
             self._numbers[key] = replica
 
-    def _damage_some(
+    def _fail_groups(
         self, group_ids: Collection[GroupId], file: int, offset: int, text: str
     ) -> None:
         for group_id in group_ids:
-            row = self.rows.get(group_id)
-            if row is None:
-                row = self.rows[group_id] = Row(group_id)
+            metadata = self.by_group.get(group_id)
+            if metadata is None:
+                metadata = self.by_group[group_id] = GroupMetadata(group_id)
             # After damage that named no group, what is missing of a group here was lost in that
             # damage: so the group fails with the earlier error.
             text_of_group = f"{text}; it held records of group {group_id}"
             self.fail(
-                row,
-                self._earlier(row)
+                metadata,
+                self._global_corruption(metadata)
                 or CorruptLogError(self.files.path_of(file), offset, text_of_group),
             )
 
-    def fail(self, row: Row, error: StorageError) -> None:
+    def fail(self, metadata: GroupMetadata, error: StorageError) -> None:
         """Refuse a group. From now on nothing of it counts, except a tombstone. The first error
         stays.
         """
-        row.fail(error)
-        self._failed.add(row.group_id)
+        metadata.fail(error)
+        self._failed.add(metadata.group_id)
 
-    def _earlier(self, row: Row) -> CorruptLogError | None:
+    def _global_corruption(self, metadata: GroupMetadata) -> CorruptLogError | None:
         """Return the damage that named no group, if it concerns this row."""
-        return None if row.healed else self.damage
+        return None if metadata.is_repaired else self.corruption
 
     # -- applying ----------------------------------------------------------------------------------
 
-    def apply(self, body: Body) -> list[GroupId]:
+    def apply(self, body: BatchBody) -> list[GroupId]:
         """Apply a batch. Return the groups of which the batch says something impossible: they have
         failed.
 
@@ -390,10 +389,10 @@ class Table:
         """
         groups, file, batch, data, offset, end, shift = body
         failed: list[GroupId] = []
-        find_row, unpack = self.rows.get, ENTRIES_SEGMENT.unpack_from
+        find_row, unpack = self.by_group.get, ENTRIES_SEGMENT.unpack_from
         quick_end = end - ENTRIES_SEGMENT.size
         has_entries = self.files.groups_put_in(file)
-        self.encoded_rows.forget(groups)
+        self.checkpoint_cache.forget(groups)
         while offset < end:
             self._segments_read += 1
             if offset <= quick_end:
@@ -402,7 +401,7 @@ class Table:
                 kind, size, group_id, incarnation, first, last, term, last_term, time, flags = (
                     unpack(data, offset)
                 )
-                row = (
+                metadata = (
                     find_row(group_id)
                     if kind == _ENTRIES and term == last_term and not flags and group_id in groups
                     else None
@@ -410,168 +409,178 @@ class Table:
                 start = offset + ENTRIES_SEGMENT.size
                 following = offset + SEGMENT_HEADER_SIZE + size
                 if (
-                    row is not None
-                    and row.key is not None
-                    and row.key[1] == incarnation
+                    metadata is not None
+                    and metadata.key is not None
+                    and metadata.key[1] == incarnation
                     and start < following <= end
-                    and row.append(first, last, term, time, file, shift + start, following - start)
+                    and metadata.append(
+                        first, last, term, time, file, shift + start, following - start
+                    )
                 ):
                     has_entries.add(group_id)
                     offset = following
                     continue
             kind, key, start, offset = decode_segment_header(data, offset, end)
-            if key.group_id not in groups and key != OF_NO_GROUP:
+            if key.group_id not in groups and key != NO_GROUP:
                 raise BadBytesError(
                     f"a segment of group {key.group_id}, which the batch does not name"
                 )
             try:
                 self._apply_segment(kind, key, start, offset, body)
             except BadBytesError as error:
-                self._damage_some((key.group_id,), file, batch, str(error))
+                self._fail_groups((key.group_id,), file, batch, str(error))
                 failed.append(key.group_id)
         return failed
 
-    def _apply_entries(self, key: GroupKey, start: int, end: int, body: Body) -> None:
-        row = self._living(key)
-        if row is None:
+    def _apply_entries(self, key: GroupKey, start: int, end: int, body: BatchBody) -> None:
+        metadata = self._require_live(key)
+        if metadata is None:
             return
         header = decode_entries_header(body.data, start, end)
         entries = () if header.is_plain else decode_entries(body.data, key, start, end, header)
-        row.replace_from(header.first, header.first_term)
+        metadata.replace_from(header.first, header.first_term)
         if header.is_plain:
-            row.extend(header.last, header.first_term)
+            metadata.extend(header.last, header.first_term)
         for entry in entries:
-            row.extend(entry.index, entry.term)
+            metadata.extend(entry.index, entry.term)
             if entry.kind is EntryKind.CONFIGURATION:
-                row.configure(entry.index, self.configurations.decode(entry.payload))
-        row.outline.time = header.time
+                metadata.configure(entry.index, self.configurations.decode(entry.payload))
+        metadata.outline.time = header.time
         offset = start + ENTRIES_HEADER_SIZE
-        row.add_extent(header.first, header.last, body.file, body.shift + offset, end - offset)
+        metadata.add_extent(header.first, header.last, body.file, body.shift + offset, end - offset)
         self.files.groups_put_in(body.file).add(key.group_id)
 
-    def _apply_segment(self, kind: int, key: GroupKey, start: int, end: int, body: Body) -> None:
+    def _apply_segment(
+        self, kind: int, key: GroupKey, start: int, end: int, body: BatchBody
+    ) -> None:
         if key.incarnation > self._seen.get(key.group_id, 0):
             self._seen[key.group_id] = key.incarnation
         if (effect := _EFFECTS.get(kind)) is not None:
             effect(self, key, bytes(body.data[start:end]))
         elif kind == SegmentKind.ENTRIES:
             self._apply_entries(key, start, end, body)
-        elif kind == SegmentKind.CARRIED:
-            self._apply_carried(key, start, end, body)
+        elif kind == SegmentKind.REWRITTEN:
+            self._apply_rewritten(key, start, end, body)
         else:
             self._apply_end(*decode_end_of_checkpoint(bytes(body.data[start:end])), body.file)
 
     def _apply_vote(self, key: GroupKey, content: bytes) -> None:
-        if (row := self._living(key)) is not None:
-            row.vote(decode_vote(content))
+        if (metadata := self._require_live(key)) is not None:
+            metadata.vote(decode_vote(content))
 
     def _apply_compacted(self, key: GroupKey, content: bytes) -> None:
-        if (row := self._living(key)) is not None:
-            row.compact(*decode_compacted(content))
+        if (metadata := self._require_live(key)) is not None:
+            metadata.compact(*decode_compacted(content))
 
     def _apply_installed(self, key: GroupKey, content: bytes) -> None:
-        if (row := self._living(key)) is not None:
+        if (metadata := self._require_live(key)) is not None:
             at, time, configuration = decode_installed(content)
-            row.install(at, self.configurations.decode(configuration), time)
+            metadata.install(at, self.configurations.decode(configuration), time)
 
-    def _apply_at_rest(self, key: GroupKey, content: bytes) -> None:
-        first, last, size, runs = decode_at_rest(content)
-        if (row := self._still_living(key)) is not None:
-            row.rest(first, last, size, runs)
+    def _apply_segment_file(self, key: GroupKey, content: bytes) -> None:
+        first, last, size, runs = decode_segment_file(content)
+        if (metadata := self._find_live(key)) is not None:
+            metadata.move_to_segment_file(first, last, size, runs)
 
     def _apply_number(self, key: GroupKey, content: bytes) -> None:
         replica, genesis = decode_number(content)
         self._note_number(key, replica)
-        if (row := self._living(key)) is not None:
-            row.learn_number(replica, genesis)
+        if (metadata := self._require_live(key)) is not None:
+            metadata.learn_number(replica, genesis)
 
     def _apply_tombstone(self, key: GroupKey, content: bytes) -> None:
         node_id, barred, _ = decode_member(content)
-        row = self.rows.get(key.group_id)
+        metadata = self.by_group.get(key.group_id)
         self._note_number(key, barred)
         if (
-            row is not None
-            and row.failure is None
-            and row.key == key
-            and row.me is not None
-            and barred < row.me.replica
+            metadata is not None
+            and metadata.failure is None
+            and metadata.key == key
+            and metadata.me is not None
+            and barred < metadata.me.replica
         ):
             raise BadBytesError(
-                f"a tombstone of {key} bars numbers up to {barred}, and there was {row.me}"
+                f"a tombstone of {key} bars numbers up to {barred}, and there was {metadata.me}"
             )
-        self.rows[key.group_id] = removed = Row.removed(Tombstone(key, barred), node_id)
-        removed.healed = True
+        self.by_group[key.group_id] = removed = GroupMetadata.removed(
+            Tombstone(key, barred), node_id
+        )
+        removed.is_repaired = True
         self._failed.discard(key.group_id)
 
-    def _apply_carried(self, key: GroupKey, start: int, end: int, body: Body) -> None:
+    def _apply_rewritten(self, key: GroupKey, start: int, end: int, body: BatchBody) -> None:
         header = decode_entries_header(body.data, start, end)
         if header.first_term != header.last_term:
             raise BadBytesError("records that were carried are of several terms")
-        row = self._still_living(key)
+        metadata = self._find_live(key)
         offset, length = body.shift + start + ENTRIES_HEADER_SIZE, end - start - ENTRIES_HEADER_SIZE
-        if row is not None and row.carry(
+        if metadata is not None and metadata.relocate(
             header.first, header.last, header.first_term, body.file, offset, length
         ):
             self.files.groups_put_in(body.file).add(key.group_id)
 
     def _apply_group(self, key: GroupKey, content: bytes) -> None:
         record = decode_group(key, content, self.configurations)
-        row = self.rows.get(key.group_id)
+        metadata = self.by_group.get(key.group_id)
         self._note_number(key, record.me.replica)
-        if row is None:
-            self.rows[key.group_id] = Row.living(record)
-        elif row.failure is not None or row.record == record:
+        if metadata is None:
+            self.by_group[key.group_id] = GroupMetadata.live(record)
+        elif metadata.failure is not None or metadata.record == record:
             return  # the caller asked twice, because its first call was cancelled
-        elif row.record is not None:
+        elif metadata.record is not None:
             raise BadBytesError(f"group {key} was made twice")
         else:
-            _check_grave(row, record)
+            _check_tombstone(metadata, record)
             # The new row is as healed as the tombstone was: damage before the tombstone does not
             # concern this replica.
-            self.rows[key.group_id] = made = Row.living(record)
-            made.healed = row.healed
+            self.by_group[key.group_id] = made = GroupMetadata.live(record)
+            made.is_repaired = metadata.is_repaired
 
-    def _living(self, key: GroupKey) -> Row | None:
+    def _require_live(self, key: GroupKey) -> GroupMetadata | None:
         """Return the row that a segment is about; None: the segment is to be passed over.
 
         Raises:
             BadBytesError: the group does not exist at that point of the log.
         """
-        row = self.rows.get(key[0])
-        if row is None and self.skips_unknown:
+        metadata = self.by_group.get(key[0])
+        if metadata is None and self.skips_unknown:
             return None
-        if row is not None and (row.failure is not None or (row.record is None and row.key == key)):
+        if metadata is not None and (
+            metadata.failure is not None or (metadata.record is None and metadata.key == key)
+        ):
             return None
-        if row is None or row.record is None or row.key != key:
+        if metadata is None or metadata.record is None or metadata.key != key:
             raise BadBytesError(f"a record of {key}, which does not exist at that point")
-        return row
+        return metadata
 
-    def _still_living(self, key: GroupKey) -> Row | None:
+    def _find_live(self, key: GroupKey) -> GroupMetadata | None:
         """Return the row as `_living` does, for segments that the storage writes by itself. Such
         a segment may reach the log when the group is gone: it is passed over then.
         """
-        row = self.rows.get(key[0])
-        return row if row is not None and row.is_living and row.key == key else None
+        metadata = self.by_group.get(key[0])
+        return (
+            metadata if metadata is not None and metadata.is_live and metadata.key == key else None
+        )
 
     # -- checkpoints -------------------------------------------------------------------------------
 
-    def _apply_row(self, key: GroupKey, content: bytes) -> None:
-        self._rows_read += 1
-        row = self.rows.get(key.group_id)
-        if row is None or row.failure is not None:
+    def _apply_metadata(self, key: GroupKey, content: bytes) -> None:
+        self._metadata_read += 1
+        metadata = self.by_group.get(key.group_id)
+        if metadata is None or metadata.failure is not None:
             self._note_number(key, decode_member(content[:MEMBER_SIZE]).replica)
-        if row is None:
-            self._new_rows[key.group_id] = decode_row(key, content, self.configurations)
-        elif row.failure is None and (
-            row.key != key or encode_row_content(row, self._encoded) != content
+        if metadata is None:
+            self._new_groups[key.group_id] = decode_metadata(key, content, self.configurations)
+        elif metadata.failure is None and (
+            metadata.key != key or encode_metadata_content(metadata, self._encoded) != content
         ):
             # Everything before the checkpoint was read, so the checkpoint must repeat what is known
             # already. Otherwise something was read that should not count.
             raise BadBytesError(f"the checkpoint says otherwise of {key} than what comes before it")
 
-    def _apply_end(self, rows: int, is_whole: bool, file: int) -> None:
+    def _apply_end(self, count: int, is_whole: bool, file: int) -> None:
         self.has_checkpoint = True
-        missing = rows - self._rows_read
+        missing = count - self._metadata_read
         if missing and missing != len(self._lost):
             return  # the checkpoint does not count: it is unknown which rows are missing
         # Otherwise the missing rows were in damaged batches. These batches name their groups, which
@@ -581,15 +590,15 @@ class Table:
             # have held a vote. So a restart must not begin with this checkpoint.
             self._forget_checkpoint()
             return
-        for group_id, row in self._new_rows.items():
-            if self.skips_unknown or self.damage is not None:
-                self.rows[group_id] = row
+        for group_id, metadata in self._new_groups.items():
+            if self.skips_unknown or self.corruption is not None:
+                self.by_group[group_id] = metadata
             else:
-                self._damage_some(
+                self._fail_groups(
                     (group_id,),
                     file,
                     0,
-                    f"a checkpoint has a row of {row.key}, which was never made",
+                    f"a checkpoint has a row of {metadata.key}, which was never made",
                 )
         self._forget_checkpoint()
         self.skips_unknown = False
@@ -597,11 +606,11 @@ class Table:
             self.files.set_complete(file)
 
     def _forget_checkpoint(self) -> None:
-        self._new_rows.clear()
+        self._new_groups.clear()
         self._encoded.clear()
 
 
-def _check_grave(removed: Row, record: GroupRecord) -> None:
+def _check_tombstone(removed: GroupMetadata, record: GroupRecord) -> None:
     """Check that a replica may follow the tombstone of a removed one.
 
     Raises:
@@ -617,14 +626,14 @@ def _check_grave(removed: Row, record: GroupRecord) -> None:
 
 _ENTRIES: Final = int(SegmentKind.ENTRIES)
 
-_EFFECTS: Final[dict[int, Callable[[Table, GroupKey, bytes], None]]] = {
-    SegmentKind.VOTE: Table._apply_vote,
-    SegmentKind.GROUP: Table._apply_group,
-    SegmentKind.TOMBSTONE: Table._apply_tombstone,
-    SegmentKind.NUMBER: Table._apply_number,
-    SegmentKind.COMPACTED: Table._apply_compacted,
-    SegmentKind.INSTALLED: Table._apply_installed,
-    SegmentKind.AT_REST: Table._apply_at_rest,
-    SegmentKind.ROW: Table._apply_row,
+_EFFECTS: Final[dict[int, Callable[[MetadataIndex, GroupKey, bytes], None]]] = {
+    SegmentKind.VOTE: MetadataIndex._apply_vote,
+    SegmentKind.GROUP: MetadataIndex._apply_group,
+    SegmentKind.TOMBSTONE: MetadataIndex._apply_tombstone,
+    SegmentKind.NUMBER: MetadataIndex._apply_number,
+    SegmentKind.COMPACTED: MetadataIndex._apply_compacted,
+    SegmentKind.INSTALLED: MetadataIndex._apply_installed,
+    SegmentKind.SEGMENT_FILE: MetadataIndex._apply_segment_file,
+    SegmentKind.METADATA: MetadataIndex._apply_metadata,
 }
 """The effects of those kinds of segments that need nothing but their content."""

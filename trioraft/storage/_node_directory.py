@@ -242,7 +242,7 @@ def unusable(path: str, error: OSError) -> StorageError:
 
 
 @attrs.define(eq=False)
-class NodeHome:
+class NodeDirectory:
     """The lock and ``node.toml``, as an open storage holds them."""
 
     disk: Disk
@@ -252,7 +252,7 @@ class NodeHome:
     _is_in_use: bool = False
     _lock: DiskFile | None = None
     _node_file: NodeFile | None = None
-    _turn: trio.Lock = attrs.Factory(trio.Lock)
+    _write_lock: trio.Lock = attrs.Factory(trio.Lock)
     _log_ends: dict[GroupId | None, LogEnd] = attrs.Factory(dict)
     """Where logs ended when that was to be remembered. Not all of this may be in the file yet."""
 
@@ -339,7 +339,7 @@ class NodeHome:
 
     async def remember_peer(self, record: PeerRecord) -> None:
         await trio.lowlevel.checkpoint()
-        async with self._turn:
+        async with self._write_lock:
             if not self.is_open:  # the next start may have the directory by now
                 raise StorageError("closed", self.path, "the storage is not open")
             node_file = self._file()
@@ -357,7 +357,7 @@ class NodeHome:
                 ) from error
             self._node_file = node_file
 
-    async def remember_logs(self, ends: Mapping[GroupId | None, LogEnd], disk: Disk) -> None:
+    async def record_log_ends(self, ends: Mapping[GroupId | None, LogEnd], disk: Disk) -> None:
         """Note where logs end now, so that a later start notices if less is there.
 
         Args:
@@ -367,7 +367,7 @@ class NodeHome:
         ends = _noted(ends)
         self._log_ends.update(ends)
         try:
-            async with self._turn:
+            async with self._write_lock:
                 node_file = self._file()
                 if ends.items() <= node_file.logs.items():
                     return  # written together with the ends of other logs, or known before

@@ -40,7 +40,7 @@ import trio
 from .._errors import CorruptLogError
 from .._types import GroupId
 from ._disk import Disk
-from ._group_metadata import Row
+from ._group_metadata import GroupMetadata
 from ._log_file import (
     FIRST_FILE,
     MISSING,
@@ -59,10 +59,10 @@ from ._log_file import (
     next_batch,
     own_file_header,
 )
-from ._metadata_index import Body, Table
+from ._metadata_index import BatchBody, MetadataIndex
 
 # One Trio checkpoint after this many batches, so that a long start can be cancelled.
-BATCHES_PER_CHECKPOINT = 64
+BATCHES_PER_YIELD = 64
 
 PIECE_BYTES = 8 << 20
 """So much of a log file is in memory at once, or a single larger batch. It is a multiple of
@@ -71,7 +71,7 @@ PIECE_BYTES = 8 << 20
 
 
 @attrs.define(eq=False)
-class LogBytes:
+class LogFileBuffer:
     """The bytes of a log file, of which `data` has a piece.
 
     Args:
@@ -104,8 +104,8 @@ class LogBytes:
         """Return the first sector from `offset` on where a later batch of this file starts; None if
         there is none.
         """
-        while (place := await self.load(offset)) < len(self.data):
-            found = next_batch(self.data, place, identity, after)
+        while (position := await self.load(offset)) < len(self.data):
+            found = next_batch(self.data, position, identity, after)
             if found is not None:
                 return self.start + found
             offset = self.start + len(self.data)
@@ -115,16 +115,16 @@ class LogBytes:
         """Return whether the write of the batch at `offset`, in the newest file, was interrupted by
         a crash.
         """
-        place = await self.load(offset, header.size)
-        end = place + header.size
+        position = await self.load(offset, header.size)
+        end = position + header.size
         if end > len(self.data):
             return True
-        if count_zero_sectors(self.data, place, end) <= header.zero_sectors:
+        if count_zero_sectors(self.data, position, end) <= header.zero_sectors:
             return False
         # Anything behind the batch was written after the sync of the batch.
         end += self.start
-        while (place := await self.load(end)) < len(self.data):
-            if any(self.data[place:]):
+        while (position := await self.load(end)) < len(self.data):
+            if any(self.data[position:]):
                 return False
             end = self.start + len(self.data)
         return True
@@ -134,7 +134,7 @@ class LogBytes:
 class Recovery:
     """What the log says, and where it ends."""
 
-    table: Table
+    metadata_index: MetadataIndex
     end: LogEnd
     cut: int | None
     """Where to cut the newest file, which has a torn batch or an unfinished checkpoint behind
@@ -150,7 +150,7 @@ async def recover(
     least: LogEnd,
     only: GroupId | None = None,
     settle: bool = True,
-    table: Table | None = None,
+    metadata_index: MetadataIndex | None = None,
 ) -> Recovery:
     """Read the whole log.
 
@@ -166,7 +166,7 @@ async def recover(
         StorageError: ``format``: a later version wrote a file.
         OSError: a file cannot be read.
     """
-    reader = _Reader(directory, store_id, table or Table(directory))
+    reader = _Reader(directory, store_id, metadata_index or MetadataIndex(directory))
     try:
         names = await disk.list_directory(directory)
     except FileNotFoundError:
@@ -179,11 +179,11 @@ async def recover(
         path = posixpath.join(directory, log_name(number))
         # The newest file may hold data that was never synced, or data that only the cache still has
         # after a failed sync. Older files were synced.
-        log = LogBytes(disk, path, settle and number == newest) if number in numbers else None
+        log = LogFileBuffer(disk, path, settle and number == newest) if number in numbers else None
         await reader.read_file(number, path, log, is_newest=number == newest)
     reader.check_least(least)
-    reader.check_rows(only)
-    return Recovery(reader.table, reader.end, reader.cut)
+    reader.check_groups(only)
+    return Recovery(reader.metadata_index, reader.end, reader.cut)
 
 
 @attrs.define(eq=False)
@@ -192,10 +192,10 @@ class _Reader:
 
     directory: str
     store_id: bytes
-    table: Table
+    metadata_index: MetadataIndex
     end: LogEnd = attrs.Factory(LogEnd)
     cut: int | None = None
-    place_lost: bool = False
+    position_lost: bool = False
     """Something was unreadable or is missing, so the next batch or file cannot be predicted. The
     next header that can be read says which one it is.
     """
@@ -203,31 +203,31 @@ class _Reader:
     def begin(self, oldest: int) -> None:
         # Older files are removed once a later file has a checkpoint. So a log that begins with a
         # later file lacks nothing, provided that a checkpoint follows.
-        self.place_lost = self.table.skips_unknown = oldest > FIRST_FILE
+        self.position_lost = self.metadata_index.skips_unknown = oldest > FIRST_FILE
 
     # -- files -------------------------------------------------------------------------------------
 
     async def read_file(
-        self, number: int, path: str, log: LogBytes | None, *, is_newest: bool
+        self, number: int, path: str, log: LogFileBuffer | None, *, is_newest: bool
     ) -> None:
         if log is None:
-            self._damage_all(path, 0, MISSING)
+            self._fail_all(path, 0, MISSING)
         header = None if log is None else await self._file_header(number, log)
         if log is None or header is None:
             # NB: `end.identity` stays that of the file before. The header of the next new file must
             # name a predecessor.
-            self.place_lost = True
-            self.table.add_file(number)
+            self.position_lost = True
+            self.metadata_index.add_file(number)
             self.end = self.end._replace(number=number, size=0, usable=False)
             return
-        if header.first_sequence != self.end.sequence + 1 and not self.place_lost:
+        if header.first_sequence != self.end.sequence + 1 and not self.position_lost:
             text = (
                 f"the file begins with batch {header.first_sequence}, the one before ends with"
                 f" {self.end.sequence}: something is missing"
             )
-            self._damage_all(path, 0, text)
-        self.place_lost = False
-        self.table.add_file(number)
+            self._fail_all(path, 0, text)
+        self.position_lost = False
+        self.metadata_index.add_file(number)
         self.end = LogEnd(
             sequence=header.first_sequence - 1,
             number=number,
@@ -239,22 +239,22 @@ class _Reader:
         )
         await self._read_batches(log, is_newest)
         if is_newest and not self.end.checkpoint_size and self.end.size > SECTOR:
-            self._begin_checkpoint_anew()
+            self._restart_checkpoint()
 
-    def _begin_checkpoint_anew(self) -> None:
+    def _restart_checkpoint(self) -> None:
         """The newest file ends inside its checkpoint: cut the file back to its header, so that the
         checkpoint is written anew.
 
         Nothing else is written to a file before its checkpoint is complete. If the file is damaged
         or holds anything else, it stays as it is, and nothing is appended to it.
         """
-        if self.end.usable and self.table.has_only_rows:
+        if self.end.usable and self.metadata_index.has_only_metadata:
             self.end = self.end._replace(sequence=self.end.first_sequence - 1, size=SECTOR)
             self.cut = SECTOR
         else:
             self.end = self.end._replace(usable=False)
 
-    async def _file_header(self, number: int, log: LogBytes) -> FileHeader | None:
+    async def _file_header(self, number: int, log: LogFileBuffer) -> FileHeader | None:
         """The header of a file whose batches may be read; None if there is none, and all groups
         have failed.
         """
@@ -263,40 +263,42 @@ class _Reader:
         try:
             header = own_file_header(log.data, path, self.store_id)
         except CorruptLogError as error:
-            self.table.damage_all(error)
+            self.metadata_index.fail_all(error)
             return None
         if header.number != number:
-            self._damage_all(path, 0, f"the file was made as number {header.number}")
+            self._fail_all(path, 0, f"the file was made as number {header.number}")
             return None
-        if header.previous != self.end.identity and not self.place_lost:
-            self._damage_all(path, 0, "the file does not follow the one before it")
+        if header.previous != self.end.identity and not self.position_lost:
+            self._fail_all(path, 0, "the file does not follow the one before it")
         return header
 
-    async def _read_batches(self, log: LogBytes, is_newest: bool) -> None:
+    async def _read_batches(self, log: LogFileBuffer, is_newest: bool) -> None:
         offset, identity, count = SECTOR, self.end.identity, 0
-        while (place := await log.load(offset)) < len(log.data):
+        while (position := await log.load(offset)) < len(log.data):
             count += 1
-            if count % BATCHES_PER_CHECKPOINT == 0:
+            if count % BATCHES_PER_YIELD == 0:
                 await trio.lowlevel.checkpoint()
-            header = decode_batch_header(log.data, place, identity)
+            header = decode_batch_header(log.data, position, identity)
             if header is None or header.sequence <= self.end.sequence:
                 following = await self._skip_unreadable(log, offset, identity, is_newest)
                 if following is None:
                     return
                 offset = following
                 continue
-            if header.sequence != self.end.sequence + 1 and not self.place_lost:
+            if header.sequence != self.end.sequence + 1 and not self.position_lost:
                 text = (
                     f"batch {header.sequence} follows batch {self.end.sequence}: something is"
                     " missing"
                 )
-                self._damage_all(log.path, offset, text)
-            self.place_lost = False
+                self._fail_all(log.path, offset, text)
+            self.position_lost = False
             if not await self._read_batch(log, offset, header, is_newest):
                 return
             offset += header.size
             end = self.end
-            checkpoint_size = end.checkpoint_size or (offset if self.table.has_checkpoint else 0)
+            checkpoint_size = end.checkpoint_size or (
+                offset if self.metadata_index.has_checkpoint else 0
+            )
             # NB: `_replace` would be too slow for each batch.
             self.end = LogEnd(
                 header.sequence,
@@ -309,7 +311,7 @@ class _Reader:
             )
 
     async def _skip_unreadable(
-        self, log: LogBytes, offset: int, identity: bytes, is_newest: bool
+        self, log: LogFileBuffer, offset: int, identity: bytes, is_newest: bool
     ) -> int | None:
         """Handle a place where a batch header must be, and none can be read. Returns where the next
         batch starts, None if there is none.
@@ -319,22 +321,22 @@ class _Reader:
         if following is None and may_be_torn:
             self.cut = offset
             return None
-        self._damage_all(log.path, offset, "the header of a batch is unreadable")
-        self.place_lost = True
+        self._fail_all(log.path, offset, "the header of a batch is unreadable")
+        self.position_lost = True
         self.end = self.end._replace(usable=False)
         return following
 
     async def _read_batch(
-        self, log: LogBytes, offset: int, header: BatchHeader, is_newest: bool
+        self, log: LogFileBuffer, offset: int, header: BatchHeader, is_newest: bool
     ) -> bool:
         """Read one batch whose header is good. Returns False if the batch is torn."""
-        place = await log.load(offset, header.size)
-        group_ids = decode_group_ids(log.data, place, header)
-        if group_ids is not None and body_matches(log.data, place, header):
-            start = place + header.body_offset
+        position = await log.load(offset, header.size)
+        group_ids = decode_group_ids(log.data, position, header)
+        if group_ids is not None and body_matches(log.data, position, header):
+            start = position + header.body_offset
             try:
-                self.table.apply(
-                    Body(
+                self.metadata_index.apply(
+                    BatchBody(
                         set(group_ids),
                         self.end.number,
                         offset,
@@ -345,20 +347,20 @@ class _Reader:
                     )
                 )
             except BadBytesError as error:
-                self.table.damage_batch(group_ids, self.end.number, offset, str(error))
+                self.metadata_index.fail_batch(group_ids, self.end.number, offset, str(error))
             return True
         if is_newest and await log.is_torn(offset, header):
             self.cut = offset
             return False
         self.end = self.end._replace(usable=False)
         if group_ids is None:
-            self._damage_all(
+            self._fail_all(
                 log.path,
                 offset,
                 f"the list of groups of batch {header.sequence} does not match its checksum",
             )
         else:
-            self.table.damage_batch(
+            self.metadata_index.fail_batch(
                 group_ids,
                 self.end.number,
                 offset,
@@ -369,14 +371,14 @@ class _Reader:
     def check_least(self, least: LogEnd) -> None:
         """Check that the file and the batch that are known to have been there still are."""
         if self.end.number < least.number:
-            self._damage_all(posixpath.join(self.directory, log_name(least.number)), 0, MISSING)
-            self.table.add_file(least.number)
-        elif self.end.sequence < least.sequence and not self.place_lost:
+            self._fail_all(posixpath.join(self.directory, log_name(least.number)), 0, MISSING)
+            self.metadata_index.add_file(least.number)
+        elif self.end.sequence < least.sequence and not self.position_lost:
             text = (
                 f"the log ends with batch {self.end.sequence}, and batch {least.sequence} was"
                 " confirmed: something was cut off, or an older copy was put here"
             )
-            self._damage_all(
+            self._fail_all(
                 posixpath.join(self.directory, log_name(self.end.number)), self.end.size, text
             )
         else:
@@ -388,45 +390,52 @@ class _Reader:
         self.end = self.end._replace(number=number, sequence=sequence, usable=False)
         self.cut = None
 
-    def _damage_all(self, path: str, offset: int, text: str) -> None:
-        self.table.damage_all(CorruptLogError(path, offset, text))
+    def _fail_all(self, path: str, offset: int, text: str) -> None:
+        self.metadata_index.fail_all(CorruptLogError(path, offset, text))
 
     # -- the end -----------------------------------------------------------------------------------
 
-    def check_rows(self, only: GroupId | None) -> None:
+    def check_groups(self, only: GroupId | None) -> None:
         """After the last file: refuse each group that is not whole."""
-        table = self.table
-        if table.skips_unknown:
+        metadata_index = self.metadata_index
+        if metadata_index.skips_unknown:
             # The missing part comes before everything that was read. So it does not concern a group
             # whose tombstone was read, nor a replica that was made after that tombstone.
             missed = (
                 "the log does not begin with its first file, and no later one begins with a"
                 " checkpoint of all groups"
             )
-            table.damage = table.damage or CorruptLogError(
-                table.files.path_of(table.files.numbers[0]), 0, missed
+            metadata_index.corruption = metadata_index.corruption or CorruptLogError(
+                metadata_index.files.path_of(metadata_index.files.numbers[0]), 0, missed
             )
         if only is not None:
             self._check_only(only)
-        table.refuse_unknown()
-        for row in table.rows.values():
-            if row.failure is None and not row.healed and table.damage is not None:
-                table.fail(row, table.damage)
-            elif row.is_living and (text := row.find_loss()) is not None:
-                table.fail(
-                    row, CorruptLogError(table.files.path_of(table.files.numbers[0]), 0, text)
+        metadata_index.fail_unknown()
+        for metadata in metadata_index.by_group.values():
+            if (
+                metadata.failure is None
+                and not metadata.is_repaired
+                and metadata_index.corruption is not None
+            ):
+                metadata_index.fail(metadata, metadata_index.corruption)
+            elif metadata.is_live and (text := metadata.find_loss()) is not None:
+                metadata_index.fail(
+                    metadata,
+                    CorruptLogError(
+                        metadata_index.files.path_of(metadata_index.files.numbers[0]), 0, text
+                    ),
                 )
 
     def _check_only(self, group_id: GroupId) -> None:
         """Refuse the group that the log is for, if the log is of another one, or if the group may
         have been in a part that is lost.
         """
-        table = self.table
-        others = table.drop_others(group_id)
+        metadata_index = self.metadata_index
+        others = metadata_index.drop_others(group_id)
         if others:
             text = f"the log is of group {others[0]}, and was put here"
-            table.damage = table.damage or CorruptLogError(
-                table.files.path_of(table.files.numbers[0]), 0, text
+            metadata_index.corruption = metadata_index.corruption or CorruptLogError(
+                metadata_index.files.path_of(metadata_index.files.numbers[0]), 0, text
             )
-        if table.damage is not None:
-            table.rows.setdefault(group_id, Row(group_id))
+        if metadata_index.corruption is not None:
+            metadata_index.by_group.setdefault(group_id, GroupMetadata(group_id))

@@ -35,7 +35,7 @@ from ..core import (
 )
 from ..wire import open_records
 from ._contract import GroupRecord
-from ._group_metadata import AtRest, Configurations, Row, Tombstone
+from ._group_metadata import ConfigurationCache, GroupMetadata, SegmentFileRange, Tombstone
 from ._log_file import BadBytesError
 
 _SEGMENT_HEADER: Final = struct.Struct("<B3xIQI")
@@ -77,7 +77,7 @@ _NUMBER: Final = struct.Struct("<QQI")
 """Replica number as term and index; the genesis of the group that gave it."""
 _COMPACTED: Final = struct.Struct("<QQQQQ")
 """Snapshot as term and index, start as term and index, commit."""
-_AT_REST: Final = struct.Struct("<QQQ")
+_SEGMENT_FILE: Final = struct.Struct("<QQQ")
 """First and last index in the file, bytes of the file. Runs of terms follow."""
 _RUN: Final = struct.Struct("<QQ")
 """First index, term."""
@@ -104,15 +104,15 @@ class SegmentKind(IntEnum):
     """The log was cut at its beginning."""
     INSTALLED = 6
     """The log begins behind a snapshot that came from elsewhere."""
-    CARRIED = 7
+    REWRITTEN = 7
     """Records that were copied out of an older file. The segment says where entries are, never
     that the log has them.
     """
-    AT_REST = 8
+    SEGMENT_FILE = 8
     """Entries are in a file of the group's own directory. The segment says where entries are,
     never that the log has them.
     """
-    ROW = 9
+    METADATA = 9
     """Part of a checkpoint: all that the files before this one say of a group, except the
     entries themselves.
     """
@@ -124,7 +124,7 @@ class SegmentKind(IntEnum):
 
 _KIND_MAX: Final = int(max(SegmentKind))
 
-OF_NO_GROUP: Final = GroupKey(0, 0)
+NO_GROUP: Final = GroupKey(0, 0)
 
 
 class EntriesHeader(NamedTuple):
@@ -184,7 +184,7 @@ def encode_write(
     return b"".join(parts)
 
 
-def encode_carried(key: GroupKey, entries: Sequence[Entry]) -> bytes:
+def encode_rewritten(key: GroupKey, entries: Sequence[Entry]) -> bytes:
     """Build the segments that say that these entries are in this file now. Each segment has
     records of one term only.
     """
@@ -194,11 +194,11 @@ def encode_carried(key: GroupKey, entries: Sequence[Entry]) -> bytes:
             runs[-1].append(entry)
         else:
             runs.append([entry])
-    return b"".join(_encode_entries(_KIND_CARRIED, key, run) for run in runs)
+    return b"".join(_encode_entries(_KIND_REWRITTEN, key, run) for run in runs)
 
 
 _KIND_ENTRIES: Final = int(SegmentKind.ENTRIES)
-_KIND_CARRIED: Final = int(SegmentKind.CARRIED)
+_KIND_REWRITTEN: Final = int(SegmentKind.REWRITTEN)
 _CONFIGURATION: Final = EntryKind.CONFIGURATION
 
 
@@ -237,10 +237,10 @@ def _encode_entries(kind: int, key: GroupKey, entries: Sequence[Entry]) -> bytes
 
 def _pieces(entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
     start = size = 0
-    for place, entry in enumerate(entries):
-        if place > start and size + len(entry.record) > SEGMENT_RECORDS_BYTES_MAX:
-            yield entries[start:place]
-            start, size = place, 0
+    for position, entry in enumerate(entries):
+        if position > start and size + len(entry.record) > SEGMENT_RECORDS_BYTES_MAX:
+            yield entries[start:position]
+            start, size = position, 0
         size += len(entry.record)
     yield entries[start:]
 
@@ -277,7 +277,7 @@ def encode_tombstone(key: GroupKey, barred: Member) -> bytes:
 # --- what the storage does with a group -----------------------------------------------------------
 
 
-def encode_at_rest(
+def encode_segment_file(
     key: GroupKey, first: Index, last: Index, size: int, runs: Sequence[tuple[Index, Term]]
 ) -> bytes:
     """Build the segment that says that these entries are in ``logs/{first}.log`` now.
@@ -287,21 +287,21 @@ def encode_at_rest(
         runs: first index and term of each run of entries of one term. The first run begins at
             `first`.
     """
-    content = _AT_REST.pack(first, last, size) + b"".join(_RUN.pack(*run) for run in runs)
-    return _segment(SegmentKind.AT_REST, key, content)
+    content = _SEGMENT_FILE.pack(first, last, size) + b"".join(_RUN.pack(*run) for run in runs)
+    return _segment(SegmentKind.SEGMENT_FILE, key, content)
 
 
-def encode_row(key: GroupKey, content: bytes) -> bytes:
-    return _segment(SegmentKind.ROW, key, content)
+def encode_metadata(key: GroupKey, content: bytes) -> bytes:
+    return _segment(SegmentKind.METADATA, key, content)
 
 
-def encode_end_of_checkpoint(rows: int, *, is_whole: bool) -> bytes:
+def encode_end_of_checkpoint(count: int, *, is_whole: bool) -> bytes:
     """Build the segment that ends a checkpoint.
 
     Args:
         is_whole: no group is refused, so the checkpoint has a row of every group.
     """
-    return _segment(SegmentKind.END_OF_CHECKPOINT, OF_NO_GROUP, _END.pack(rows, is_whole))
+    return _segment(SegmentKind.END_OF_CHECKPOINT, NO_GROUP, _END.pack(count, is_whole))
 
 
 def _segment(kind: SegmentKind, key: GroupKey, content: bytes) -> bytes:
@@ -377,7 +377,7 @@ def decode_vote(content: bytes) -> HardState:
     return HardState(term, vote or None)
 
 
-def decode_group(key: GroupKey, content: bytes, configurations: Configurations) -> GroupRecord:
+def decode_group(key: GroupKey, content: bytes, configurations: ConfigurationCache) -> GroupRecord:
     reader = _Reader(content)
     node_id, term, index, flags = reader.take(_GROUP)
     if flags > _GROUP_AWAITS_NUMBER | _GROUP_HAS_CLASS:
@@ -417,13 +417,13 @@ def decode_installed(content: bytes) -> tuple[EntryId, Millis, bytes]:
     return EntryId(term, index), time, content[_INSTALLED.size :]
 
 
-def decode_at_rest(content: bytes) -> tuple[Index, Index, int, list[tuple[Index, Term]]]:
+def decode_segment_file(content: bytes) -> tuple[Index, Index, int, list[tuple[Index, Term]]]:
     """Return the first and the last index, the size of the file, and the runs of terms."""
-    rest = len(content) - _AT_REST.size
+    rest = len(content) - _SEGMENT_FILE.size
     if rest <= 0 or rest % _RUN.size:
         raise BadBytesError("a file at rest has another size")
-    first, last, size = _AT_REST.unpack_from(content)
-    runs = list(_RUN.iter_unpack(content[_AT_REST.size :]))
+    first, last, size = _SEGMENT_FILE.unpack_from(content)
+    runs = list(_RUN.iter_unpack(content[_SEGMENT_FILE.size :]))
     indexes, terms = [index for index, _ in runs], [term for _, term in runs]
     if (
         indexes[0] != first
@@ -437,8 +437,8 @@ def decode_at_rest(content: bytes) -> tuple[Index, Index, int, list[tuple[Index,
 
 def decode_end_of_checkpoint(content: bytes) -> tuple[int, bool]:
     """Return the count of the rows, and whether there is a row of every group."""
-    rows, is_whole = _unpack(_END, content, "the end of a checkpoint")
-    return rows, bool(is_whole)
+    count, is_whole = _unpack(_END, content, "the end of a checkpoint")
+    return count, bool(is_whole)
 
 
 def _unpack(layout: struct.Struct, content: bytes, what: str) -> tuple[int, ...]:
@@ -449,17 +449,17 @@ def _unpack(layout: struct.Struct, content: bytes, what: str) -> tuple[int, ...]
 
 # The content of a row.
 
-_LIVING: Final = struct.Struct("<IQQ I QI Q QQ QQQQ IIII")
+_LIVE_GROUP: Final = struct.Struct("<IQQ I QI Q QQ QQQQ IIII")
 """Member; the genesis that it learned with its number; term and vote; commit; snapshot as term and
 index; start as term and index, last index, time of the last entry; bytes of the group's first
 configuration; counts of runs, of files at rest, of configurations."""
 _AWAITS_NUMBER: Final = 1  # in the place of the genesis, which is never 1
 _HAS_CLASS: Final = 1 << 31
 """Added to the count of configurations if the name of the machine's class ends the row."""
-_ROW_RUN: Final = struct.Struct("<QQ")
-_ROW_AT_REST: Final = struct.Struct("<QQQQ")
+_METADATA_RUN: Final = struct.Struct("<QQ")
+_METADATA_SEGMENT_FILE: Final = struct.Struct("<QQQQ")
 """Origin, first, last, bytes of the file."""
-_ROW_CONFIGURATION: Final = struct.Struct("<QI")
+_METADATA_CONFIGURATION: Final = struct.Struct("<QI")
 """Index, bytes that follow."""
 
 EncodedConfigurations = dict[int, tuple[Configuration, bytes]]
@@ -468,7 +468,7 @@ keeps it alive: so its identity is not used again.
 """
 
 
-def encode_row_content(row: Row, encoded: EncodedConfigurations) -> bytes:
+def encode_metadata_content(metadata: GroupMetadata, encoded: EncodedConfigurations) -> bytes:
     """Encode a row that has no failure: what a checkpoint repeats of a group.
 
     There is exactly one encoding of each row. So a row that is read can be compared as bytes with a
@@ -477,28 +477,33 @@ def encode_row_content(row: Row, encoded: EncodedConfigurations) -> bytes:
     Args:
         encoded: the configurations that were encoded already. Many rows share few configurations.
     """
-    record, outline = row.record, row.outline
-    if row.me is None or row.key is None:
-        raise InvariantError(f"there is nothing to say of group {row.group_id}")
+    record, outline = metadata.record, metadata.outline
+    if metadata.me is None or metadata.key is None:
+        raise InvariantError(f"there is nothing to say of group {metadata.group_id}")
     if record is None:
-        return encode_member(row.me)
+        return encode_member(metadata.me)
     first = _encoded(record.configuration, encoded)
-    runs, state = outline.runs, row.hard_state
-    node_id, (replica_term, replica_index), genesis = row.me
+    runs, state = outline.runs, metadata.hard_state
+    node_id, (replica_term, replica_index), genesis = metadata.me
     changes, class_name = len(outline.configurations), _encode_class(record.class_name)
-    counts = len(first), len(runs), len(row.at_rest), changes + _HAS_CLASS * bool(class_name)
+    counts = (
+        len(first),
+        len(runs),
+        len(metadata.segment_files),
+        changes + _HAS_CLASS * bool(class_name),
+    )
     # NB: ten thousand of these are encoded one after the other. Most have one run, and nothing
     # behind it.
     content = (
-        _LIVING.pack(
+        _LIVE_GROUP.pack(
             node_id,
             replica_term,
             replica_index,
             _AWAITS_NUMBER if record.awaits_number else genesis,
             state.term,
             state.vote or 0,
-            row.commit,
-            *row.snapshot,
+            metadata.commit,
+            *metadata.snapshot,
             *outline.start,
             outline.last_index,
             outline.time,
@@ -507,12 +512,12 @@ def encode_row_content(row: Row, encoded: EncodedConfigurations) -> bytes:
         + first
     )
     for run in runs:
-        content += _ROW_RUN.pack(*run)
-    for file in row.at_rest:
-        content += _ROW_AT_REST.pack(*file)
+        content += _METADATA_RUN.pack(*run)
+    for file in metadata.segment_files:
+        content += _METADATA_SEGMENT_FILE.pack(*file)
     for index, configuration in outline.configurations:
         data = _encoded(configuration, encoded)
-        content += _ROW_CONFIGURATION.pack(index, len(data)) + data
+        content += _METADATA_CONFIGURATION.pack(index, len(data)) + data
     return content + class_name
 
 
@@ -523,7 +528,9 @@ def _encoded(configuration: Configuration, encoded: EncodedConfigurations) -> by
     return found[1]
 
 
-def decode_row(key: GroupKey, content: bytes, configurations: Configurations) -> Row:
+def decode_metadata(
+    key: GroupKey, content: bytes, configurations: ConfigurationCache
+) -> GroupMetadata:
     """Read what `encode_row_content` wrote.
 
     Raises:
@@ -531,9 +538,9 @@ def decode_row(key: GroupKey, content: bytes, configurations: Configurations) ->
     """
     if len(content) == MEMBER_SIZE:
         node_id, barred, _ = decode_member(content)
-        return Row.removed(Tombstone(key, barred), node_id)
+        return GroupMetadata.removed(Tombstone(key, barred), node_id)
     reader = _Reader(content)
-    fields = reader.take(_LIVING)
+    fields = reader.take(_LIVE_GROUP)
     genesis, term, vote, commit = fields[3:7]
     last, time, length, run_count, file_count, configuration_count = fields[11:]
     me, awaits_number = decode_member(content[:MEMBER_SIZE]), genesis == _AWAITS_NUMBER
@@ -541,33 +548,35 @@ def decode_row(key: GroupKey, content: bytes, configurations: Configurations) ->
         me = me._replace(genesis=genesis)
     first = configurations.decode(reader.take_bytes(length))
     record = GroupRecord(key, me, first, awaits_number)
-    row = Row.living(record)
-    row.hard_state, row.commit = HardState(term, vote or None), commit
-    row.snapshot, start = EntryId(*fields[7:9]), EntryId(*fields[9:11])
-    runs = [reader.take(_ROW_RUN) for _ in range(run_count)]
-    row.at_rest = tuple(AtRest._make(reader.take(_ROW_AT_REST)) for _ in range(file_count))
+    metadata = GroupMetadata.live(record)
+    metadata.hard_state, metadata.commit = HardState(term, vote or None), commit
+    metadata.snapshot, start = EntryId(*fields[7:9]), EntryId(*fields[9:11])
+    runs = [reader.take(_METADATA_RUN) for _ in range(run_count)]
+    metadata.segment_files = tuple(
+        SegmentFileRange._make(reader.take(_METADATA_SEGMENT_FILE)) for _ in range(file_count)
+    )
     history = [
         (index, configurations.decode(reader.take_bytes(size)))
         for index, size in (
-            reader.take(_ROW_CONFIGURATION) for _ in range(configuration_count % _HAS_CLASS)
+            reader.take(_METADATA_CONFIGURATION) for _ in range(configuration_count % _HAS_CLASS)
         )
     ]
     if configuration_count & _HAS_CLASS:
-        row.record = attrs.evolve(record, class_name=reader.take_class())
+        metadata.record = attrs.evolve(record, class_name=reader.take_class())
     try:
-        row.outline = Outline(start, runs, last, history, time)  # type: ignore[arg-type]  # a run is two numbers
+        metadata.outline = Outline(start, runs, last, history, time)  # type: ignore[arg-type]  # a run is two numbers
     except InvariantError as error:
         raise BadBytesError(str(error)) from None
-    if reader.offset != len(content) or not _is_possible(row):
+    if reader.offset != len(content) or not _is_possible(metadata):
         raise BadBytesError(f"a row of {key} makes no sense")
-    return row
+    return metadata
 
 
-def _is_possible(row: Row) -> bool:
-    start, last = row.outline.start_index, row.outline.last_index
-    if row.outline.configurations and row.outline.configurations[0][0] > start:
+def _is_possible(metadata: GroupMetadata) -> bool:
+    start, last = metadata.outline.start_index, metadata.outline.last_index
+    if metadata.outline.configurations and metadata.outline.configurations[0][0] > start:
         return False
-    for file in row.at_rest:
+    for file in metadata.segment_files:
         if not (start < file.first <= file.last <= last and file.origin <= file.first):
             return False
         start = file.last

@@ -23,11 +23,11 @@ from ..core import Entry
 from ..wire import RECORD_HEADER_SIZE, open_record
 from ._disk import DiskFile
 from ._folder import Folder, NewFile, translated
-from ._group_metadata import AtRest
+from ._group_metadata import SegmentFileRange
 
 LOGS_DIRECTORY = "logs"
-AT_REST_VERSION = 1
-AT_REST_MAGIC = b"TRIOREST"
+SEGMENT_FILE_VERSION = 1
+SEGMENT_FILE_MAGIC = b"TRIOREST"
 
 _HEADER: Final = struct.Struct("<8sII16sQI4xQQQQQQQII")
 """Magic, checksum of what follows, version, store id, group, incarnation, first entry (index,
@@ -36,29 +36,29 @@ the table, 0.
 """
 _CHECKED_FROM: Final = 12
 HEADER_SIZE: Final = 128
-_ROW: Final = struct.Struct("<QQ")
+_INDEX_POINT: Final = struct.Struct("<QQ")
 _LENGTH: Final = struct.Struct("<4xI")
 """The second field of a record: the length of its payload."""
 
-ROW_STRIDE: Final = 32 << 10
+INDEX_STRIDE: Final = 32 << 10
 TABLE_BYTES_MAX: Final = 16 << 20
 READ_BYTES: Final = 64 << 10
 
 _NAME = re.compile(r"([1-9][0-9]{0,19})\.log\Z")
 
 
-def at_rest_name(first: Index) -> str:
+def segment_file_name(first: Index) -> str:
     return f"{first}.log"
 
 
-def at_rest_first(name: str) -> Index | None:
+def segment_file_first(name: str) -> Index | None:
     """The first index in the name of a file of entries at rest; None for any other name."""
     match = _NAME.match(name)
     return int(match[1]) if match is not None else None
 
 
 @attrs.frozen
-class AtRestHeader:
+class SegmentFileHeader:
     """What a file of entries at rest says of itself."""
 
     store_id: bytes
@@ -79,9 +79,9 @@ class AtRestHeader:
         return HEADER_SIZE + self.records_bytes + self.table_bytes
 
 
-def encode_at_rest_header(header: AtRestHeader) -> bytes:
+def encode_segment_file_header(header: SegmentFileHeader) -> bytes:
     fields = (
-        AT_REST_VERSION,
+        SEGMENT_FILE_VERSION,
         header.store_id,
         *header.key,
         header.first.index,
@@ -94,13 +94,13 @@ def encode_at_rest_header(header: AtRestHeader) -> bytes:
         header.table_checksum,
         0,
     )
-    data = _HEADER.pack(AT_REST_MAGIC, 0, *fields).ljust(HEADER_SIZE, b"\0")
-    return _HEADER.pack(AT_REST_MAGIC, zlib.crc32(data[_CHECKED_FROM:]), *fields).ljust(
+    data = _HEADER.pack(SEGMENT_FILE_MAGIC, 0, *fields).ljust(HEADER_SIZE, b"\0")
+    return _HEADER.pack(SEGMENT_FILE_MAGIC, zlib.crc32(data[_CHECKED_FROM:]), *fields).ljust(
         HEADER_SIZE, b"\0"
     )
 
 
-def decode_at_rest_header(data: bytes, path: str) -> AtRestHeader:
+def decode_segment_file_header(data: bytes, path: str) -> SegmentFileHeader:
     """Read the header from the first bytes of a file.
 
     Raises:
@@ -112,13 +112,13 @@ def decode_at_rest_header(data: bytes, path: str) -> AtRestHeader:
     magic, checksum, version, store_id, group_id, incarnation, *numbers, _ = _HEADER.unpack_from(
         data
     )
-    if magic != AT_REST_MAGIC:
+    if magic != SEGMENT_FILE_MAGIC:
         raise CorruptLogError(path, 0, "not a file of entries at rest")
     if zlib.crc32(data[_CHECKED_FROM:HEADER_SIZE]) != checksum:
         raise CorruptLogError(path, 0, "the header does not match its checksum")
-    if version > AT_REST_VERSION:
+    if version > SEGMENT_FILE_VERSION:
         text = (
-            f"written by a later version (format {version}, this one knows {AT_REST_VERSION});"
+            f"written by a later version (format {version}, this one knows {SEGMENT_FILE_VERSION});"
             " nothing was touched"
         )
         raise StorageError("format", path, text)
@@ -133,7 +133,7 @@ def decode_at_rest_header(data: bytes, path: str) -> AtRestHeader:
         table_checksum,
     ) = numbers
     first, last = EntryId(first_term, first_index), EntryId(last_term, last_index)
-    return AtRestHeader(
+    return SegmentFileHeader(
         store_id,
         GroupKey(group_id, incarnation),
         first,
@@ -146,7 +146,7 @@ def decode_at_rest_header(data: bytes, path: str) -> AtRestHeader:
 
 
 @attrs.define(eq=False)
-class AtRestWriter:
+class SegmentFileWriter:
     """Writes one file, piece by piece. One call at a time."""
 
     _file: NewFile
@@ -156,8 +156,8 @@ class AtRestWriter:
     _last: EntryId | None = None
     runs: list[tuple[Index, Term]] = attrs.Factory(list)
     """First index and term of each run of entries of one term."""
-    _rows: bytearray = attrs.Factory(bytearray)
-    _row_due: int = HEADER_SIZE
+    _offsets: bytearray = attrs.Factory(bytearray)
+    _next_point: int = HEADER_SIZE
     """The first record at or beyond this offset gets a row in the table."""
 
     @property
@@ -177,9 +177,9 @@ class AtRestWriter:
                 entry.index != self._last.index + 1 or entry.term < self._last.term
             ):
                 raise InvariantError(f"entry {entry} of {self._key} cannot lie behind {self._last}")
-            if offset >= self._row_due:
-                self._rows += _ROW.pack(entry.index, offset)
-                self._row_due = offset + ROW_STRIDE
+            if offset >= self._next_point:
+                self._offsets += _INDEX_POINT.pack(entry.index, offset)
+                self._next_point = offset + INDEX_STRIDE
             if self._last is None or entry.term != self._last.term:
                 self.runs.append((entry.index, entry.term))
             self._first = self._first or entry.id
@@ -188,7 +188,7 @@ class AtRestWriter:
             offset += len(entry.record)
         await self._file.write_at(self.size, b"".join(records))
 
-    async def commit(self, log_position: int) -> AtRestHeader:
+    async def commit(self, log_position: int) -> SegmentFileHeader:
         """Make the file durable under its name. Returns its header.
 
         Raises:
@@ -196,19 +196,19 @@ class AtRestWriter:
         """
         if self._first is None or self._last is None:
             raise InvariantError(f"a file without entries of {self._key}")
-        table = bytes(self._rows)
-        header = AtRestHeader(
+        offset_table = bytes(self._offsets)
+        header = SegmentFileHeader(
             store_id=self._store_id,
             key=self._key,
             first=self._first,
             last=self._last,
             log_position=log_position,
             records_bytes=self.size - HEADER_SIZE,
-            table_bytes=len(table),
-            table_checksum=zlib.crc32(table),
+            table_bytes=len(offset_table),
+            table_checksum=zlib.crc32(offset_table),
         )
-        await self._file.write_at(self.size, table)
-        await self._file.write_at(0, encode_at_rest_header(header))
+        await self._file.write_at(self.size, offset_table)
+        await self._file.write_at(0, encode_segment_file_header(header))
         await self._file.commit()
         return header
 
@@ -217,7 +217,7 @@ class AtRestWriter:
 
 
 @attrs.define(eq=False)
-class AtRestFiles:
+class SegmentFiles:
     """A group's entries at rest."""
 
     folder: Folder
@@ -226,16 +226,18 @@ class AtRestFiles:
 
     def path(self, first: Index) -> str:
         """The path of the file whose first entry is `first`."""
-        return self.folder.path_of(at_rest_name(first))
+        return self.folder.path_of(segment_file_name(first))
 
-    async def create(self, first: Index) -> AtRestWriter:
+    async def create(self, first: Index) -> SegmentFileWriter:
         """Begin the file whose first entry is `first`. The file replaces one of the same name, in
         which no entry may count.
 
         Raises:
             StorageError: ``full``, ``io``, ``removed``.
         """
-        return AtRestWriter(await self.folder.create(at_rest_name(first)), self.store_id, self.key)
+        return SegmentFileWriter(
+            await self.folder.create(segment_file_name(first)), self.store_id, self.key
+        )
 
     async def prune(self, keep: Container[str]) -> None:
         """Remove the files in which no entry counts.
@@ -248,11 +250,11 @@ class AtRestFiles:
             StorageError: ``io``, ``removed``: some files may be left; the next call removes them.
         """
         for name in await self.folder.names():
-            if at_rest_first(name) is not None and name not in keep:
+            if segment_file_first(name) is not None and name not in keep:
                 await self.folder.remove(name)
 
     async def read(
-        self, place: AtRest, first: Index, last: Index, bytes_max: int
+        self, location: SegmentFileRange, first: Index, last: Index, bytes_max: int
     ) -> tuple[Entry, ...]:
         """Read entries from `first` up to `last`: as many as fit `bytes_max` bytes of records, and
         at least one.
@@ -265,9 +267,9 @@ class AtRestFiles:
                 the entries during the read, that is no damage.
             StorageError: ``io``, ``format``, ``removed``.
         """
-        path = self.path(place.origin)
+        path = self.path(location.origin)
         try:
-            file = await self.folder.open(at_rest_name(place.origin))
+            file = await self.folder.open(segment_file_name(location.origin))
         except StorageError as error:
             if error.kind == "missing":
                 raise CorruptLogError(
@@ -278,16 +280,16 @@ class AtRestFiles:
                 ) from None
             raise
         try:
-            return await self._read(file, place, first, last, bytes_max)
+            return await self._read(file, location, first, last, bytes_max)
         finally:
             self.folder.disk.close(file)
 
     async def _read(
-        self, file: DiskFile, place: AtRest, first: Index, last: Index, bytes_max: int
+        self, file: DiskFile, location: SegmentFileRange, first: Index, last: Index, bytes_max: int
     ) -> tuple[Entry, ...]:
-        header = decode_at_rest_header(await self.folder.read(file, 0, HEADER_SIZE), file.path)
-        await self._check(file, header, place)
-        index, offset = await self._find_row(file, header, first)
+        header = decode_segment_file_header(await self.folder.read(file, 0, HEADER_SIZE), file.path)
+        await self._check(file, header, location)
+        index, offset = await self._find_offset(file, header, first)
         end = HEADER_SIZE + header.records_bytes
         found: list[Entry] = []
         reader = _RecordReader(self, file, offset, end)
@@ -301,7 +303,9 @@ class AtRestFiles:
             found.append(entry)
         return tuple(found)
 
-    async def _check(self, file: DiskFile, header: AtRestHeader, place: AtRest) -> None:
+    async def _check(
+        self, file: DiskFile, header: SegmentFileHeader, location: SegmentFileRange
+    ) -> None:
         """Check that the file is this group's, that the log speaks of this file, and that the file
         has its full length.
         """
@@ -312,13 +316,13 @@ class AtRestFiles:
                 file.path, 0, f"the file is of group {header.key}, not of {self.key}"
             )
         if (
-            header.size != place.size
-            or header.first.index != place.origin
-            or header.last.index < place.last
+            header.size != location.size
+            or header.first.index != location.origin
+            or header.last.index < location.last
         ):
             text = (
                 f"the file holds {header.first} to {header.last} in {header.size} bytes; the log"
-                f" counts on {place}"
+                f" counts on {location}"
             )
             raise CorruptLogError(file.path, 0, text)
         with translated(file.path):
@@ -330,23 +334,23 @@ class AtRestFiles:
                 f"the file has {size} bytes, its header says {header.size}",
             )
 
-    async def _find_row(
-        self, file: DiskFile, header: AtRestHeader, first: Index
+    async def _find_offset(
+        self, file: DiskFile, header: SegmentFileHeader, first: Index
     ) -> tuple[Index, int]:
         """The index and offset of the last record that has a row and does not lie behind entry
         `first`.
         """
         start, end = HEADER_SIZE + header.records_bytes, header.size
-        if not 0 < header.table_bytes <= TABLE_BYTES_MAX or header.table_bytes % _ROW.size:
+        if not 0 < header.table_bytes <= TABLE_BYTES_MAX or header.table_bytes % _INDEX_POINT.size:
             raise CorruptLogError(file.path, start, f"a table of {header.table_bytes} bytes")
-        table = await self.folder.read(file, start, header.table_bytes)
-        if zlib.crc32(table) != header.table_checksum:
+        offset_table = await self.folder.read(file, start, header.table_bytes)
+        if zlib.crc32(offset_table) != header.table_checksum:
             raise CorruptLogError(file.path, start, "the table does not match its checksum")
-        rows = list(_ROW.iter_unpack(table))
-        row = bisect_right(rows, first, key=lambda row: row[0]) - 1
-        if row < 0 or not HEADER_SIZE <= rows[row][1] < start < end:
+        points = list(_INDEX_POINT.iter_unpack(offset_table))
+        point = bisect_right(points, first, key=lambda point: point[0]) - 1
+        if point < 0 or not HEADER_SIZE <= points[point][1] < start < end:
             raise CorruptLogError(file.path, start, "the table names no record of the file")
-        index, offset = rows[row]
+        index, offset = points[point]
         return index, offset
 
 
@@ -354,23 +358,25 @@ class AtRestFiles:
 class _RecordReader:
     """Takes one record after the other, and reads ahead in pieces."""
 
-    files: AtRestFiles
+    files: SegmentFiles
     file: DiskFile
     offset: int
     """Where in the file `data` begins."""
     end: int
     """Where in the file the records end."""
     data: bytes = b""
-    place: int = 0
+    position: int = 0
     """Where in `data` the next record begins."""
 
     async def take(self, index: Index) -> Entry:
         await self._need(RECORD_HEADER_SIZE)
-        (length,) = _LENGTH.unpack_from(self.data, self.place)
+        (length,) = _LENGTH.unpack_from(self.data, self.position)
         await self._need(RECORD_HEADER_SIZE + length)
-        at = self.offset + self.place
+        at = self.offset + self.position
         try:
-            key, entry, self.place = open_record(self.data, self.place, payload_bytes_max=length)
+            key, entry, self.position = open_record(
+                self.data, self.position, payload_bytes_max=length
+            )
         except WireError as error:
             raise CorruptLogError(self.file.path, at, str(error)) from None
         if key != self.files.key or entry.index != index:
@@ -383,10 +389,10 @@ class _RecordReader:
 
     async def _need(self, size: int) -> None:
         """Make sure that `data` has `size` bytes from `place` on."""
-        have = len(self.data) - self.place
+        have = len(self.data) - self.position
         if have >= size:
             return
-        at = self.offset + self.place
+        at = self.offset + self.position
         # NB: a length from the file is checked against the end of the records before any memory is
         # allocated or any byte is read for it.
         if at + size > self.end:
@@ -394,6 +400,6 @@ class _RecordReader:
         more = await self.files.folder.read(
             self.file, at + have, min(max(size - have, READ_BYTES), self.end - at - have)
         )
-        self.data, self.offset, self.place = self.data[self.place :] + more, at, 0
+        self.data, self.offset, self.position = self.data[self.position :] + more, at, 0
         if len(self.data) < size:
             raise CorruptLogError(self.file.path, at, "the file is shorter than it was")

@@ -12,7 +12,7 @@ from ._disk import TEMPORARY_SUFFIX, DiskFile
 from ._folder import Folder, NewFile, translated
 
 SNAPSHOT_DIRECTORY = "snapshots"
-DIFFERENCE_NAME = "differs.txt"
+DIVERGENCE_NOTE_NAME = "differs.txt"
 """A note that replicas of the group were found to differ. It lies beside the snapshots, and stays
 until the operator removes it.
 """
@@ -33,7 +33,9 @@ def snapshot_id(name: str) -> EntryId | None:
 def is_in_snapshots(name: str) -> bool:
     """Whether a file with that name in the directory of snapshots is the library's."""
     return (
-        snapshot_id(name) is not None or name == DIFFERENCE_NAME or name.endswith(TEMPORARY_SUFFIX)
+        snapshot_id(name) is not None
+        or name == DIVERGENCE_NOTE_NAME
+        or name.endswith(TEMPORARY_SUFFIX)
     )
 
 
@@ -65,7 +67,7 @@ class SnapshotFiles(SnapshotStorage):
         await self.folder.remove(snapshot_name(at))
 
     async def note_difference(self, text: str) -> None:
-        file = await self.folder.create(DIFFERENCE_NAME)
+        file = await self.folder.create(DIVERGENCE_NOTE_NAME)
         try:
             await file.append(text.encode(errors="replace") + b"\n")
             await file.commit()

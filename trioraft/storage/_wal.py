@@ -31,7 +31,7 @@ from .._errors import GroupNotFoundError, InvariantError, StorageError, check_ki
 from .._types import EntryId, GroupId, GroupKey, Member, NodeId
 from ._base_dir import locate
 from ._cleaner import Cleaner
-from ._committer import Committer, Common, GroupMarks, Mark
+from ._committer import Committer, PendingGroupChanges, SharedLogState, SyncPoint
 from ._contract import (
     GroupRecord,
     LogStorage,
@@ -45,11 +45,17 @@ from ._disk import Disk, RealDisk, remove_leftovers
 from ._disk_wrappers import BoundedDisk, Shutdown
 from ._group_files import GroupDirectories, group_of_directory
 from ._group_log import GroupLog, LogReader
-from ._group_metadata import Row, Tombstone
+from ._group_metadata import GroupMetadata, Tombstone
 from ._legacy import RELEASE, find_legacy, finish_migration, migrate
-from ._log_file import IDENTITY_BYTES, LOG_DIRECTORY, LogEnd, LogFile, Remember
-from ._metadata_index import Table
-from ._node_directory import NODE_FILE_NAME, NodeFile, NodeHome, check_finished, write_node_file
+from ._log_file import IDENTITY_BYTES, LOG_DIRECTORY, LogEnd, LogFile, RecordLogEnd
+from ._metadata_index import MetadataIndex
+from ._node_directory import (
+    NODE_FILE_NAME,
+    NodeDirectory,
+    NodeFile,
+    check_finished,
+    write_node_file,
+)
 from ._recovery import Recovery, recover
 from ._segment import encode_group, encode_tombstone
 
@@ -68,45 +74,45 @@ class WriteAheadLog:
     def __init__(
         self,
         config: StorageConfig,
-        common: Common,
+        shared: SharedLogState,
         disk: BoundedDisk,
         writer: Disk,
         node: NodeRecord,
         recovery: Recovery,
         *,
         random_bytes: Callable[[int], bytes],
-        remember: Remember,
+        record_end: RecordLogEnd,
         only: GroupId | None = None,
     ) -> None:
         store_id = bytes.fromhex(node.store_id)
-        self.table = recovery.table
+        self.metadata_index = recovery.metadata_index
         self.file = LogFile(
             disk=writer,
-            directory=recovery.table.files.directory,
+            directory=recovery.metadata_index.files.directory,
             store_id=store_id,
             file_size_max=config.max_log_file_size,
             sync_on_write=config.sync_on_write,
             end=recovery.end,
             make_identity=lambda: random_bytes(IDENTITY_BYTES),
-            remember=remember,
+            record_end=record_end,
         )
-        self.reader = LogReader(disk.unbounded, self.table)
+        self.reader = LogReader(disk.unbounded, self.metadata_index)
         if only is not None:
             # With a log for each group, these would be too many files for the process.
             self.reader.files_open_max = 0
         self.directories = GroupDirectories(disk, config.base_dir, store_id)
-        self.committer = Committer(self.file, self.table, config, common)
+        self.committer = Committer(self.file, self.metadata_index, config, shared)
         self.cleaner = Cleaner(
-            disk, self.file, self.table, self.committer, self.reader, self.directories
+            disk, self.file, self.metadata_index, self.committer, self.reader, self.directories
         )
         self.committer.on_new_file = self.cleaner.wake
-        self._tidy = self.cleaner.tidy
+        self._schedule_prune = self.cleaner.schedule_prune
         self.logs: dict[GroupId, GroupLog] = {}
-        self._marks = GroupMarks(self._leave)
+        self._pending_changes = PendingGroupChanges(self._leave)
         self._disk, self._node_id, self._only = disk, node.node_id, only
         self._cut = recovery.cut
         self.recovered: Final[Mapping[GroupId, RecoveredGroup]] = _Recovered(
-            self.table, self._marks
+            self.metadata_index, self._pending_changes
         )
 
     # -- from the opening to the end ---------------------------------------------------------------
@@ -120,7 +126,7 @@ class WriteAheadLog:
         directory = self.file.directory
         await remove_leftovers(self._disk, directory)
         if self._cut is not None:
-            file = await self._disk.open(self.table.files.path_of(self.file.end.number))
+            file = await self._disk.open(self.metadata_index.files.path_of(self.file.end.number))
             try:
                 await self._disk.truncate(file, self._cut)
             finally:
@@ -129,20 +135,20 @@ class WriteAheadLog:
         # been killed before it synced the directory.
         await self._disk.sync_directory(directory)
         removed = {
-            group_id: row.failure is None and row.record is None
-            for group_id, row in self.table.rows.items()
+            group_id: metadata.failure is None and metadata.record is None
+            for group_id, metadata in self.metadata_index.by_group.items()
         }
         self.directories.find_leftovers(names, removed)
-        if self._only is not None and removed.get(self._only) and self._has_past():
-            self._begin_anew(self._only)
+        if self._only is not None and removed.get(self._only) and self._has_history():
+            self._restart_log(self._only)
 
-    def _has_past(self) -> bool:
+    def _has_history(self) -> bool:
         """Return whether there is more in the log than a tombstone and how its group began."""
-        numbers = self.table.files.numbers
+        numbers = self.metadata_index.files.numbers
         return (
             len(numbers) > 1
-            or bool(self.table.files.groups_put_in(numbers[-1]))
-            or self.table.damage is not None
+            or bool(self.metadata_index.files.groups_put_in(numbers[-1]))
+            or self.metadata_index.corruption is not None
         )
 
     def start(self, nursery: trio.Nursery) -> None:
@@ -171,37 +177,40 @@ class WriteAheadLog:
         group_id = record.key.group_id
         is_empty = False
         while True:
-            await self._marks.wait_for_others(group_id, record)
-            if self._is_made(record):
+            await self._pending_changes.wait_for_others(group_id, record)
+            if self._exists(record):
                 return
             if is_empty and group_id not in self.directories.leftovers:
                 break
             # Files that an earlier replica left must not be taken for files of this one.
             await self.directories.remove(group_id)
             is_empty = True
-        await self._marks.write(self.committer, record, encode_group(record))
+        await self._pending_changes.write(self.committer, record, encode_group(record))
 
-    def _is_made(self, record: GroupRecord) -> bool:
+    def _exists(self, record: GroupRecord) -> bool:
         """Return whether exactly this group exists already. Raise an error if anything stands in
         its way.
         """
-        if not self.table.may_make(record.key.group_id) and self.table.damage is not None:
-            raise self.table.damage
-        row = self.table.rows.get(record.key.group_id)
-        return row is not None and row.recovered().is_made(record)
+        if (
+            not self.metadata_index.may_create(record.key.group_id)
+            and self.metadata_index.corruption is not None
+        ):
+            raise self.metadata_index.corruption
+        metadata = self.metadata_index.by_group.get(record.key.group_id)
+        return metadata is not None and metadata.recovered().is_made(record)
 
     async def remove_group(self, key: GroupKey, barred: EntryId | None = None) -> None:
         group_id = key.group_id
-        await self._marks.wait_for_others(group_id)
-        row = self.table.rows.get(group_id) or self._unknown(group_id)
-        if row.bars(key, barred):
+        await self._pending_changes.wait_for_others(group_id)
+        metadata = self.metadata_index.by_group.get(group_id) or self._unknown(group_id)
+        if metadata.bars(key, barred):
             return
-        tombstone = row.tombstone_for(key, barred, self._seen(row))
+        tombstone = metadata.tombstone_for(key, barred, self._seen(metadata))
         log = self.logs.pop(group_id, None)
         if log is not None:
             log.is_closed = True
         self.committer.detach(group_id)
-        await self._marks.write(
+        await self._pending_changes.write(
             self.committer,
             tombstone,
             encode_tombstone(tombstone.key, Member(self._node_id, tombstone.barred)),
@@ -215,61 +224,61 @@ class WriteAheadLog:
         """The tombstone of a group is durable."""
         self.directories.leave(group_id)
         if self._only is not None:
-            self._begin_anew(group_id)
+            self._restart_log(group_id)
 
-    def _begin_anew(self, group_id: GroupId) -> None:
+    def _restart_log(self, group_id: GroupId) -> None:
         """Begin a new log file after the removal of the only group, and close it: nothing more may
         ever come. Nothing before the tombstone matters now, damage included, so the cleaner can
         remove all older files.
         """
-        self.table.damage = None
+        self.metadata_index.corruption = None
         self.file.is_finished = True
-        self.committer.submit(group_id, b"", mark=Mark(self.file.close))
+        self.committer.submit(group_id, b"", sync_point=SyncPoint(self.file.close))
 
-    def _unknown(self, group_id: GroupId) -> Row:
+    def _unknown(self, group_id: GroupId) -> GroupMetadata:
         """Return a row for a group of which nothing is known. The group never was here, unless it
         was in a part of the log that cannot be read: then the row has that damage as its failure.
         """
-        row = Row(group_id)
-        if self.table.damage is not None:
-            row.fail(self.table.damage)
-        return row
+        metadata = GroupMetadata(group_id)
+        if self.metadata_index.corruption is not None:
+            metadata.fail(self.metadata_index.corruption)
+        return metadata
 
-    def _seen(self, row: Row) -> Tombstone:
+    def _seen(self, metadata: GroupMetadata) -> Tombstone:
         """Return the highest incarnation and replica number of a group that anything names, in the
         log or in a write that is still on its way to the log.
         """
-        seen, log = self.table.seen(row.group_id), self.logs.get(row.group_id)
+        seen, log = self.metadata_index.seen(metadata.group_id), self.logs.get(metadata.group_id)
         return (
             seen
-            if log is None or log.row is not row
+            if log is None or log.metadata is not metadata
             else max(seen, Tombstone(log.key, log.me.replica))
         )
 
     def get_log_storage(self, group_id: GroupId) -> LogStorage:
-        row = self.table.rows.get(group_id)
-        is_going = self._marks.removal(group_id) is not None
-        if row is not None and row.failure is not None and not is_going:
-            raise row.failure
-        if row is None or row.record is None or is_going:
-            raise not_here(group_id)
+        metadata = self.metadata_index.by_group.get(group_id)
+        is_being_removed = self._pending_changes.removal(group_id) is not None
+        if metadata is not None and metadata.failure is not None and not is_being_removed:
+            raise metadata.failure
+        if metadata is None or metadata.record is None or is_being_removed:
+            raise group_not_found_error(group_id)
         log = self.logs.get(group_id)
-        if log is None or log.row is not row:
-            key = row.record.key
+        if log is None or log.metadata is not metadata:
+            key = metadata.record.key
             self.logs[group_id] = log = GroupLog(
                 key,
-                row.record.me,
-                row,
+                metadata.record.me,
+                metadata,
                 self.committer,
-                self.table,
+                self.metadata_index,
                 self.reader,
                 self.directories,
-                self._tidy,
+                self._schedule_prune,
             )
         return log
 
 
-def not_here(group_id: GroupId) -> GroupNotFoundError:
+def group_not_found_error(group_id: GroupId) -> GroupNotFoundError:
     return GroupNotFoundError(f"group {group_id} is not in this storage")
 
 
@@ -278,25 +287,25 @@ class _Recovered(Mapping[GroupId, RecoveredGroup]):
     looked up.
     """
 
-    def __init__(self, table: Table, marks: GroupMarks) -> None:
-        self._rows, self._marks = table.rows, marks
+    def __init__(self, metadata_index: MetadataIndex, sync_points: PendingGroupChanges) -> None:
+        self._by_group, self._pending_changes = metadata_index.by_group, sync_points
 
     def __getitem__(self, group_id: GroupId) -> RecoveredGroup:
-        row, tombstone = self._rows[group_id], self._marks.removal(group_id)
+        metadata, tombstone = self._by_group[group_id], self._pending_changes.removal(group_id)
         return (
-            row.recovered()
+            metadata.recovered()
             if tombstone is None
             else RecoveredGroup(group_id, tombstone=tombstone.key, barred=tombstone.barred)
         )
 
     def __contains__(self, group_id: object) -> bool:
-        return group_id in self._rows
+        return group_id in self._by_group
 
     def __iter__(self) -> Iterator[GroupId]:
-        return iter(self._rows)
+        return iter(self._by_group)
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self._by_group)
 
 
 MACHINE_DIRECTORY: Final = "databases"
@@ -326,9 +335,9 @@ class DirectoryStorage(MultiRaftStorage):
         """Whether a directory may be opened in which a recovery or a restore is not finished: it is
         opened to finish that.
         """
-        self._home = NodeHome(self._disk, self.config.base_dir)
+        self._node_directory = NodeDirectory(self._disk, self.config.base_dir)
         self._sequence = 0
-        self._common: Common | None = None
+        self._shared_state: SharedLogState | None = None
         # Each log by the group that it is for; None: the log of all groups.
         self._logs: dict[GroupId | None, WriteAheadLog] = {}
         self._nursery: trio.Nursery | None = None
@@ -340,7 +349,7 @@ class DirectoryStorage(MultiRaftStorage):
         return posixpath.join(self.config.base_dir, MACHINE_DIRECTORY, str(group_id))
 
     async def open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:
-        with self._home.opening():
+        with self._node_directory.opening():
             configured = self.config
             try:
                 if isinstance(self._disk, RealDisk):
@@ -353,7 +362,7 @@ class DirectoryStorage(MultiRaftStorage):
                 raise
 
     def _configure(self, config: StorageConfig) -> None:
-        self.config, self._home.base_dir = config, config.base_dir
+        self.config, self._node_directory.base_dir = config, config.base_dir
 
     @abstractmethod
     async def _open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:
@@ -372,7 +381,7 @@ class DirectoryStorage(MultiRaftStorage):
                 or a restore is not finished.
         """
         base_dir = self.config.base_dir
-        found = await self._home.take(node_id, cluster_id)
+        found = await self._node_directory.take(node_id, cluster_id)
         if found is not None:
             found = await finish_migration(self._disk, base_dir, found)
         names = await self._disk.list_directory(base_dir)
@@ -406,17 +415,17 @@ class DirectoryStorage(MultiRaftStorage):
         config = self.config
         return await self._disk.for_log(config.base_dir, sync_on_write=config.sync_on_write)
 
-    def _begin_logs(
-        self, node: NodeRecord, writer: Disk, turns: trio.Semaphore | None = None
+    def _init_logs(
+        self, node: NodeRecord, writer: Disk, write_slots: trio.Semaphore | None = None
     ) -> None:
         """Set what all logs of this start have in common."""
         shutdown = Shutdown(self.config.shutdown_write_timeout)
-        self._common, self._writer = Common(shutdown, turns), writer
+        self._shared_state, self._writer = SharedLogState(shutdown, write_slots), writer
         self._logs.clear()
         self._new_log = partial(
             WriteAheadLog,
             self.config,
-            self._common,
+            self._shared_state,
             BoundedDisk(self._disk, shutdown),
             writer,
             node,
@@ -424,10 +433,10 @@ class DirectoryStorage(MultiRaftStorage):
         )
 
     def _add_log(self, recovery: Recovery, only: GroupId | None = None) -> WriteAheadLog:
-        async def remember(disk: Disk, end: LogEnd) -> None:
-            await self._home.remember_logs({only: end}, disk)
+        async def record_end(disk: Disk, end: LogEnd) -> None:
+            await self._node_directory.record_log_ends({only: end}, disk)
 
-        log = self._logs[only] = self._new_log(recovery, remember=remember, only=only)
+        log = self._logs[only] = self._new_log(recovery, record_end=record_end, only=only)
         if self._nursery is not None:
             log.start(self._nursery)
         return log
@@ -436,71 +445,71 @@ class DirectoryStorage(MultiRaftStorage):
         self._shared().stretch = stretch
 
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        common = self._shared()
+        shared = self._shared()
         try:
             async with trio.open_nursery() as self._nursery:
                 for log in self._logs.values():
                     log.start(self._nursery)
                 task_status.started()
-                await common.shutdown.wait()
+                await shared.shutdown.wait()
         finally:
             self._nursery = None
             # The listeners are not told: their groups stop together with the node, or have stopped
             # before.
             text = "the log was closed before this was written; it may come back"
-            common.drop(StorageError("closed", self.config.base_dir, text))
+            shared.drop(StorageError("closed", self.config.base_dir, text))
 
     async def aclose(self) -> None:
         """Give back everything, unless a write hangs: then a thread may still be writing.
         Otherwise the storage may be opened again.
         """
-        common = self._common
-        if common is not None and self._home.is_open:
-            shutdown = common.shutdown
-            common.fail(StorageError("closed", self.config.base_dir, "the storage is closed"))
+        shared = self._shared_state
+        if shared is not None and self._node_directory.is_open:
+            shutdown = shared.shutdown
+            shared.fail(StorageError("closed", self.config.base_dir, "the storage is closed"))
             if not shutdown.hung:
-                await self._seal(common)
+                await self._seal(shared)
             if shutdown.hung:
                 await trio.lowlevel.checkpoint()
                 return
             self._close_logs()
-            self._home.leave()
+            self._node_directory.leave()
         await trio.lowlevel.checkpoint()
 
-    async def _seal(self, common: Common) -> None:
+    async def _seal(self, shared: SharedLogState) -> None:
         """Write down where the logs end, so that the next start misses even the last batch. What is
         being written about peers ends before that.
         """
         ends: dict[GroupId | None, LogEnd] = {}
-        common.shutdown.begin()
+        shared.shutdown.begin()
         try:
-            with common.shutdown.bound():
+            with shared.shutdown.bound():
                 # After a failed sync there is no second one.
-                if common.failure is not None and common.failure.kind == "closed":
+                if shared.failure is not None and shared.failure.kind == "closed":
                     async with trio.open_nursery() as nursery:
                         for log in self._logs.values():
                             nursery.start_soon(log.settle, ends)
-                await self._home.remember_logs(ends, self._writer)
+                await self._node_directory.record_log_ends(ends, self._writer)
         except OSError:
             pass  # what was written down before still holds
 
     def _close_logs(self) -> None:
         for log in self._logs.values():
             log.close()
-        if self._common is not None:
+        if self._shared_state is not None:
             self._writer.leave()
 
-    def _shared(self) -> Common:
-        if self._common is None:
+    def _shared(self) -> SharedLogState:
+        if self._shared_state is None:
             raise InvariantError("the storage is not open")
-        return self._common
+        return self._shared_state
 
     @property
     def peers(self) -> Mapping[NodeId, PeerRecord]:
-        return self._home.peers
+        return self._node_directory.peers
 
     async def remember_peer(self, record: PeerRecord) -> None:
-        await self._home.remember_peer(record)
+        await self._node_directory.remember_peer(record)
 
     # -- writes ------------------------------------------------------------------------------------
 
@@ -510,11 +519,11 @@ class DirectoryStorage(MultiRaftStorage):
 
     @property
     def has_room(self) -> bool:
-        common = self._common or self._shared()
+        shared = self._shared_state or self._shared()
         return (
-            common.failure is None
-            and not common.full
-            and common.queued_bytes <= self.config.queue_bytes_max
+            shared.failure is None
+            and not shared.full
+            and shared.queued_bytes <= self.config.queue_bytes_max
         )
 
     @property
@@ -551,7 +560,7 @@ class WalStorage(DirectoryStorage):
             # A directory of `WalStorage` has a shared log from the first start on. If a missing log
             # were opened as an empty one, the votes of all groups would be forgotten.
             text = "the directory has been in use without a shared log: open it with FileStorage"
-            raise StorageError("foreign", self._home.path, text)
+            raise StorageError("foreign", self._node_directory.path, text)
         node_file = found or self._new_node_file(node_id, cluster_id)
         least = node_file.logs.get(None, LogEnd())
         store_id = bytes.fromhex(node_file.record.store_id)
@@ -563,14 +572,14 @@ class WalStorage(DirectoryStorage):
             # The node file is written before the log: a log without a node file is refused above.
             await write_node_file(self._disk, base_dir, node_file)
         await self._disk.make_directory(directory)
-        self._begin_logs(node_file.record, await self._open_writer())
+        self._init_logs(node_file.record, await self._open_writer())
         log = self._add_log(recovery)
         await log.prepare(await self._disk.list_directory(base_dir))
         if log.file.end.number == 0:
             with trio.CancelScope(shield=True):
                 await log.file.start_file()
-            log.table.add_file(log.file.end.number)
-        return await self._home.count_start(node_file, {None: log.file.end})
+            log.metadata_index.add_file(log.file.end.number)
+        return await self._node_directory.count_start(node_file, {None: log.file.end})
 
     def _opened(self) -> WriteAheadLog:
         self._shared()

@@ -30,19 +30,19 @@ from ...wire import (
 )
 from .._disk import Disk, DiskFile
 from .._group_files import group_directory_name, group_of_directory
-from .._group_metadata import AtRest, Extent, Row
+from .._group_metadata import Extent, GroupMetadata, SegmentFileRange
 from .._log_file import LOG_DIRECTORY, BadBytesError, LogEnd, log_number
-from .._metadata_index import Body, LogFiles, Table
+from .._metadata_index import BatchBody, LogFiles, MetadataIndex
 from .._node_directory import NodeFile
-from .._recovery import LogBytes, Recovery, _Reader, recover
-from .._segment import ENTRIES_SEGMENT, SegmentKind, decode_row, decode_segment_header
+from .._recovery import LogFileBuffer, Recovery, _Reader, recover
+from .._segment import ENTRIES_SEGMENT, SegmentKind, decode_metadata, decode_segment_header
 from .._segment_files import HEADER_SIZE, LOGS_DIRECTORY
 from .._snapshot_files import SNAPSHOT_DIRECTORY, snapshot_name
 from ._encodings import (
     ENTRIES_HEADER,
     SessionRecords,
+    translate_metadata,
     translate_records,
-    translate_row,
     translate_segment,
     translate_snapshot_end,
 )
@@ -121,24 +121,31 @@ class LegacyDirectory:
         """Read one of `logs`, as `_recovery.recover` does. Corrupt groups have a `Row.failure`."""
         if only is None:
             directory = posixpath.join(self.base_dir, LOG_DIRECTORY)
-            least, table = self.node_file.legacy_end or LogEnd(), _LegacyTable(directory)
+            least, metadata_index = self.node_file.legacy_end or LogEnd(), _LegacyIndex(directory)
             return await recover(
-                self.disk, directory, self.store_id, least=least, settle=settle, table=table
+                self.disk,
+                directory,
+                self.store_id,
+                least=least,
+                settle=settle,
+                metadata_index=metadata_index,
             )
         directory = self.group_path(only, LOGS_DIRECTORY)
-        table = _LegacyTable(directory)
-        table.files = _GroupLogFiles(directory, table.rows)
-        scan = _Reader(directory, self.store_id, table, place_lost=True)
+        metadata_index = _LegacyIndex(directory)
+        metadata_index.files = _GroupLogFiles(directory, metadata_index.by_group)
+        scan = _Reader(directory, self.store_id, metadata_index, position_lost=True)
         try:
-            await self._scan_group(only, scan, table, settle)
+            await self._scan_group(only, scan, metadata_index, settle)
         except CorruptLogError as error:
-            table.fail(table.rows.setdefault(only, Row(only)), error)
+            metadata_index.fail(
+                metadata_index.by_group.setdefault(only, GroupMetadata(only)), error
+            )
         else:
-            scan.check_rows(only)
-        return Recovery(table, scan.end, scan.cut)
+            scan.check_groups(only)
+        return Recovery(metadata_index, scan.end, scan.cut)
 
     async def _scan_group(
-        self, group_id: GroupId, scan: _Reader, table: _LegacyTable, settle: bool
+        self, group_id: GroupId, scan: _Reader, metadata_index: _LegacyIndex, settle: bool
     ) -> None:
         names = await names_in(self.disk, scan.directory)
         numbers = {int(match[1]) for name in names if (match := _ENTRIES_NAME.match(name))}
@@ -146,21 +153,25 @@ class LegacyDirectory:
         if VOTE_NAME not in names:
             # A group exists once this file does, and its log has no batch before that.
             for number in numbers:
-                start = await self.disk.read_file(table.files.path_of(number), size=1024)
+                start = await self.disk.read_file(metadata_index.files.path_of(number), size=1024)
                 if number > 1 or len(start) > 512:
                     raise CorruptLogError(path, 0, "the file is missing, but its log is there")
             return
-        row, table.first_file = self._decode_vote(await self.disk.read_file(path), path, group_id)
-        table.rows[group_id] = row
-        if row.record is None:
+        metadata, metadata_index.first_file = self._decode_vote(
+            await self.disk.read_file(path), path, group_id
+        )
+        metadata_index.by_group[group_id] = metadata
+        if metadata.record is None:
             return  # a tombstone: the other files are leftovers
-        wanted = {*numbers, table.first_file}
+        wanted = {*numbers, metadata_index.first_file}
         for number in range(min(wanted), max(wanted) + 1):
-            path, is_newest = table.files.path_of(number), number == max(wanted)
-            log = LogBytes(self.disk, path, settle and is_newest) if number in numbers else None
+            path, is_newest = metadata_index.files.path_of(number), number == max(wanted)
+            log = (
+                LogFileBuffer(self.disk, path, settle and is_newest) if number in numbers else None
+            )
             await scan.read_file(number, path, log, is_newest=is_newest)
 
-    def _decode_vote(self, data: bytes, path: str, group_id: GroupId) -> tuple[Row, int]:
+    def _decode_vote(self, data: bytes, path: str, group_id: GroupId) -> tuple[GroupMetadata, int]:
         """Return the group's row, and the first log file that the row does not cover."""
         try:
             magic, checksum, _, store_id, its_id, incarnation, first, _ = _VOTE.unpack_from(data)
@@ -168,35 +179,42 @@ class LegacyDirectory:
                 raise CorruptLogError(path, 0, "the file does not match its checksum")
             if (store_id, its_id) != (self.store_id, group_id):
                 raise CorruptLogError(path, 0, "the file belongs to another group or node")
-            content = translate_row(data[_VOTE.size :])
+            content = translate_metadata(data[_VOTE.size :])
             key = GroupKey(group_id, incarnation)
-            return decode_row(key, content, Table(path).configurations), first
+            return decode_metadata(key, content, MetadataIndex(path).configurations), first
         except (struct.error, BadBytesError) as error:
             raise CorruptLogError(path, 0, f"not a vote file: {error}") from None
 
     async def read_entries(
-        self, table: Table, take: Callable[[GroupKey, list[Entry]], Awaitable[None]], row: Row
+        self,
+        metadata_index: MetadataIndex,
+        take: Callable[[GroupKey, list[Entry]], Awaitable[None]],
+        metadata: GroupMetadata,
     ) -> None:
         """Pass all entries of a living group to `take`, in order.
 
         Raises:
             CorruptLogError: an entry is corrupt or missing.
         """
-        key, files = _key_of(row), dict[str, DiskFile]()
+        key, files = _key_of(metadata), dict[str, DiskFile]()
         try:
-            for place in row.places(row.outline.start_index + 1):
-                if isinstance(place, AtRest):
-                    path = self.group_path(row.group_id, LOGS_DIRECTORY, place.name)
-                    offset, size = HEADER_SIZE, place.size - HEADER_SIZE
+            for location in metadata.locations(metadata.outline.start_index + 1):
+                if isinstance(location, SegmentFileRange):
+                    path = self.group_path(metadata.group_id, LOGS_DIRECTORY, location.name)
+                    offset, size = HEADER_SIZE, location.size - HEADER_SIZE
                 else:
-                    path, offset, size = table.files.path_of(place.file), place.offset, place.length
+                    path, offset, size = (
+                        metadata_index.files.path_of(location.file),
+                        location.offset,
+                        location.length,
+                    )
                 try:
                     if path not in files:
                         self._close(files)
                         files[path] = await self.disk.open(path)
                     data = self.disk.read_at_once(files[path], offset, size)
                     data = data or await self.disk.read(files[path], offset, size)
-                    entries = _entries_at(data, row, place)
+                    entries = _entries_at(data, metadata, location)
                 except FileNotFoundError:
                     raise CorruptLogError(path, 0, "the file is missing") from None
                 except BadBytesError as error:
@@ -209,18 +227,22 @@ class LegacyDirectory:
         while files:
             self.disk.close(files.popitem()[1])
 
-    def snapshot_path(self, row: Row) -> str:
-        return self.group_path(row.group_id, SNAPSHOT_DIRECTORY, snapshot_name(row.snapshot))
+    def snapshot_path(self, metadata: GroupMetadata) -> str:
+        return self.group_path(
+            metadata.group_id, SNAPSHOT_DIRECTORY, snapshot_name(metadata.snapshot)
+        )
 
     async def read_snapshot(
-        self, row: Row, take: Callable[[SnapshotManifest, list[Any]], Awaitable[None]] | None = None
+        self,
+        metadata: GroupMetadata,
+        take: Callable[[SnapshotManifest, list[Any]], Awaitable[None]] | None = None,
     ) -> SnapshotManifest:
         """Verify the snapshot that a group's log refers to, and pass its records to `take`.
 
         Raises:
             CorruptSnapshotError: it is corrupt or missing, or its compression is not installed.
         """
-        path = self.snapshot_path(row)
+        path = self.snapshot_path(metadata)
         try:
             file = await self.disk.open(path)
         except FileNotFoundError:
@@ -230,7 +252,7 @@ class LegacyDirectory:
             tail = min(size, SNAPSHOT_TAIL_BYTES)
             start, end = translate_snapshot_end(await self.disk.read(file, size - tail, tail), size)
             manifest = read_manifest(end, start + len(end))
-            if (manifest.group, manifest.at) != (row.key, row.snapshot):
+            if (manifest.group, manifest.at) != (metadata.key, metadata.snapshot):
                 raise CorruptSnapshotError(path, start, "it belongs to another group or entry")
             decoder, sessions = SnapshotDecoder(start + len(end)), SessionRecords()
             for offset in range(0, start, _READ_BYTES):
@@ -247,24 +269,28 @@ class LegacyDirectory:
             self.disk.close(file)
 
 
-def _key_of(row: Row) -> GroupKey:
-    if row.key is None:
-        raise InvariantError(f"group {row.group_id} has no key")
-    return row.key
+def _key_of(metadata: GroupMetadata) -> GroupKey:
+    if metadata.key is None:
+        raise InvariantError(f"group {metadata.group_id} has no key")
+    return metadata.key
 
 
-def _entries_at(data: bytes, row: Row, place: Extent | AtRest) -> list[Entry]:
+def _entries_at(
+    data: bytes, metadata: GroupMetadata, location: Extent | SegmentFileRange
+) -> list[Entry]:
     """Return the entries of a place. Other bytes may follow its last record in `data`."""
     entries: list[Entry] = []
-    for entry in translate_records(data, _key_of(row)):
-        if entry.index >= place.first:
-            index = place.first + len(entries)
-            if (entry.index, entry.term) != (index, row.outline.at(index)):
+    for entry in translate_records(data, _key_of(metadata)):
+        if entry.index >= location.first:
+            index = location.first + len(entries)
+            if (entry.index, entry.term) != (index, metadata.outline.at(index)):
                 break
             entries.append(entry)
-            if index == place.last:
+            if index == location.last:
                 return entries
-    raise BadBytesError(f"entries {place.first} to {place.last} of {row.key} are not here")
+    raise BadBytesError(
+        f"entries {location.first} to {location.last} of {metadata.key} are not here"
+    )
 
 
 class _GroupLogFiles(LogFiles):
@@ -272,20 +298,20 @@ class _GroupLogFiles(LogFiles):
         return posixpath.join(self.directory, f"entries-{number:08}.log")
 
 
-class _LegacyTable(Table):
+class _LegacyIndex(MetadataIndex):
     """A table that translates each segment. Its extents point at the old records."""
 
     first_file = 0
     """The row in ``vote.dat`` covers the files before this one, except where their entries are."""
 
-    def apply(self, body: Body) -> list[GroupId]:
+    def apply(self, body: BatchBody) -> list[GroupId]:
         failed, offset = list[GroupId](), body.start
         while offset < body.end:
             kind, key, start, offset = decode_segment_header(body.data, offset, body.end)
             if body.file < self.first_file:
                 if kind != SegmentKind.ENTRIES:
                     continue
-                kind = SegmentKind.CARRIED
+                kind = SegmentKind.REWRITTEN
             data = translate_segment(kind, key, bytes(body.data[start:offset]))
             shift = body.shift + start + ENTRIES_HEADER.size - ENTRIES_SEGMENT.size
             failed += super().apply(body._replace(data=data, start=0, end=len(data), shift=shift))

@@ -26,17 +26,17 @@ ENTRIES_HEADER: Final = struct.Struct("<QQQQI")
 _RECORD: Final = struct.Struct("<IIQIQQB")
 """Checksum, payload size, group id, incarnation, index, term, kind."""
 _SEGMENT: Final = struct.Struct("<B3xIQI")
-_ROW: Final = struct.Struct("<84sIIII")
+_METADATA: Final = struct.Struct("<84sIIII")
 """Fields up to the last index; size of the first configuration; counts of runs, of files at rest
 and of configurations.
 """
-_ROW_CONFIGURATION: Final = struct.Struct("<QI")
+_METADATA_CONFIGURATION: Final = struct.Struct("<QI")
 _SECTION: Final = struct.Struct("<III")
 _TRAILER: Final = struct.Struct("<QII8s")
 
 _NO_TIME: Final = bytes(8)
 _NO_GENESIS: Final = bytes(4)
-_NO_FOUNDERS: Final = bytes(2)
+_NO_INITIAL_VOTERS: Final = bytes(2)
 
 
 def translate_configuration(data: bytes) -> bytes:
@@ -44,7 +44,7 @@ def translate_configuration(data: bytes) -> bytes:
     offset = 8
     for _ in range(4):
         offset += 2 + 4 * int.from_bytes(data[offset : offset + 2], "little")
-    return data[:offset] + _NO_FOUNDERS + data[offset:]
+    return data[:offset] + _NO_INITIAL_VOTERS + data[offset:]
 
 
 def translate_records(data: bytes, key: GroupKey, offset: int = 0) -> Iterator[Entry]:
@@ -81,7 +81,7 @@ def translate_segment(kind: int, key: GroupKey, content: bytes) -> bytes:
     """
     try:
         match kind:
-            case SegmentKind.ENTRIES | SegmentKind.CARRIED:
+            case SegmentKind.ENTRIES | SegmentKind.REWRITTEN:
                 *_, first_term, last_term, flags = ENTRIES_HEADER.unpack_from(content)
                 records = content[ENTRIES_HEADER.size :]
                 if flags or first_term != last_term:
@@ -94,14 +94,14 @@ def translate_segment(kind: int, key: GroupKey, content: bytes) -> bytes:
                 content = content[:16] + _NO_TIME + translate_configuration(content[16:])
             case SegmentKind.NUMBER:
                 content += _NO_GENESIS
-            case SegmentKind.ROW:
-                content = translate_row(content)
+            case SegmentKind.METADATA:
+                content = translate_metadata(content)
     except struct.error:
         raise BadBytesError("a segment is cut off") from None
     return _SEGMENT.pack(kind, len(content), *key) + content
 
 
-def translate_row(content: bytes) -> bytes:
+def translate_metadata(content: bytes) -> bytes:
     """Translate the content of a row.
 
     Raises:
@@ -109,18 +109,18 @@ def translate_row(content: bytes) -> bytes:
     """
     if len(content) == MEMBER_SIZE:
         return content  # a tombstone
-    fields, size, runs, files, changes = _ROW.unpack_from(content)
-    start = _ROW.size + size
+    fields, size, runs, files, changes = _METADATA.unpack_from(content)
+    start = _METADATA.size + size
     offset = start + 16 * runs + 32 * files
-    first = translate_configuration(content[_ROW.size : start])
+    first = translate_configuration(content[_METADATA.size : start])
     counts = struct.pack("<IIII", len(first), runs, files, changes)
     parts = [fields, _NO_TIME, counts, first, content[start:offset]]
     for _ in range(changes):
-        index, size = _ROW_CONFIGURATION.unpack_from(content, offset)
-        start = offset + _ROW_CONFIGURATION.size
+        index, size = _METADATA_CONFIGURATION.unpack_from(content, offset)
+        start = offset + _METADATA_CONFIGURATION.size
         offset = start + size
         configuration = translate_configuration(content[start:offset])
-        parts += [_ROW_CONFIGURATION.pack(index, len(configuration)), configuration]
+        parts += [_METADATA_CONFIGURATION.pack(index, len(configuration)), configuration]
     return b"".join([*parts, content[offset:]])
 
 

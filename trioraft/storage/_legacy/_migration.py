@@ -29,7 +29,7 @@ from ...core import Entry
 from ...wire import SnapshotEncoder, SnapshotManifest
 from .._disk import TEMPORARY_SUFFIX, Disk, DiskFile, NoSpaceError
 from .._group_files import group_of_directory
-from .._group_metadata import Row
+from .._group_metadata import GroupMetadata
 from .._log_file import (
     FIRST_FILE,
     IDENTITY_BYTES,
@@ -40,10 +40,10 @@ from .._log_file import (
     encode_file_header,
     log_name,
 )
-from .._metadata_index import EncodedRows, Table
+from .._metadata_index import CheckpointCache, MetadataIndex
 from .._node_directory import Journal, NodeFile, write_node_file
-from .._segment import encode_carried, encode_end_of_checkpoint
-from .._segment_files import LOGS_DIRECTORY, at_rest_first
+from .._segment import encode_end_of_checkpoint, encode_rewritten
+from .._segment_files import LOGS_DIRECTORY, segment_file_first
 from .._snapshot_files import SNAPSHOT_DIRECTORY, snapshot_id
 from ._directory import RELEASE, LegacyDirectory, is_group_log, names_in
 
@@ -159,24 +159,27 @@ class _Staging:
             present: the groups that have a directory.
         """
         recovery = await self.old.recover(only, settle=True)
-        table = recovery.table
-        for failure in (table.damage, *(row.failure for row in table.rows.values())):
+        metadata_index = recovery.metadata_index
+        for failure in (
+            metadata_index.corruption,
+            *(metadata.failure for metadata in metadata_index.by_group.values()),
+        ):
             if failure is not None:
                 raise failure
         if only is None:
             directory = posixpath.join(self.old.base_dir, LOG_DIRECTORY)
-            self.removals += map(table.files.path_of, table.files.numbers)
-        elif table.rows:
+            self.removals += map(metadata_index.files.path_of, metadata_index.files.numbers)
+        elif metadata_index.by_group:
             directory = self.old.group_path(only, LOG_DIRECTORY)
         else:
             await self._plan_removals(only, None)
             return None
-        end = await self._stage_log(table, recovery.end, directory)
-        for row in table.rows.values():
-            if row.is_living and row.snapshot != NOTHING:
-                await self._stage_snapshot(row)
-            if row.group_id in present:
-                await self._plan_removals(row.group_id, row)
+        end = await self._stage_log(metadata_index, recovery.end, directory)
+        for metadata in metadata_index.by_group.values():
+            if metadata.is_live and metadata.snapshot != NOTHING:
+                await self._stage_snapshot(metadata)
+            if metadata.group_id in present:
+                await self._plan_removals(metadata.group_id, metadata)
         return end
 
     async def discard(self, keep: int = 0) -> None:
@@ -189,33 +192,37 @@ class _Staging:
         self.renames.append(path)
         return _Output(self.old.disk, await self.old.disk.open(path + STAGED, create=True))
 
-    async def _stage_log(self, table: Table, end: LogEnd, directory: str) -> LogEnd:
+    async def _stage_log(
+        self, metadata_index: MetadataIndex, end: LogEnd, directory: str
+    ) -> LogEnd:
         # The new file follows the old ones, so their names cannot collide.
         number, identity = max(end.number, FIRST_FILE) + 1, self.random_bytes(IDENTITY_BYTES)
         header = FileHeader(number, end.sequence + 1, identity, end.identity, self.old.store_id)
-        rows = {group_id: copy.copy(row) for group_id, row in table.rows.items()}
-        for row in rows.values():
-            row.at_rest = ()
+        by_group = {
+            group_id: copy.copy(metadata) for group_id, metadata in metadata_index.by_group.items()
+        }
+        for metadata in by_group.values():
+            metadata.segment_files = ()
         await self.old.disk.make_directory(directory)
         output = await self._create(posixpath.join(directory, log_name(number)))
         batches = _Batches(output, identity, end.sequence)
         try:
             await output.write(encode_file_header(header))
-            for group_id, segment in EncodedRows(rows).take_all():
+            for group_id, segment in CheckpointCache(by_group).take_all():
                 await batches.add(segment, group_id)
-            await batches.add(encode_end_of_checkpoint(len(rows), is_whole=True))
+            await batches.add(encode_end_of_checkpoint(len(by_group), is_whole=True))
             await batches.flush()
-            for row in table.rows.values():
-                if row.is_living:
-                    await self.old.read_entries(table, batches.add_entries, row)
+            for metadata in metadata_index.by_group.values():
+                if metadata.is_live:
+                    await self.old.read_entries(metadata_index, batches.add_entries, metadata)
             await batches.flush()
             await output.sync()
         finally:
             output.close()
         return LogEnd(batches.sequence, number)
 
-    async def _stage_snapshot(self, row: Row) -> None:
-        output = await self._create(self.old.snapshot_path(row))
+    async def _stage_snapshot(self, metadata: GroupMetadata) -> None:
+        output = await self._create(self.old.snapshot_path(metadata))
         encoder: SnapshotEncoder | None = None
 
         async def take(manifest: SnapshotManifest, records: list[Any]) -> None:
@@ -232,24 +239,24 @@ class _Staging:
                 await output.write(data)
 
         try:
-            await self.old.read_snapshot(row, take)
+            await self.old.read_snapshot(metadata, take)
             if encoder is None:
-                raise CorruptSnapshotError(self.old.snapshot_path(row), 0, "it has no records")
+                raise CorruptSnapshotError(self.old.snapshot_path(metadata), 0, "it has no records")
             await output.write(encoder.finish())
             await output.sync()
         finally:
             output.close()
 
-    async def _plan_removals(self, group_id: GroupId, row: Row | None) -> None:
+    async def _plan_removals(self, group_id: GroupId, metadata: GroupMetadata | None) -> None:
         """List the old files of a group. `row` is None if its creation was interrupted."""
         disk, logs = self.old.disk, self.old.group_path(group_id, LOGS_DIRECTORY)
         self.removals += [
             posixpath.join(logs, name)
             for name in await names_in(disk, logs)
-            if is_group_log(name) or at_rest_first(name) or name.endswith(TEMPORARY_SUFFIX)
+            if is_group_log(name) or segment_file_first(name) or name.endswith(TEMPORARY_SUFFIX)
         ]
         self.removals.append(f"{logs}/")
-        if row is None:
+        if metadata is None:
             self.removals += [
                 self.old.group_path(group_id, name) for name in (f"{LOG_DIRECTORY}/", "")
             ]
@@ -259,7 +266,7 @@ class _Staging:
         self.removals += [
             posixpath.join(snapshots, name)
             for name in await names_in(disk, snapshots)
-            if snapshot_id(name) not in (None, row.snapshot)
+            if snapshot_id(name) not in (None, metadata.snapshot)
         ]
 
 
@@ -301,7 +308,7 @@ class _Batches:
             await self.flush()
 
     async def add_entries(self, key: GroupKey, entries: list[Entry]) -> None:
-        await self.add(encode_carried(key, entries), key.group_id)
+        await self.add(encode_rewritten(key, entries), key.group_id)
 
     async def flush(self) -> None:
         if self._segments:

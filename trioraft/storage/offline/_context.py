@@ -12,8 +12,8 @@ from ..._errors import (
 )
 from ..._types import GroupId
 from .._disk import TEMPORARY_SUFFIX
-from .._group_metadata import Row
-from .._metadata_index import Table
+from .._group_metadata import GroupMetadata
+from .._metadata_index import MetadataIndex
 from ._read_only_disk import ReadOnlyDisk
 from ._reports import (
     DirectoryReport,
@@ -22,7 +22,7 @@ from ._reports import (
 
 
 @attrs.define(eq=False)
-class Look:
+class InspectionContext:
     """One inspection of a directory: what its parts share, which are the disk, the report, and the
     methods that add to the report.
     """
@@ -31,10 +31,10 @@ class Look:
     disk: ReadOnlyDisk
     deep: bool
     on_progress: Callable[[str, int], None]
-    rows: dict[GroupId, Row] = attrs.Factory(dict)
+    by_group: dict[GroupId, GroupMetadata] = attrs.Factory(dict)
     log_paths: list[str] = attrs.Factory(list)
     """The log files that were read."""
-    legacy: dict[GroupId | None, Table] = attrs.Factory(dict)
+    legacy: dict[GroupId | None, MetadataIndex] = attrs.Factory(dict)
     """The logs in an earlier format, each by its group. None: the shared log."""
 
     def is_deep(self, group_id: GroupId | None) -> bool:
@@ -52,7 +52,7 @@ class Look:
 
     def add(self, error: StorageError, group_id: GroupId | None = None) -> None:
         """Report an error as a finding."""
-        path, offset = place_of(error)
+        path, offset = location_of(error)
         prefix = f"{path}: " if offset is None else f"{path}: damaged at offset {offset}: "
         self.find(path, offset, str(error).removeprefix(prefix), group_id)
 
@@ -107,5 +107,5 @@ class Look:
             self.disk.close(file)
 
 
-def place_of(error: StorageError) -> tuple[str, int | None]:
+def location_of(error: StorageError) -> tuple[str, int | None]:
     return error.path, getattr(error, "offset", None)

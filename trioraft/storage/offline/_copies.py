@@ -131,13 +131,13 @@ async def verify(parts: AsyncIterator[BackupPart]) -> list[GroupCopy]:
                 for _ in renewal.feed(part):
                     pass
             except SnapshotBytesError as error:
-                raise _damaged(copies[-1], error) from None
+                raise _corrupt_snapshot(copies[-1], error) from None
         elif isinstance(part, GroupCopied) and renewal is not None and renewal.renewed is None:
-            raise _damaged(part.copy, SnapshotBytesError(0, "it is cut short"))
+            raise _corrupt_snapshot(part.copy, SnapshotBytesError(0, "it is cut short"))
     return copies
 
 
-def _damaged(copy: GroupCopy, error: SnapshotBytesError) -> CorruptSnapshotError:
+def _corrupt_snapshot(copy: GroupCopy, error: SnapshotBytesError) -> CorruptSnapshotError:
     return CorruptSnapshotError(f"the snapshot of {copy.key}", error.offset, str(error))
 
 
@@ -181,33 +181,33 @@ class _Chain(AsyncIterator[BackupPart]):
     def __init__(
         self, taken: Iterable[BackupPart], rest: AsyncIterator[BackupPart] | None = None
     ) -> None:
-        self._taken, self._rest = iter(taken), rest
+        self._taken, self._write_segment_file = iter(taken), rest
 
     async def __anext__(self) -> BackupPart:
         for part in self._taken:
             return part
-        if self._rest is None:
+        if self._write_segment_file is None:
             raise StopAsyncIteration
-        return await anext(self._rest)
+        return await anext(self._write_segment_file)
 
 
-class _Writes:
+class _GroupWriter:
     """Writes to the log of one group, and waits for each write."""
 
     def __init__(self, storage: MultiRaftStorage, group_id: GroupId) -> None:
         self._storage, self.log = storage, storage.get_log_storage(group_id)
         self._durable = 0
         self._failure: StorageError | None = None
-        self._news = trio.Event()
+        self._wakeup = trio.Event()
         self.log.attach(self)
 
     def persisted(self, sequence: int) -> None:
         self._durable = sequence
-        self._news.set()
+        self._wakeup.set()
 
     def storage_failed(self, error: StorageError) -> None:
         self._failure = error
-        self._news.set()
+        self._wakeup.set()
 
     def space_changed(self, available: bool) -> None:
         pass  # `at_work` looks at the space
@@ -223,8 +223,8 @@ class _Writes:
         while self._durable < sequence:
             if self._failure is not None:
                 raise self._failure
-            self._news = trio.Event()
-            await self._news.wait()
+            self._wakeup = trio.Event()
+            await self._wakeup.wait()
 
 
 async def fill_group(
@@ -243,7 +243,7 @@ async def fill_group(
         StorageError: the copy is damaged, or nothing can be written.
     """
     await storage.create_group(record)
-    writes = _Writes(storage, record.key.group_id)
+    writes = _GroupWriter(storage, record.key.group_id)
     # This is a term of its own, without a leader: nothing is known of the votes in earlier ones.
     state, install = HardState(max(copy.term, copy.last.term) + 1), None
     if copy.snapshot != NOTHING:
@@ -257,7 +257,7 @@ async def fill_group(
 
 
 async def _renew_snapshot(
-    writes: _Writes, record: GroupRecord, copy: GroupCopy, parts: AsyncIterator[BackupPart]
+    writes: _GroupWriter, record: GroupRecord, copy: GroupCopy, parts: AsyncIterator[BackupPart]
 ) -> InstallSnapshot:
     renewal = SnapshotRenewal(copy.snapshot_bytes, record.key, record.configuration)
     file = await writes.log.snapshots.create(copy.snapshot)
@@ -270,7 +270,7 @@ async def _renew_snapshot(
                 await file.append(data)
         await file.commit()
     except SnapshotBytesError as error:
-        raise _damaged(copy, error) from None
+        raise _corrupt_snapshot(copy, error) from None
     finally:
         await file.discard()  # noqa: ASYNC102  # `discard` also works when cancelled
     manifest = renewal.renewed

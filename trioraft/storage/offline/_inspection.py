@@ -34,7 +34,7 @@ from ...core import Entry
 from .._base_dir import locate
 from .._file_storage import own_log_directory, own_log_ends
 from .._group_files import group_of_directory
-from .._group_metadata import Extent, Row
+from .._group_metadata import Extent, GroupMetadata
 from .._legacy import RELEASE, LegacyDirectory, find_legacy
 from .._log_file import (
     FIRST_FILE,
@@ -46,11 +46,11 @@ from .._log_file import (
     log_number,
 )
 from .._node_directory import NODE_FILE_NAME, NodeFile, check_finished, read_node_file
-from .._recovery import LogBytes, Recovery, recover
-from ._context import Look, place_of
-from ._group_checks import GroupDirectoriesLook
-from ._lock_holder import find_user
-from ._log_checks import EntrySearch, LogWalk, digest_of
+from .._recovery import LogFileBuffer, Recovery, recover
+from ._context import InspectionContext, location_of
+from ._group_checks import GroupDirectoryChecker
+from ._lock_holder import find_lock_holder
+from ._log_checks import EntryChecker, LogFileChecker, digest_of
 from ._read_only_disk import ReadOnlyDisk
 from ._reports import DirectoryReport, Finding, GroupReport, LogFileReport
 
@@ -107,7 +107,7 @@ class _Inspector:
     deep: bool
     progress: Callable[[str, int], None]
     disk: ReadOnlyDisk = attrs.Factory(ReadOnlyDisk)
-    look: Look = attrs.field(init=False)
+    context: InspectionContext = attrs.field(init=False)
 
     async def run(self) -> DirectoryReport:
         names = await self._list_base()
@@ -118,8 +118,8 @@ class _Inspector:
             raise StorageError(
                 "foreign", self.base_dir, "not a node's directory: no node has ever started in it"
             )
-        report = DirectoryReport(self.base_dir, user=await find_user(self.base_dir))
-        self.look = Look(report, self.disk, self.deep, self.progress)
+        report = DirectoryReport(self.base_dir, user=await find_lock_holder(self.base_dir))
+        self.context = InspectionContext(report, self.disk, self.deep, self.progress)
         node_file = await self._read_node_file()
         store_id = await self._store_id(node_file, group_ids)
         known = {} if node_file is None else node_file.logs
@@ -131,11 +131,11 @@ class _Inspector:
         if not is_shared:
             own_logs = await own_log_ends(self.disk, self.base_dir, names, known)
         report.has_shared_log = is_shared or not (own_logs or old)
-        self.look.note_leftovers(self.base_dir, names)
+        self.context.note_leftovers(self.base_dir, names)
         try:
             await check_finished(self.disk, self.base_dir, names, sync=False)
         except StorageError as error:
-            self.look.add(error)
+            self.context.add(error)
         if old is not None:
             await self._read_legacy(old)
             for group_id in own_logs.keys() - set(old.logs):
@@ -145,17 +145,17 @@ class _Inspector:
             directory = posixpath.join(self.base_dir, LOG_DIRECTORY)
             await self._read_log(directory, store_id, known.get(None, LogEnd()))
         elif not own_logs:
-            self.look.note(self.base_dir, "there is no log yet: the first start was interrupted")
+            self.context.note(self.base_dir, "there is no log yet: the first start was interrupted")
         else:
             for group_id, end in sorted(own_logs.items()):
                 directory = own_log_directory(self.base_dir, group_id)
                 await self._read_log(directory, store_id, end, group_id)
-        await GroupDirectoriesLook(self.look).read(group_ids)
+        await GroupDirectoryChecker(self.context).read(group_ids)
         if old is not None and self.deep:
             await self._verify_legacy(old)
-        await self.look.note_changes()
-        self.look.report.findings.sort(key=_order)
-        self.look.report.bytes_read = self.disk.bytes_read
+        await self.context.note_changes()
+        self.context.report.findings.sort(key=_order)
+        self.context.report.bytes_read = self.disk.bytes_read
         return report
 
     async def _list_base(self) -> list[str]:
@@ -169,14 +169,14 @@ class _Inspector:
     # -- who it is ---------------------------------------------------------------------------------
 
     async def _read_node_file(self) -> NodeFile | None:
-        report, path = self.look.report, posixpath.join(self.base_dir, NODE_FILE_NAME)
+        report, path = self.context.report, posixpath.join(self.base_dir, NODE_FILE_NAME)
         try:
             node_file = await read_node_file(self.disk, self.base_dir)
         except CorruptLogError as error:
-            self.look.add(error)
+            self.context.add(error)
             return None
         if node_file is None:
-            self.look.find(
+            self.context.find(
                 path,
                 None,
                 "the file is missing: it says whose log this is, so a node refuses to start here",
@@ -198,7 +198,7 @@ class _Inspector:
             return bytes.fromhex(node_file.record.store_id)
         directories = [own_log_directory(self.base_dir, group_id) for group_id in group_ids]
         for directory in (posixpath.join(self.base_dir, LOG_DIRECTORY), *directories):
-            for name in await self.look.names(directory):
+            for name in await self.context.names(directory):
                 if log_number(name) is not None:
                     try:
                         store_id = decode_file_header(
@@ -206,7 +206,7 @@ class _Inspector:
                         ).store_id
                     except BadBytesError:
                         continue
-                    self.look.report.store_id = store_id.hex()
+                    self.context.report.store_id = store_id.hex()
                     return store_id
         return bytes(16)
 
@@ -216,55 +216,69 @@ class _Inspector:
         self, directory: str, store_id: bytes, least: LogEnd, only: GroupId | None = None
     ) -> None:
         """Read the log of all groups, or that of one group."""
-        self.look.progress(directory)
+        self.context.progress(directory)
         recovery = await recover(
             self.disk, directory, store_id, least=least, only=only, settle=False
         )
         await self._take_log(recovery, only)
 
     async def _take_log(self, recovery: Recovery, only: GroupId | None) -> None:
-        table, directory = recovery.table, recovery.table.files.directory
-        for row in table.rows.values():
-            self._take_row(row)
-        self.look.note_leftovers(directory, await self.look.names(directory))
-        if only is not None and not table.rows:
+        metadata_index, directory = recovery.metadata_index, recovery.metadata_index.files.directory
+        for metadata in metadata_index.by_group.values():
+            self._add_group(metadata)
+        self.context.note_leftovers(directory, await self.context.names(directory))
+        if only is not None and not metadata_index.by_group:
             text = "a group that was being made, and is not there yet: it counts for nothing"
-            self.look.note(directory, text, None, only)
-        places: set[tuple[str, int | None]] = set()
-        for number in table.files.numbers:
-            rows = [table.rows[group_id] for group_id in table.files.groups_in(number)]
-            places |= await self._walk(number, rows, recovery, only)
-        if table.damage is not None and (table.damage.path, table.damage.offset) not in places:
-            self.look.add(table.damage, only)
-        for row in table.rows.values():
+            self.context.note(directory, text, None, only)
+        locations: set[tuple[str, int | None]] = set()
+        for number in metadata_index.files.numbers:
+            groups = [
+                metadata_index.by_group[group_id]
+                for group_id in metadata_index.files.groups_in(number)
+            ]
+            locations |= await self._walk(number, groups, recovery, only)
+        if (
+            metadata_index.corruption is not None
+            and (metadata_index.corruption.path, metadata_index.corruption.offset) not in locations
+        ):
+            self.context.add(metadata_index.corruption, only)
+        for metadata in metadata_index.by_group.values():
             if (
-                row.failure is not None
-                and row.failure is not table.damage
-                and place_of(row.failure) not in places
+                metadata.failure is not None
+                and metadata.failure is not metadata_index.corruption
+                and location_of(metadata.failure) not in locations
             ):
-                self.look.add(row.failure, row.group_id)
+                self.context.add(metadata.failure, metadata.group_id)
 
     async def _walk(
-        self, number: int, rows: Sequence[Row], recovery: Recovery, group_id: GroupId | None
+        self,
+        number: int,
+        groups: Sequence[GroupMetadata],
+        recovery: Recovery,
+        group_id: GroupId | None,
     ) -> set[tuple[str, int | None]]:
         """Go through one log file. Returns the places where something is wrong in it."""
-        files = recovery.table.files
+        files = recovery.metadata_index.files
         path, is_newest = files.path_of(number), number == files.numbers[-1]
         cut = recovery.cut if is_newest else None
-        self.look.progress(path)
-        search = EntrySearch(self.look, path, number, rows) if self.look.is_deep(group_id) else None
-        walk = LogWalk(
-            LogBytes(self.disk, path), cut, None if search is None else search.take, is_newest
+        self.context.progress(path)
+        search = (
+            EntryChecker(self.context, path, number, groups)
+            if self.context.is_deep(group_id)
+            else None
+        )
+        walk = LogFileChecker(
+            LogFileBuffer(self.disk, path), cut, None if search is None else search.take, is_newest
         )
         try:
             await walk.walk()
         except FileNotFoundError:
-            if self.look.report.user is not None:
+            if self.context.report.user is not None:
                 raise
             return set()  # recovery has reported it as missing
         size = self.disk.sizes[path]
-        self.look.log_paths.append(path)
-        self.look.report.log_files.append(
+        self.context.log_paths.append(path)
+        self.context.report.log_files.append(
             LogFileReport(
                 path,
                 size,
@@ -275,11 +289,11 @@ class _Inspector:
             )
         )
         for offset, text in walk.findings:
-            self.look.find(path, offset, text, group_id)
+            self.context.find(path, offset, text, group_id)
         if search is not None:
             search.finish()
         if cut is not None:
-            self.look.note(
+            self.context.note(
                 path,
                 f"the last {size - cut} bytes are torn, or zeros that were written ahead: they were"
                 " never confirmed, and the next start cuts them off",
@@ -290,70 +304,72 @@ class _Inspector:
     # -- logs in an earlier format -----------------------------------------------------------------
 
     async def _read_legacy(self, old: LegacyDirectory) -> None:
-        self.look.report.legacy_release = RELEASE
+        self.context.report.legacy_release = RELEASE
         text = f"written by version {RELEASE}: the next start migrates it to the current format"
-        self.look.note(self.base_dir, text)
+        self.context.note(self.base_dir, text)
         for only in old.logs:
             recovery = await old.recover(only, settle=False)
-            self.look.legacy[only] = recovery.table
+            self.context.legacy[only] = recovery.metadata_index
             await self._take_log(recovery, only)
 
     async def _verify_legacy(self, old: LegacyDirectory) -> None:
         """Read all that the migration will read. Digests are those of the migrated entries."""
-        groups = self.look.report.groups
+        groups = self.context.report.groups
 
         async def take(key: GroupKey, entries: list[Entry]) -> None:
             await trio.lowlevel.checkpoint()
             group = groups[key.group_id]
-            place = entries[0].index - group.found.durable.outline.start.index - 1
-            group.digests[place : place + len(entries)] = array("Q", map(digest_of, entries))
+            position = entries[0].index - group.found.durable.outline.start.index - 1
+            group.digests[position : position + len(entries)] = array("Q", map(digest_of, entries))
 
-        for table in self.look.legacy.values():
-            for row in table.rows.values():
-                group = groups[row.group_id]
-                if not row.is_living or group.is_damaged:
+        for metadata_index in self.context.legacy.values():
+            for metadata in metadata_index.by_group.values():
+                group = groups[metadata.group_id]
+                if not metadata.is_live or group.is_damaged:
                     continue
                 try:
-                    await old.read_entries(table, take, row)
-                    for place, snapshot in enumerate(group.snapshots):
-                        if snapshot.at == row.snapshot:
-                            self.look.progress(snapshot.path)
-                            manifest = await old.read_snapshot(row)
-                            group.snapshots[place] = attrs.evolve(snapshot, manifest=manifest)
+                    await old.read_entries(metadata_index, take, metadata)
+                    for position, snapshot in enumerate(group.snapshots):
+                        if snapshot.at == metadata.snapshot:
+                            self.context.progress(snapshot.path)
+                            manifest = await old.read_snapshot(metadata)
+                            group.snapshots[position] = attrs.evolve(snapshot, manifest=manifest)
                 except StorageError as error:
                     group.is_damaged = True
-                    self.look.add(error, row.group_id)
+                    self.context.add(error, metadata.group_id)
 
     # -- groups ------------------------------------------------------------------------------------
 
-    def _take_row(self, row: Row) -> None:
-        self.look.rows[row.group_id] = row
-        found = row.recovered()
-        group = self.look.report.groups[row.group_id] = GroupReport(
+    def _add_group(self, metadata: GroupMetadata) -> None:
+        self.context.by_group[metadata.group_id] = metadata
+        found = metadata.recovered()
+        group = self.context.report.groups[metadata.group_id] = GroupReport(
             # NB: made once. Those who read the report ask for it again for each entry.
             attrs.evolve(found, durable=found.durable),
-            row.key,
-            is_damaged=row.failure is not None,
+            metadata.key,
+            is_damaged=metadata.failure is not None,
         )
-        if not row.is_living:
+        if not metadata.is_live:
             return
-        places = list(row.places(row.outline.start.index + 1))
+        locations = list(metadata.locations(metadata.outline.start.index + 1))
         group.log_bytes = sum(
             {
-                (each.file, each.offset): each.length for each in places if isinstance(each, Extent)
+                (each.file, each.offset): each.length
+                for each in locations
+                if isinstance(each, Extent)
             }.values()
         )
         if self.deep:
             group.digests = array(
-                "Q", bytes(8 * (row.outline.last_index - row.outline.start.index))
+                "Q", bytes(8 * (metadata.outline.last_index - metadata.outline.start.index))
             )
-        node = self.look.report.node
-        if node is not None and row.me is not None and row.me.node_id != node.node_id:
+        node = self.context.report.node
+        if node is not None and metadata.me is not None and metadata.me.node_id != node.node_id:
             text = (
-                f"group {row.key} says that it is a replica of node {row.me.node_id}, and this is"
+                f"group {metadata.key} says that it is a replica of node {metadata.me.node_id}, and this is"
                 f" node {node.node_id}"
             )
-            self.look.find(self.base_dir, None, text, row.group_id)
+            self.context.find(self.base_dir, None, text, metadata.group_id)
 
 
 def _order(finding: Finding) -> tuple[str, int]:

@@ -12,7 +12,7 @@ from .._disk import LOCK_NAME, read_holder
 _SYSTEM_LOCKS = "/proc/locks"
 
 
-async def find_user(base_dir: str) -> str | None:
+async def find_lock_holder(base_dir: str) -> str | None:
     """The process that uses a directory, as text; None if none is seen.
 
     The lock is not tried, because a node that starts at that moment must not be refused. The

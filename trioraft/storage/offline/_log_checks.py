@@ -14,7 +14,7 @@ from ..._errors import (
 from ..._types import GroupKey
 from ...core import Entry
 from ...wire import open_records
-from .._group_metadata import Extent, Row
+from .._group_metadata import Extent, GroupMetadata
 from .._log_file import (
     SECTOR,
     BadBytesError,
@@ -24,21 +24,21 @@ from .._log_file import (
     decode_file_header,
     decode_group_ids,
 )
-from .._recovery import LogBytes
+from .._recovery import LogFileBuffer
 from .._segment import ENTRIES_HEADER_SIZE, SegmentKind, decode_segment_header
-from ._context import Look
+from ._context import InspectionContext
 
 _FIELDS_END = 80
 """Where the fields of a file header end. Zeros follow, up to the end of the sector."""
 
-_WITH_RECORDS = frozenset({SegmentKind.ENTRIES, SegmentKind.CARRIED})
+_WITH_RECORDS = frozenset({SegmentKind.ENTRIES, SegmentKind.REWRITTEN})
 
 OnRecords = Callable[[GroupKey, int, Sequence[Entry]], None]
 """Called with the group, the offset of the first record, and the entries."""
 
 
 @attrs.define(eq=False)
-class LogWalk:
+class LogFileChecker:
     """Goes through the bytes of one log file, and finds everything that is not as it was written.
 
     Recovery asks what the log says, and stops believing a group at the first error. This walk asks
@@ -52,7 +52,7 @@ class LogWalk:
         is_newest: whether the file is the newest one, whose last padding may be cut short.
     """
 
-    log: LogBytes
+    log: LogFileBuffer
     cut: int | None
     on_records: OnRecords | None
     is_newest: bool
@@ -69,10 +69,10 @@ class LogWalk:
             self.findings.append((0, str(error)))
             return
         self._check_zeros(_FIELDS_END, SECTOR, "the header of the file")
-        while (place := await log.load(offset)) < len(log.data):
+        while (position := await log.load(offset)) < len(log.data):
             if self.cut is not None and offset >= self.cut:
                 return
-            header = decode_batch_header(log.data, place, identity)
+            header = decode_batch_header(log.data, position, identity)
             if header is None:
                 self.findings.append((offset, "the header of a batch is unreadable"))
                 following = await log.find_batch(offset + SECTOR, identity, sequence)
@@ -83,16 +83,16 @@ class LogWalk:
             sequence = header.sequence
             self.batches += 1
             if self.on_records is not None:
-                place = await log.load(offset, header.size)
-                self._check_batch(place, header, self.on_records)
+                position = await log.load(offset, header.size)
+                self._check_batch(position, header, self.on_records)
             offset += header.size
 
-    def _check_batch(self, place: int, header: BatchHeader, on_records: OnRecords) -> None:
+    def _check_batch(self, position: int, header: BatchHeader, on_records: OnRecords) -> None:
         """Check the batch at a place in the piece that is loaded."""
-        data, name, offset = self.log.data, f"batch {header.sequence}", self.log.start + place
-        groups = decode_group_ids(data, place, header)
+        data, name, offset = self.log.data, f"batch {header.sequence}", self.log.start + position
+        groups = decode_group_ids(data, position, header)
         held = "" if groups is None else f"; it held records of {_shown(groups)}"
-        start = place + header.body_offset
+        start = position + header.body_offset
         end = start + header.body_bytes
         if groups is None:
             self.findings.append(
@@ -101,7 +101,7 @@ class LogWalk:
         if end > len(data):
             self.findings.append((offset, f"the file ends inside {name}{held}"))
             return
-        padding_end = place + header.size
+        padding_end = position + header.size
         self._check_zeros(end, min(padding_end, len(data)), f"the padding behind {name}")
         # In the newest file, an interrupted write may leave this of a batch that is otherwise
         # whole.
@@ -112,7 +112,7 @@ class LogWalk:
                     f"the file ends inside the padding behind {name}: something was cut off",
                 )
             )
-        if not body_matches(data, place, header):
+        if not body_matches(data, position, header):
             self.findings.append((offset, f"{name} does not match its checksum{held}"))
             return
         try:
@@ -139,10 +139,10 @@ class LogWalk:
     def _check_zeros(self, start: int, end: int, what: str) -> None:
         padding = self.log.data[start:end]
         if any(padding):
-            place = len(padding) - len(padding.lstrip(b"\0"))
+            position = len(padding) - len(padding.lstrip(b"\0"))
             self.findings.append(
                 (
-                    self.log.start + start + place,
+                    self.log.start + start + position,
                     f"{what} is not zeros; nothing is lost, but something has written there",
                 )
             )
@@ -161,39 +161,44 @@ def digest_of(entry: Entry) -> int:
     return int.from_bytes(blake2b(entry.record, digest_size=8).digest(), "little") or 1
 
 
-class EntrySearch:
+class EntryChecker:
     """Checks that the entries of one log file are where the log says, and takes their digests."""
 
-    def __init__(self, look: Look, path: str, number: int, rows: Sequence[Row]) -> None:
-        self._look, self._path = look, path
+    def __init__(
+        self, context: InspectionContext, path: str, number: int, groups: Sequence[GroupMetadata]
+    ) -> None:
+        self._context, self._path = context, path
         # The extents that should be in the file, by the offset of their records.
-        self._wanted: dict[int, list[tuple[Row, Extent]]] = {}
-        for row in rows:
-            for extent in row.extents_in(number) if row.is_living else ():
-                self._wanted.setdefault(extent.offset, []).append((row, extent))
+        self._wanted: dict[int, list[tuple[GroupMetadata, Extent]]] = {}
+        for metadata in groups:
+            for extent in metadata.extents_in(number) if metadata.is_live else ():
+                self._wanted.setdefault(extent.offset, []).append((metadata, extent))
 
     def take(self, key: GroupKey, offset: int, entries: Sequence[Entry]) -> None:
         """Compare the entries at an offset with the rows that need them."""
-        for row, extent in self._wanted.pop(offset, ()):
+        for metadata, extent in self._wanted.pop(offset, ()):
             first = entries[0].index if entries else 0
             counting = entries[extent.first - first : extent.last - first + 1]
             ids = [(entry.index, entry.term) for entry in counting]
-            if key != row.key or ids != [
-                (index, row.outline.at(index)) for index in range(extent.first, extent.last + 1)
+            if key != metadata.key or ids != [
+                (index, metadata.outline.at(index))
+                for index in range(extent.first, extent.last + 1)
             ]:
-                self._miss(row, extent, offset)
+                self._miss(metadata, extent, offset)
                 continue
-            digests = self._look.report.groups[row.group_id].digests
-            place = extent.first - row.outline.start.index - 1
-            digests[place : place + len(counting)] = array("Q", map(digest_of, counting))
+            digests = self._context.report.groups[metadata.group_id].digests
+            position = extent.first - metadata.outline.start.index - 1
+            digests[position : position + len(counting)] = array("Q", map(digest_of, counting))
 
     def finish(self) -> None:
         """Report the entries that were not found."""
         for offset, wanted in self._wanted.items():
-            for row, extent in wanted:
-                self._miss(row, extent, offset)
+            for metadata, extent in wanted:
+                self._miss(metadata, extent, offset)
 
-    def _miss(self, row: Row, extent: Extent, offset: int) -> None:
-        text = f"entries {extent.first} to {extent.last} of {row.key} should be here, and are not"
-        self._look.report.groups[row.group_id].is_damaged = True
-        self._look.find(self._path, offset, text, row.group_id)
+    def _miss(self, metadata: GroupMetadata, extent: Extent, offset: int) -> None:
+        text = (
+            f"entries {extent.first} to {extent.last} of {metadata.key} should be here, and are not"
+        )
+        self._context.report.groups[metadata.group_id].is_damaged = True
+        self._context.find(self._path, offset, text, metadata.group_id)

@@ -21,7 +21,7 @@ from ._rebuild import (
 
 PathT = TypeVar("PathT", bound=StrPath)
 
-MARK: Final = "new-directory"
+MARKER: Final = "new-directory"
 _BEGUN: Final = "begun: "
 _FILLED: Final = "filled: "
 _FOREIGN_NAMES: Final = frozenset({"lock", "lost+found", UNFINISHED})
@@ -45,40 +45,41 @@ async def make_directories(
             ``locked``, ``full``, ``unwritable``; or what `fill` raised.
     """
     filled = f"{_FILLED}{purpose}"
-    paths = [os.fspath(base_dir) for base_dir in base_dirs]
-    marks = [await _read_mark(disk, path) for path in paths]
-    if filled not in marks:
-        for path, mark in zip(paths, marks, strict=True):
-            await _check_new(disk, path, mark)
+    given: Sequence[StrPath] = base_dirs
+    paths = [os.fspath(base_dir) for base_dir in given]
+    markers = [await _read_marker(disk, path) for path in paths]
+    if filled not in markers:
+        for path, marker in zip(paths, markers, strict=True):
+            await _check_new(disk, path, marker)
         for path in paths:
             await _begin(disk, path, f"{_BEGUN}{purpose}")
         for base_dir in base_dirs:
             await fill(base_dir)
         for path in paths:
-            await _mark(disk, path, filled)
+            await _write_marker(disk, path, filled)
     for path in paths:
         await clear_unfinished(disk, path)
 
 
-async def _read_mark(disk: Disk, base_dir: str) -> str:
+async def _read_marker(disk: Disk, base_dir: str) -> str:
     """Return what the mark in a directory says; "" if there is none."""
     try:
-        data = await disk.read_file(posixpath.join(base_dir, UNFINISHED, MARK))
+        data = await disk.read_file(posixpath.join(base_dir, UNFINISHED, MARKER))
     except (FileNotFoundError, NotADirectoryError):
         return ""
     return data.decode(errors="replace").strip()
 
 
-async def _check_new(disk: Disk, base_dir: str, mark: str) -> None:
+async def _check_new(disk: Disk, base_dir: str, marker: str) -> None:
     try:
         names = await disk.list_directory(base_dir)
     except FileNotFoundError:
         return
     except NotADirectoryError:
         raise StorageError("foreign", base_dir, "this is a file: name a new directory") from None
-    if mark.startswith(_FILLED):
-        what = f"it is complete, and was made for something else ({mark.removeprefix(_FILLED)})"
-    elif mark or _FOREIGN_NAMES.issuperset(names):
+    if marker.startswith(_FILLED):
+        what = f"it is complete, and was made for something else ({marker.removeprefix(_FILLED)})"
+    elif marker or _FOREIGN_NAMES.issuperset(names):
         return
     else:
         what = "this is the directory of a node" if NODE_FILE_NAME in names else "it is not empty"
@@ -86,12 +87,14 @@ async def _check_new(disk: Disk, base_dir: str, mark: str) -> None:
     raise StorageError("foreign", base_dir, text)
 
 
-async def _begin(disk: Disk, base_dir: str, mark: str) -> None:
+async def _begin(disk: Disk, base_dir: str, marker: str) -> None:
     """Mark a directory, and remove what an interrupted call has left in it."""
     lock = await lock_directory(disk, base_dir)
     try:
-        await _check_new(disk, base_dir, await _read_mark(disk, base_dir))  # no node started since
-        await _mark(disk, base_dir, mark)
+        await _check_new(
+            disk, base_dir, await _read_marker(disk, base_dir)
+        )  # no node started since
+        await _write_marker(disk, base_dir, marker)
         for name in await disk.list_directory(base_dir):
             if name not in _FOREIGN_NAMES:
                 await _remove_tree(disk, posixpath.join(base_dir, name))
@@ -100,10 +103,10 @@ async def _begin(disk: Disk, base_dir: str, mark: str) -> None:
         disk.close(lock)
 
 
-async def _mark(disk: Disk, base_dir: str, mark: str) -> None:
+async def _write_marker(disk: Disk, base_dir: str, marker: str) -> None:
     path = posixpath.join(base_dir, UNFINISHED)
     await disk.make_directory(path)
-    disk.close(await disk.replace_file(posixpath.join(path, MARK), f"{mark}\n".encode()))
+    disk.close(await disk.replace_file(posixpath.join(path, MARKER), f"{marker}\n".encode()))
 
 
 async def _remove_tree(disk: Disk, path: str) -> None:

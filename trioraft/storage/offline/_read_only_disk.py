@@ -70,7 +70,7 @@ class ReadOnlyDisk(RealDisk):
     async def open(self, path: StrPath, *, create: bool = False) -> DiskFile:
         path = os.fspath(path)
         if create:
-            _refuse(f"make {path}")
+            _reject(f"make {path}")
         return await self._run(_open, path)
 
     async def read(self, file: DiskFile, offset: int, size: int) -> bytes:
@@ -86,41 +86,41 @@ class ReadOnlyDisk(RealDisk):
         return self
 
     async def make_directory(self, path: StrPath) -> None:
-        _refuse(f"make {path}")
+        _reject(f"make {path}")
 
     async def append(
         self, file: DiskFile, offset: int, data: bytes | bytearray, *, sync: bool
     ) -> None:
-        _refuse(f"write to {file.path}")
+        _reject(f"write to {file.path}")
 
     async def sync(self, file: DiskFile) -> None:
-        _refuse(f"sync {file.path}")
+        _reject(f"sync {file.path}")
 
     async def truncate(self, file: DiskFile, size: int) -> None:
-        _refuse(f"cut {file.path}")
+        _reject(f"cut {file.path}")
 
     async def replace_file(self, path: StrPath, data: bytes) -> DiskFile:
-        _refuse(f"write {path}")
+        _reject(f"write {path}")
 
     async def rename(self, source: StrPath, target: StrPath) -> None:
-        _refuse(f"rename {source}")
+        _reject(f"rename {source}")
 
     async def remove(self, path: StrPath) -> None:
-        _refuse(f"remove {path}")
+        _reject(f"remove {path}")
 
     async def remove_directory(self, path: StrPath) -> None:
-        _refuse(f"remove {path}")
+        _reject(f"remove {path}")
 
     async def sync_directory(self, path: StrPath) -> None:
-        _refuse(f"sync {path}")
+        _reject(f"sync {path}")
 
     async def lock(self, path: StrPath) -> DiskFile:
-        _refuse(f"lock {path}")
+        _reject(f"lock {path}")
 
 
 def _open(path: str) -> DiskFile:
     return DiskFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
 
 
-def _refuse(what: str) -> NoReturn:
+def _reject(what: str) -> NoReturn:
     raise InvariantError(f"an inspection tried to {what}")

@@ -207,12 +207,12 @@ class Renewal:
             async with aclosing(read_backup(read, size, file.path)) as parts:
                 await verify(parts)
             async with aclosing(read_backup(read, size, file.path)) as parts:
-                await take_groups(parts, self._begin_anew)
+                await take_groups(parts, self._recreate)
         finally:
             self.disk.close(file)
         await folder.remove(COPIES)
 
-    async def _begin_anew(self, copy: GroupCopy, parts: AsyncIterator[BackupPart]) -> None:
+    async def _recreate(self, copy: GroupCopy, parts: AsyncIterator[BackupPart]) -> None:
         group_id, newest = copy.key
         found = self.storage.recovered.get(group_id)
         if found is not None:
@@ -224,8 +224,8 @@ class Renewal:
             tombstone = self.storage.recovered[group_id].tombstone
             newest = max(newest, tombstone.incarnation if tombstone else 0)
         key = GroupKey(group_id, draw_incarnation(newest, self.randbelow))
-        founders = Configuration.bootstrap({self.node_id})
-        record = GroupRecord(key, Member(self.node_id), founders, class_name=copy.class_name)
+        initial_voters = Configuration.bootstrap({self.node_id})
+        record = GroupRecord(key, Member(self.node_id), initial_voters, class_name=copy.class_name)
         await fill_group(self.storage, record, copy, parts)
         self.renewed[group_id] = key
         self.progress(key)

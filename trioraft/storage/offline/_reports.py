@@ -23,8 +23,8 @@ class Finding:
     group_id: GroupId | None = None
 
     def __str__(self) -> str:
-        place = "" if self.offset is None else f"at offset {self.offset}: "
-        return f"{self.path}: {place}{self.text}"
+        position = "" if self.offset is None else f"at offset {self.offset}: "
+        return f"{self.path}: {position}{self.text}"
 
 
 @attrs.frozen
@@ -112,8 +112,8 @@ class GroupReport:
 
     def digest(self, index: Index) -> int:
         """The digest of an entry; 0 if it is not known."""
-        place = index - self.found.durable.outline.start.index - 1
-        return self.digests[place] if 0 <= place < len(self.digests) else 0
+        position = index - self.found.durable.outline.start.index - 1
+        return self.digests[position] if 0 <= position < len(self.digests) else 0
 
 
 @attrs.define(eq=False)
