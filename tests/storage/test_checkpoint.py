@@ -148,8 +148,8 @@ async def test_a_row_that_contradicts_what_was_read_is_damage(disk: SimulatedDis
         if group.failure is not None
     }
     assert set(failed) == {1, 20}
-    assert "says otherwise" in failed[1]
-    assert "never made" in failed[20]
+    assert "contradicts the preceding log" in failed[1]
+    assert "never created" in failed[20]
     assert SECOND in failed[1]
     assert SECOND in failed[20]
 

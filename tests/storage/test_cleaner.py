@@ -607,7 +607,7 @@ async def test_moving_waits_while_the_log_is_full(
         await trio.sleep(100)
         assert storage.is_full
         assert (
-            str(cleaning(storage).last_error) == f"{LOG}: nothing is moved while the disk is full"
+            str(cleaning(storage).last_error) == f"{LOG}: entries cannot be moved while the disk is full"
         )
         assert files_of(disk, 1) == []
         disk.hook = None
@@ -994,7 +994,7 @@ async def test_a_file_that_is_deleted_too_early_would_be_noticed(
         await history.live(15)
         await quiet()
     monkeypatch.undo()
-    with pytest.raises(AssertionError, match="are in no file"):
+    with pytest.raises(AssertionError, match="are not in any file"):
         await check_all(history, share=0.1)
 
 

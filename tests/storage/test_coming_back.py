@@ -208,13 +208,13 @@ def test_the_first_lifes_moves_behind_its_tombstone_say_nothing() -> None:
 @pytest.mark.parametrize(
     ("segments", "text"),
     [
-        ([encode_write(G1, None, (), None, Member(1, NUMBER))] * 2, "only rises"),
+        ([encode_write(G1, None, (), None, Member(1, NUMBER))] * 2, "can only increase"),
         (
             [
                 encode_write(G1, None, (), None, Member(1, NUMBER)),
                 encode_write(G1, None, (), None, called(1, 4)),
             ],
-            "only rises",
+            "can only increase",
         ),
         (
             [
@@ -243,7 +243,7 @@ def test_the_first_lifes_moves_behind_its_tombstone_say_nothing() -> None:
                 encode_group(BACK),
                 encode_group(record(G1)),
             ],
-            "made twice",
+            "created twice",
         ),
     ],
 )

@@ -385,7 +385,7 @@ async def test_every_byte_flipped(disk: SimulatedDisk, path: str) -> None:
         pytest.param(1, None, "missing", id="a file in the middle"),
         pytest.param(-1, None, "missing", id="the newest file"),
         pytest.param(0, b"", "shorter than its header", id="an empty file"),
-        pytest.param(0, 1, "made as number", id="the bytes of another file"),
+        pytest.param(0, 1, "created as number", id="the bytes of another file"),
         pytest.param(0, f"{OTHER}/{{}}", "does not follow", id="a file of another group"),
     ],
 )
@@ -422,7 +422,7 @@ async def test_what_is_missing_or_foreign_is_refused(
     before = {name: disk.contents(name) for name in files_of(disk, LOG)}
     failure = await failure_of(disk)
     assert failure is not None
-    assert text in str(failure) or "are in no file" in str(failure)
+    assert text in str(failure) or "are not in any file" in str(failure)
     assert failure.path.startswith(LOG)
     assert {name: disk.contents(name) for name in files_of(disk, LOG)} == before, (
         "nothing was touched"
@@ -436,7 +436,7 @@ async def test_the_log_of_another_group_is_refused(disk: SimulatedDisk) -> None:
     async with serving(storage := on(disk)):
         assert set(storage.recovered) == {1, 2}
         assert storage.recovered[1].failure is None
-        with pytest.raises(CorruptLogError, match="of group 1, and was put here"):
+        with pytest.raises(CorruptLogError, match="belongs to group 1"):
             storage.get_log_storage(2)
         await storage.remove_group(TWO)
         again = GroupKey(2, 2)

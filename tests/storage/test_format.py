@@ -428,7 +428,7 @@ def test_equal_configurations_are_one_object() -> None:
 
 def test_more_entries_than_any_memory_holds_are_refused() -> None:
     header = EntriesHeader(first=1, last=1 << 62, first_term=1, last_term=1, time=0, flags=1)
-    with pytest.raises(BadBytesError, match="other entries"):
+    with pytest.raises(BadBytesError, match="indexes in a segment"):
         decode_entries(bytes(ENTRIES_HEADER_SIZE), GroupKey(7), 0, ENTRIES_HEADER_SIZE, header)
 
 

@@ -22,7 +22,7 @@ from trioraft.storage._group_metadata import SegmentFileRange
 from trioraft.storage._memory import Keep
 from trioraft.storage._segment_files import (
     HEADER_SIZE,
-    ROW_STRIDE,
+    INDEX_STRIDE,
     SegmentFileHeader,
     SegmentFiles,
     decode_segment_file_header,
@@ -129,11 +129,11 @@ async def test_reading_begins_near_what_is_asked_for(metal: SimulatedDisk) -> No
 
     files.folder.disk.read = counted  # type: ignore[method-assign]  # replaced on purpose
     table = len(metal.contents(PATH)) - HEADER_SIZE - sum(len(entry.record) for entry in log)
-    assert table < len(metal.contents(PATH)) / ROW_STRIDE * 16 + 16
+    assert table < len(metal.contents(PATH)) / INDEX_STRIDE * 16 + 16
     for index in [150, 1149, *rng.sample(range(150, 1150), 30)]:
         read_bytes = 0
         assert await files.read(place, index, 1149, 1) == (log[index - 150],)
-        assert read_bytes <= table + HEADER_SIZE + ROW_STRIDE + 2 * 91_000 + (64 << 10)
+        assert read_bytes <= table + HEADER_SIZE + INDEX_STRIDE + 2 * 91_000 + (64 << 10)
     assert await read_all(files, place, bytes_max=200_000) == log
 
 
@@ -155,11 +155,11 @@ async def test_a_file_is_replaced_once_nothing_in_it_counts(metal: SimulatedDisk
 
 async def test_what_is_written_is_one_log(metal: SimulatedDisk) -> None:
     writer = await files_on(metal.mount()).create(150)
-    with pytest.raises(InvariantError, match="without entries"):
+    with pytest.raises(InvariantError, match="an empty segment file"):
         await writer.commit(1)
     await writer.append(entries(150, 152))
     for wrong in (entries(153, 154), entries(151, 152), entries(152, 153, term=2)):
-        with pytest.raises(InvariantError, match="cannot lie behind 151@3"):
+        with pytest.raises(InvariantError, match="cannot follow 151@3"):
             await writer.append(wrong)
     await writer.append(entries(152, 154))
     assert (await writer.commit(1)).last == EntryId(3, 153)
@@ -234,7 +234,7 @@ async def test_ST_4_a_rotten_length_allocates_nothing(metal: SimulatedDisk) -> N
             0,
         )
         metal.overwrite(PATH, encode_segment_file_header(wrong) + bytes(data[HEADER_SIZE:]))
-        with pytest.raises(CorruptLogError, match="a table of"):
+        with pytest.raises(CorruptLogError, match="size of the offset table"):
             await files.read(place, 150, 155, 100)
 
 
@@ -276,7 +276,7 @@ async def test_ST_22_a_version_from_the_future(metal: SimulatedDisk) -> None:
     struct.pack_into("<I", data, 12, 2)
     struct.pack_into("<I", data, 8, zlib.crc32(data[12:HEADER_SIZE]))
     metal.overwrite(PATH, bytes(data))
-    with pytest.raises(StorageError, match="format 2, this one knows 1") as caught:
+    with pytest.raises(StorageError, match="format 2, this version supports 1") as caught:
         await files.read(place, 150, 155, 100)
     assert caught.value.kind == "format"
     assert metal.contents(PATH) == bytes(data)

@@ -556,7 +556,7 @@ def test_a_batch_has_nothing_of_a_group_that_it_does_not_name() -> None:
     entry = Entry(1, 3, EntryKind.COMMAND, b"x")
     seal(key, entry)
     write = encode_write(key, None, (entry,))
-    with pytest.raises(BadBytesError, match="which the batch does not name"):
+    with pytest.raises(BadBytesError, match="which the batch header does not list"):
         apply(8, write)
     assert table.by_group[7].outline.last_index == 0
     assert apply(7, write) == []

@@ -366,12 +366,12 @@ async def test_damage_that_names_no_group_stops_all_and_makes_none(disk: Simulat
 @pytest.mark.parametrize(
     "written, complaint",
     [
-        ([("vote", 5), ("vote", 4)], "term falls"),
+        ([("vote", 5), ("vote", 4)], "term decreases"),
         ([("vote", 5, 1), ("vote", 5, 2)], "second vote"),
         ([("vote", 5, 1), ("vote", 5, None)], "second vote"),
         ([("entries", 2, 3)], "something is missing"),
         ([("entries", 1, 3), ("entries", 4, 5)], "something is missing"),
-        ([("entries", 1, 3, 5), ("entries", 3, 4, 4)], "terms never fall"),
+        ([("entries", 1, 3, 5), ("entries", 3, 4, 4)], "terms must not decrease"),
     ],
 )
 async def test_a_history_that_cannot_be_is_damage(
@@ -467,7 +467,7 @@ async def test_ST_11_a_missing_file_is_missed(disk: SimulatedDisk, missing: str)
             if missing == FIRST:
                 # The next file has a checkpoint, which is all there is to know but for the entries.
                 assert (
-                    f"entries 1 to {2 if group_id == 2 else 3} of group {group_id} are in no file"
+                    f"entries 1 to {2 if group_id == 2 else 3} of group {group_id} are not in any file"
                     in group.failure
                 )
                 assert SECOND in group.failure
@@ -551,7 +551,7 @@ async def test_ST_11_files_that_changed_places_are_refused(disk: SimulatedDisk) 
     disk.overwrite(THIRD, data)
     recovery = await read(disk)
     assert recovery.corruption is not None
-    assert "made as number 2" in str(recovery.corruption)
+    assert "created as number 2" in str(recovery.corruption)
 
 
 async def test_a_batch_of_another_file_is_no_batch_of_this_one(disk: SimulatedDisk) -> None:
@@ -660,7 +660,7 @@ def forged(data: bytes, *bodies: list[bytes], skip: int = 0) -> bytes:
 @pytest.mark.parametrize(
     "segments, complaint",
     [
-        ([encode_group(record(G1, 1, 9))], "made twice"),
+        ([encode_group(record(G1, 1, 9))], "created twice"),
         (
             [encode_tombstone(GroupKey(1, 3), Member(1)), encode_group(record(GroupKey(1, 3)))],
             "had been removed",
@@ -671,10 +671,10 @@ def forged(data: bytes, *bodies: list[bytes], skip: int = 0) -> bytes:
         ),
         ([encode_write(GroupKey(1, 2), None, entries(GroupKey(1, 2), 1, 2))], "does not exist"),
         ([struct.pack("<B3xIQI", 77, 0, 1, 1)], "unknown kind"),
-        ([struct.pack("<B3xIQI", 2, 3, 1, 1) + b"abc"], "another size"),
-        ([struct.pack("<B3xIQI", 4, 0, 1, 1)], "another size"),
+        ([struct.pack("<B3xIQI", 2, 3, 1, 1) + b"abc"], "wrong size"),
+        ([struct.pack("<B3xIQI", 4, 0, 1, 1)], "wrong size"),
         ([struct.pack("<B3xIQI", 1, 24, 1, 1) + bytes(24)], ""),
-        ([b"\2\0\0"], "cut off"),
+        ([b"\2\0\0"], "truncated"),
         ([bytes(20)], "unknown kind"),
     ],
 )

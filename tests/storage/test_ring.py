@@ -354,5 +354,5 @@ async def test_where_a_ring_does_not_work_a_thread_writes(
         await group.write_and_wait(entry(ONE, 1))
         assert storage.sync_method == "thread"
     assert len(caplog.messages) == 1
-    assert "the log is written by a thread, since io_uring does not work: " in caplog.text
+    assert "the log is written by a thread, because io_uring does not work: " in caplog.text
     assert not [path for path in tmp_path.iterdir() if "io_uring" in path.name]

@@ -241,9 +241,9 @@ async def test_a_full_disk(metal: SimulatedDisk) -> None:
     assert caught.value.kind == "full"
     assert isinstance(caught.value.__cause__, NoSpaceError)
     assert descriptors.open == []
-    with pytest.raises(StorageError, match="given up"):
+    with pytest.raises(StorageError, match="was closed"):
         await writer.append(b"more")
-    with pytest.raises(StorageError, match="given up"):
+    with pytest.raises(StorageError, match="was closed"):
         await writer.commit()
     await writer.discard()
     assert names(metal) == ["5-1.snap"]

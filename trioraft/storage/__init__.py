@@ -1,57 +1,45 @@
-"""Durable state: what a node must still know after it was killed or lost its power.
+"""Durable state: each group's term, vote, log and snapshots, and the identity of the node.
 
-For each group that is its term and vote, its log and its snapshots; for the node, who it is. The
-main storage is `WalStorage`: one log for all groups, so that one sync covers what many of them
-write. `FileStorage` has such a log for each group, in a directory of its own, and `MemoryStorage`
-needs no disk.
+`WalStorage`, the default, has one write-ahead log for all groups, so one sync covers the writes of
+many groups. `FileStorage` has a separate log for each group. `MemoryStorage` runs on a simulated
+disk.
 
-How a write travels:
+The path of a write:
 
-1. The driver of a group calls `LogStorage.write` with a sequence number and goes on.
-2. `GroupLog` encodes the write as segments and puts them into the queue of the `Committer`.
-3. The committer, a single task, makes one *batch* of what all groups have queued. It appends the
-   batch to the newest log file and syncs the file.
-4. The `Table`, which has a *row* for each group, applies the batch.
-5. The group's `WriteListener` hears up to which number its writes are durable. Only now does the
-   group send the vote or the acknowledgement that depends on them.
-
-The loop of the committer::
-
-    while True:
-        wait until a group has queued a write
-        batch = all that is queued; if that is too much, the groups take turns
-        if the newest log file is full:
-            begin a new file, with the table in it as its checkpoint
-        append the batch to the newest file, and sync it
-        apply the batch to the table
-        tell each group the number of its last write in the batch
+1. A group's driver calls `LogStorage.write` with a sequence number, and does not wait.
+2. `GroupLog` encodes the write as *segments* (typed records that each concern one group), and
+   queues them with the `Committer`.
+3. The committer task combines all queued segments into one *batch*, appends it to the newest log
+   file, and syncs the file. If that file is full, it first starts a new one with a *checkpoint*: a
+   copy of the metadata of all groups, which makes older files removable.
+4. The batch is applied to the `MetadataIndex`, which holds each group's metadata in memory.
+5. The write is *confirmed*: the group's `WriteListener` receives the highest durable sequence
+   number. Only then does the group send the vote or acknowledgement that depends on the write.
 
 Invariants:
 
-* A write is confirmed after its sync, never before (unless the user turns `sync_on_write` off).
-  After a crash a write is there as a whole, or not at all.
-* The table changes only by what was written to the log. A restart reads the same bytes and gets the
-  same table.
-* After a failed sync the log takes no more writes and confirms none. A full disk only delays them.
-* A damaged group is refused: it neither votes nor acknowledges. The other groups go on.
-* The tombstone of a removed replica stays, so a replica that may have voted never comes back under
-  its old number.
+* A write is confirmed only after its sync, unless `sync_on_write` is off. Writes are atomic.
+* The metadata index changes only by applying batches from the log, so a restart rebuilds the same
+  index.
+* After a failed sync, the log accepts and confirms no more writes. A full disk only delays them.
+* A corrupt group does not start, so it cannot vote or acknowledge. Other groups keep running.
+* A removed replica leaves a permanent tombstone, so a replica that may have voted never rejoins
+  under its old replica number.
 
-How to read the files:
+The modules, in reading order:
 
-1. `_contract`: what the groups rely on. `_wal`: the log that joins the parts, and `WalStorage`.
-2. `_committer`: the loop above. `_log_file`, `_segment`: the bytes that it writes.
-3. `_metadata_index`, `_group_metadata`: what the log says of each group. `_recovery`: reading the
-log at a start.
-4. `_group_log`: one group's part of the log. `_group_files`, `_folder`: its own files.
-5. `_cleaner`: keeping the log short. `_node_directory`: the lock and `node.toml`.
+1. `_contract`: the interfaces. `_wal`: `WalStorage`, which connects the parts below.
+2. `_committer`: the write loop. `_log_file`, `_segment`: the encodings (see ``docs/disk.md``).
+3. `_metadata_index`, `_group_metadata`: the in-memory state. `_recovery`: rebuilds it at startup.
+4. `_group_log`: one group's view of the log. `_group_files`, `_folder`, `_segment_files`,
+   `_snapshot_files`: the files in a group's directory.
+5. `_cleaner`: reclaims space. `_node_directory`, `_base_dir`: the lock and ``node.toml``.
 6. `_disk`, `_disk_thread`, `_disk_wrappers`: all file operations.
-7. Beside all this: `_file_storage`, `_memory` (with a simulated disk that has faults), and
-   `_inspection` and `_rebuild` for tools. `_legacy` migrates directories of an earlier format.
+7. `_file_storage`, `_memory`: the other two storages, and the simulated disk.
+8. `_legacy`: migration from an earlier format. `offline`: inspection and forced recovery.
 
-What is not here: when an entry is committed (`core`), what a snapshot contains and when one is made
-(`group`), the encoding of a single entry (`wire`), the specification of the disk format
-(``docs/disk.md``), and the tests that any storage must pass (`testing.storage_suite`).
+Entries are encoded by `wire`, and snapshots are taken by `group`. The contract tests for any
+storage are in `testing.storage_suite`.
 """
 
 import typing as _typing

@@ -1,4 +1,4 @@
-"""Turns the configured `base_dir` into the path of the node's directory."""
+"""Resolves the configured `base_dir` to the path of the node's directory."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ def locate(base_dir: StrPath) -> str:
     because starting with an empty directory would lose its log and its votes.
 
     Raises:
-        ConfigError: the path cannot be resolved, or both readings of ``~`` hold a node's data.
+        ConfigError: the path cannot be resolved, or both the literal and the expanded path contain
+            a node's data.
     """
     base_dir = os.fspath(base_dir)
     literal = f"./{base_dir}"

@@ -1,30 +1,24 @@
-"""The cleaner: one task that keeps the log of all groups short, and the groups' own directories
-tidy.
+"""The cleaner: a background task that removes old log files, snapshots and segment files.
 
-A log file can be removed when no restart needs it. Three things must hold:
+A log file can be removed once recovery no longer needs it:
 
-* no group needs an entry in the file;
-* a newer file begins with a complete checkpoint;
-* all older files are gone.
+* it contains no live entries;
+* a newer file starts with a complete checkpoint;
+* all older files have been removed.
 
-Groups compact their logs, so most files become removable by themselves. The `Mover` moves out of
-the oldest file what is still needed there.
+Log compaction frees most files without any copying. `EntryMover` moves the remaining live entries
+out of the oldest file.
 
 Rules:
 
-* The cleaner works in small steps, and waits for one sync of its own at a time.
-* Steps that only remove something come first, so that a full disk does not stop what would make
-  room.
-* No failure is fatal. The file stays where it is, `CleanerStatistics.trouble` gives the reason, and
-  the cleaner tries again after a while.
-* Removing and moving each have their own `Trouble`, so a directory that cannot be tidied does not
-  stop moves.
-* While any group is damaged, no log file and no directory is removed, and nothing is moved: these
-  files could be all that is left of the group.
-
-The parts, in this order: which entries move at once (`find_move`), whether a group still needs the
-oldest file (`OldestFile`), when to try again (`Trouble`), the `Mover`, and the `Cleaner` with its
-task.
+* The cleaner works in small steps, with at most one of its own syncs in flight.
+* Removals come first, so a full disk does not block the work that frees space.
+* No error is fatal. The file is kept, `CleanerStatistics.last_error` reports the reason, and the
+  step is retried later.
+* Removing and moving have separate backoffs, so a directory that cannot be pruned does not block
+  moves.
+* While any group is corrupt, no log file or directory is removed and nothing is moved, because
+  those files may be the group's last copy.
 """
 
 from __future__ import annotations
@@ -51,31 +45,29 @@ from ._metadata_index import MetadataIndex
 from ._segment import encode_rewritten, encode_segment_file
 
 SEGMENT_FILE_BYTES_MIN = 1 << 20
-"""A smaller piece that goes to rest takes along the entries that follow it in newer files, up to
-this size. So there are fewer and larger files at rest.
+"""A smaller move is extended with subsequent entries from newer log files, up to this size. This
+results in fewer, larger segment files.
 """
 SEGMENT_FILE_BYTES_MAX = 16 << 20
-"""A piece that has reached this size takes no further extent; the next move takes the rest."""
+"""A move that has reached this size takes no further extents."""
 MOVE_EXTENTS_MAX = 4096
-"""How many extents change their place at once. So many take a few milliseconds."""
+"""The limit of extents per move. Relocating this many takes a few milliseconds."""
 PIECE_BYTES = 64 << 10
-"""Entries are read and written in pieces of about this size."""
+"""Entries are read and written in chunks of about this size."""
 
 
 class Move(NamedTuple):
-    """A piece of a group's log that lies in old files and is to change its place."""
+    """A range of a group's entries that is to be moved out of old log files."""
 
     first: Index
     last: Index
     size: int
-    """Bytes, roughly: records that were cut off an extent count too."""
+    """The approximate size in bytes. It includes dead records within the extents."""
     extents: int
 
 
 def find_move(metadata: GroupMetadata, file: int) -> Move | None:
-    """The first entries of a group that lie in `file` and follow each other; None if it has none
-    there.
-    """
+    """Return the group's first consecutive entries in `file`, or None if it has none there."""
     locations = metadata.locations(metadata.outline.start.index + 1)
     for location in locations:
         if type(location) is Extent and location.file == file:
@@ -89,15 +81,13 @@ def find_move(metadata: GroupMetadata, file: int) -> Move | None:
 
 
 def extended(metadata: GroupMetadata, move: Move, newest: int) -> Move:
-    """Extend a small move by the entries that follow it in other files, the newest file
-    excepted.
-    """
+    """Extend a small move with the subsequent entries from any file but the newest."""
     return _grown(move, metadata.locations(move.last + 1), newest - 1, SEGMENT_FILE_BYTES_MIN)
 
 
 def extents_of(metadata: GroupMetadata, first: Index, last: Index) -> list[Extent]:
-    """The extents of the entries from `first` to `last`, for about `PIECE_BYTES`; [] if entry
-    `first` is not in a log file.
+    """Return extents for the entries from `first` to `last`, up to about `PIECE_BYTES`. Return []
+    if entry `first` is not in a log file.
     """
     found: list[Extent] = []
     size = 0
@@ -125,9 +115,7 @@ def _grown(
 
 
 class OldestFile:
-    """The oldest file of the log. Remembers which groups had entries in the file at the last
-    look.
-    """
+    """Tracks which groups still have live entries in the oldest log file."""
 
     def __init__(self, metadata_index: MetadataIndex) -> None:
         self._metadata_index = metadata_index
@@ -135,8 +123,8 @@ class OldestFile:
         self._needed_by: set[GroupId] = set()
 
     def is_unused(self) -> bool:
-        """Whether no group needs the file. This is cheap, because the cleaner asks after each
-        compaction of a group's log.
+        """Return whether no group needs the file. This must be cheap, because it is called after
+        every log compaction.
         """
         oldest, *newer = self._metadata_index.files.numbers
         if oldest != self._file:
@@ -146,7 +134,7 @@ class OldestFile:
             if metadata is not None and metadata.is_in(oldest):
                 self._needed_by.add(group_id)
                 return False
-        # Other groups may have added entries while this was the newest file.
+        # Other groups may have added entries while this was still the newest file.
         self._needed_by = set(self._metadata_index.files.groups_in(oldest)) if newer else set()
         return bool(newer) and not self._needed_by
 
@@ -156,12 +144,10 @@ RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 1.0, 60.0
 
 @attrs.define
 class Backoff:
-    """What failed in the background at the last try, and when to try again. The delay doubles with
-    each failed try, up to `RETRY_SECONDS_MAX`.
-    """
+    """Exponential backoff for a background step, up to `RETRY_SECONDS_MAX`."""
 
     error: RaftError | None = None
-    """The first error of the last try."""
+    """The first error of the last attempt."""
     retry_at: float = math.inf
     _delay: float = RETRY_SECONDS_MIN
 
@@ -172,9 +158,7 @@ class Backoff:
             self._delay = min(2 * self._delay, RETRY_SECONDS_MAX)
 
     def may_try(self) -> bool:
-        """Whether there was no error, or the time to try again has come. The error is then
-        forgotten, until the next call of `note`.
-        """
+        """Return whether an attempt is allowed now. If so, clear the recorded error."""
         if self.error is None:
             self._delay = RETRY_SECONDS_MIN
         elif trio.current_time() < self.retry_at:
@@ -184,49 +168,43 @@ class Backoff:
 
 
 NEWER_FILES_MIN = 2
-"""A file is emptied only when at least this many files are newer."""
+"""Entries are moved out of a file only when at least this many newer files exist."""
 REWRITE_BYTES_MAX = 16 << 10
-"""The largest remainder that is carried. Anything larger goes to rest, because a file of its own
-costs several syncs.
+"""Up to this size, entries are rewritten into the log, because a segment file costs several syncs.
 """
 REWRITE_DIVISOR = 8
-"""What is carried out of one file may fill one part in this many of another file. Without this
-bound, carrying would never end.
+"""Entries rewritten from one file may fill at most 1/N of a log file. Without this limit, rewriting
+might never terminate.
 """
 FALLBACK_DIVISOR = 2
-"""The bound for all that is carried out of one file when a group's directory takes no new file: one
-part in this many of another file. Each file still holds something new, so carrying comes to an end.
+"""The same limit, for entries that are rewritten because their segment file cannot be created. Each
+log file still has room for new data, so rewriting terminates.
 """
 SUBMIT_BYTES_MIN = 256 << 10
-"""The log is told of several moves together, once they reach this size: one sync for many moves.
-Each move counts with its segment and `MARK_BYTES`.
-"""
+"""Moves are submitted to the log together once they reach this size, so that they share a sync."""
 IN_FLIGHT_BYTES_MAX = 1 << 20
-"""No further entries are moved while the log has more than this to confirm."""
+"""No more entries are moved while the unconfirmed moves exceed this size."""
 MOVE_OVERHEAD_BYTES = 1 << 10
-"""What each move counts for, in addition to its segment."""
+"""Added to the size of each move's segment for the two limits above."""
 
 
 class EntryMover:
-    """Empties the oldest file of the log, so that the cleaner can remove it.
+    """Moves live entries out of the oldest log file, so that the cleaner can remove it.
 
-    The mover takes one group at a time. A small remainder is *carried*: copied into the newest log
-    file. A larger one goes *to rest*, in a file of the group's own. The log then says where the
-    entries are now. The old place counts until that statement is durable.
+    It handles one group at a time. A small range of entries is *rewritten* into the newest log
+    file, and a larger one is copied to a segment file in the group's directory. A segment in the
+    log then records the new location. The old location stays valid until that segment is durable.
 
-    **When to move.** A file is emptied when `NEWER_FILES_MIN` newer files are there, not before. A
-    busy group fills a file in seconds, and its next snapshot frees what it wrote. An earlier move
-    would copy entries that are about to be compacted. The measure is bytes and not time, because a
-    quiet node gains nothing by waiting. The price is known: one more file on the disk.
+    Moving starts only when `NEWER_FILES_MIN` newer files exist. A busy group fills a file in
+    seconds, and its next snapshot frees that data, so an earlier move would copy entries that are
+    about to be compacted. The threshold is based on size rather than time, because waiting gains
+    nothing on an idle node. The cost is one more file on disk.
 
-    **A directory that takes no file** does not stop the mover. Entries that should go to rest there
-    are carried instead, as long as they fill no more than a part of a file (`REFUSED_PART`).
-
-    While any group is damaged, nothing is moved: the old files could be all that is left of it.
+    If a segment file cannot be created, the entries are rewritten instead, within the limit of
+    `FALLBACK_DIVISOR`. Nothing is moved while any group is corrupt.
 
     Args:
-        on_confirmed: called when the log durably says where moved entries are, or when the move has
-            failed.
+        on_confirmed: called when a move has become durable or has failed.
     """
 
     def __init__(
@@ -248,25 +226,22 @@ class EntryMover:
         self._directories, self._oldest, self._on_confirmed = directories, oldest, on_confirmed
         self.backoff = Backoff()
         self.fallback_error: StorageError | None = None
-        """Why entries were carried that should have gone to rest."""
+        """The error that forced entries to be rewritten instead of moved to a segment file."""
         self.bytes_rewritten = self.bytes_in_segment_files = 0
-        """Both counted since the start."""
+        """Totals since startup."""
         self.in_flight: set[GroupId] = set()
-        """Groups whose entries were moved, while the log does not durably say so yet."""
+        """Groups with a move that is not durable yet."""
         self._in_flight_bytes = 0
-        # Moves that were not submitted to the log yet: the row, and the segment to submit.
+        # Moves not yet submitted to the log: the group's metadata, and the segment to submit.
         self._unsubmitted: list[tuple[GroupMetadata, bytes]] = []
         self._unsubmitted_bytes = 0
-        # The oldest file, the bytes that were carried out of it, and the groups whose entries are
-        # still to be moved.
+        # The oldest file, the bytes rewritten from it, and the groups that remain to be moved.
         self._file = self._rewritten = 0
         self._to_move: list[GroupId] = []
         self._has_moved = False
 
     def begin(self) -> bool:
-        """Whether the oldest file is to be emptied now. False also while it is too early to retry
-        what failed.
-        """
+        """Return whether to move entries out of the oldest file now. False during a backoff."""
         if not self.backoff.may_try():
             return False
         self._has_moved = True
@@ -276,8 +251,8 @@ class EntryMover:
         return len(newer) >= NEWER_FILES_MIN and not self._metadata_index.has_corruption
 
     async def move(self) -> bool:
-        """Move entries of one group. Returns False if there is nothing to move, or if the log has
-        to confirm earlier moves first.
+        """Move entries of one group. Return False if there is nothing to move, or if earlier moves
+        must be confirmed first.
         """
         is_moving = self._may_move() and (bool(self._to_move) or self._rescan())
         if is_moving:
@@ -288,12 +263,14 @@ class EntryMover:
         return is_moving
 
     def _may_move(self) -> bool:
-        """Whether the disk has room, and the log can take more moves."""
+        """Return whether the disk has space and the log can accept more moves."""
         if self._committer.failure is not None:
             return False
         if self._committer.is_full:
             self.backoff.note(
-                StorageError("full", self._log.directory, "nothing is moved while the disk is full")
+                StorageError(
+                    "full", self._log.directory, "entries cannot be moved while the disk is full"
+                )
             )
         error = self.backoff.error
         is_full = isinstance(error, StorageError) and error.kind == "full"
@@ -301,7 +278,7 @@ class EntryMover:
 
     def _rescan(self) -> bool:
         """Once all moves are confirmed, list the groups that still have entries in the oldest file.
-        Returns whether there are any.
+        Return whether there are any.
         """
         if self.in_flight or self.backoff.error is not None or not self._has_moved:
             return False
@@ -312,7 +289,7 @@ class EntryMover:
         return bool(self._to_move)
 
     async def _move_next(self, group_id: GroupId) -> None:
-        """Move a group's entries out of the oldest file, as many as one move takes."""
+        """Perform one move of a group's entries out of the oldest file."""
         metadata = self._metadata_index.by_group.get(group_id)
         if (
             metadata is None
@@ -336,8 +313,8 @@ class EntryMover:
                 self.backoff.note(error)
 
     async def _write_or_rewrite(self, metadata: GroupMetadata, key: GroupKey, move: Move) -> None:
-        """Put entries to rest, or carry them if the group's directory takes no file. One such
-        directory must not keep the log files of all groups.
+        """Write a segment file, or rewrite the entries if that fails. One broken group directory
+        must not prevent the removal of shared log files.
         """
         try:
             await self._write_segment_file(
@@ -356,7 +333,7 @@ class EntryMover:
             self.fallback_error = None
 
     async def _rewrite(self, metadata: GroupMetadata, key: GroupKey, move: Move) -> None:
-        """Copy entries into the newest file, up to about `TOLD_BYTES_MIN` bytes."""
+        """Copy up to about `SUBMIT_BYTES_MIN` bytes of entries into the newest log file."""
         entries: list[Entry] = []
         size = 0
         while len(entries) <= move.last - move.first and size < SUBMIT_BYTES_MIN:
@@ -372,7 +349,7 @@ class EntryMover:
             self._submit(metadata, data)
 
     async def _write_segment_file(self, metadata: GroupMetadata, key: GroupKey, move: Move) -> None:
-        """Copy entries into a file of the group's own."""
+        """Copy entries into a new segment file."""
         position = self._log.end.sequence
         writer = await self._directories.of(key).segment_files.create(move.first)
         try:
@@ -388,7 +365,8 @@ class EntryMover:
                 return
             if any(each.origin == move.first for each in metadata.segment_files):
                 raise InvariantError(
-                    f"entries of {key} in {move.first}.log still count; it cannot be replaced"
+                    f"entries of {key} in {move.first}.log are still live, so the file cannot be"
+                    " replaced"
                 )
             header = await writer.commit(position)
         finally:
@@ -401,7 +379,7 @@ class EntryMover:
     async def _read(
         self, metadata: GroupMetadata, key: GroupKey, first: Index, last: Index
     ) -> list[Entry]:
-        """Read a piece; [] if the entries are no longer in log files."""
+        """Read one chunk of entries. Return [] if they are no longer in log files."""
         extents = extents_of(metadata, first, last)
         if not extents:
             return []
@@ -410,14 +388,14 @@ class EntryMover:
                 key, extents, metadata.outline.at, sum(extent.length for extent in extents)
             )
         except StorageError:
-            # The log changes during the read. The entries may have been cut off or replaced; if
-            # they were not, this is damage.
+            # The entries may have been compacted or replaced during the read. If not, the error is
+            # real.
             if self._is_current(metadata) and extents == extents_of(metadata, first, last):
                 raise
             return []
 
     def _submit(self, metadata: GroupMetadata, data: bytes) -> None:
-        """Queue the segment that says where the entries are now. `_tell` hands it to the log."""
+        """Buffer the segment that records a move. `_flush` submits it to the log."""
         self._has_moved = True
         self.in_flight.add(metadata.group_id)
         self._in_flight_bytes += len(data) + MOVE_OVERHEAD_BYTES
@@ -425,50 +403,48 @@ class EntryMover:
         self._unsubmitted_bytes += len(data) + MOVE_OVERHEAD_BYTES
 
     def _flush(self) -> None:
-        """Submit all queued segments to the log."""
+        """Submit all buffered segments to the log."""
         unsubmitted, self._unsubmitted, self._unsubmitted_bytes = self._unsubmitted, [], 0
         for metadata, data in unsubmitted:
             finish = partial(self._finish_move, metadata.group_id, len(data) + MOVE_OVERHEAD_BYTES)
             if self._is_current(metadata):
                 self._committer.submit(metadata.group_id, data, sync_point=SyncPoint(on_end=finish))
             else:
-                # NB: the group may exist again, with the same key and a directory of its own, and
-                # this segment would then speak of the wrong replica. A segment that was submitted
-                # earlier does no harm: it stands before the record of the new replica, and has no
-                # effect behind the tombstone of the former one.
+                # NB: the group may have been re-created with the same key, and this segment would
+                # then apply to the wrong replica. A segment submitted earlier is harmless: it
+                # precedes the new replica's creation in the log, and is ignored after the old one's
+                # tombstone.
                 finish()
 
     def _finish_move(self, group_id: GroupId, size: int) -> None:
-        """A move has ended: the log durably says where the entries are, or their group or the log
-        has failed.
-        """
+        """Account for a move that has become durable or has failed."""
         self.in_flight.discard(group_id)
         self._in_flight_bytes -= size
         self._on_confirmed()
 
     def _is_current(self, metadata: GroupMetadata) -> bool:
-        """Whether the row is still that of the present replica, and the group has not failed."""
+        """Return whether `metadata` belongs to the current replica, and has not failed."""
         return self._metadata_index.by_group.get(metadata.group_id) is metadata and metadata.is_live
 
 
 @attrs.frozen
 class CleanerStatistics:
-    """What the cleaner has done since the start."""
+    """The cleaner's activity since startup."""
 
     log_files: int
-    """How many files the log has now."""
+    """The current number of log files."""
     files_removed: int
-    """How many log files were removed."""
+    """The number of log files removed."""
     bytes_rewritten: int
     bytes_in_segment_files: int
     directories_left: tuple[str, ...]
-    """Directories of removed groups that stay, because something in them is not the library's."""
+    """Directories of removed groups that are kept because they contain foreign files."""
     last_error: str | None
-    """What failed at the last try; None if nothing did."""
+    """The error of the last attempt, if it failed."""
 
 
 class Cleaner:
-    """Removes files and directories that no restart needs; see the top of the file."""
+    """Removes files and directories that recovery no longer needs. See the module docstring."""
 
     def __init__(
         self,
@@ -497,16 +473,14 @@ class Cleaner:
         self._removing = Backoff()
         self._files_removed = 0
 
-    # -- what others call: nothing here waits ------------------------------------------------------
+    # -- notifications (non-blocking) --------------------------------------------------------------
 
     def wake(self) -> None:
-        """Look for something to do: a new file has its checkpoint, or a group was removed."""
+        """Check for work, after a checkpoint was written or a group was removed."""
         self._wake.set()
 
     def schedule_prune(self, group_id: GroupId) -> None:
-        """The beginning of a group's log was cut, durably: the group may have files that it does
-        not need now.
-        """
+        """Schedule the removal of a group's obsolete files, once a compaction is durable."""
         self._to_prune[group_id] = None
         self._wake.set()
 
@@ -535,10 +509,9 @@ class Cleaner:
                 await self._wake.wait()
 
     async def _clean(self) -> None:
-        """Do all that can be done now. Work that has to wait for the log wakes the cleaner when the
-        log has confirmed it.
+        """Do all work that is currently possible. Confirmed moves wake the cleaner again.
 
-        A step that failed is not repeated before its time, however often groups compact their logs.
+        A failed step is not retried before its backoff expires, however often the cleaner is woken.
         """
         if not self._metadata_index.files.numbers:
             return  # nothing was ever written
@@ -564,10 +537,9 @@ class Cleaner:
                 self._removing.note(error)
 
     async def _prune_groups(self) -> None:
-        """Remove snapshots and files at rest that the logs of their groups do not need now."""
+        """Remove the snapshots and segment files that the scheduled groups no longer need."""
         for group_id in list(self._to_prune):
-            # Until the log says where moved entries are, there may be a file at rest that no row
-            # knows.
+            # During a move, there may be a new segment file that the metadata does not list yet.
             if group_id not in self._mover.in_flight:
                 del self._to_prune[group_id]
                 await self._prune_group(group_id)
@@ -578,8 +550,8 @@ class Cleaner:
             return
         directory = self._directories.of(metadata.key)
         try:
-            # NB: take both before the log is settled. If the row forgets a file later, a power cut
-            # may bring back the state in which the row needs it.
+            # NB: capture both before syncing the log. A later change to the metadata may not be
+            # durable, and a power failure would then restore a state that needs the file.
             snapshot, kept = metadata.snapshot, {each.name for each in metadata.segment_files}
             await settle(self._log, self._metadata_index, self._committer)
             await directory.snapshots.prune(snapshot)
@@ -590,8 +562,8 @@ class Cleaner:
                 self._removing.note(error)
 
     async def _remove_files(self) -> None:
-        """Remove log files, the oldest first. Each removal is durable before the next one, because
-        a power cut must not leave a gap between files.
+        """Remove log files, oldest first. Sync each removal before the next, so that a power
+        failure cannot leave a gap.
         """
         while self._oldest.is_unused() and (removable := self._metadata_index.removable()):
             path = self._metadata_index.files.path_of(removable[0])

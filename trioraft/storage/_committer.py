@@ -1,38 +1,31 @@
-"""The committer: one task that writes what all groups have queued. It writes one batch, syncs once,
-and tells each group once.
+"""The committer: the task that implements group commit. It writes the queued data of all groups as
+one batch, syncs once, and notifies each group once.
 
-While a batch is being written, the next one gathers. So the slower the disk is, the larger the
-batches are. Nothing is delayed on purpose.
+The next batch accumulates while one is being written, so a slower disk produces larger batches.
+Writes are never delayed deliberately.
 
-**Order.** If more is queued than fits into one batch, the groups take turns, write by write
-(`FairQueue`). The writes and marks of one group never overtake each other. Between groups there is
-no order that anything relies on, since sequence numbers are compared within a group only.
+**Order.** If the queue exceeds one batch, groups are served round-robin (`FairQueue`). The writes
+of one group stay in order. Nothing relies on the order between groups, because sequence numbers are
+compared only within a group.
 
-**The table.** A written batch is applied to the table of groups before any group is told. So what
-is confirmed is in the table, and nothing else is.
+**Metadata.** A written batch is applied to the metadata index before any group is notified, so the
+index reflects exactly the confirmed writes.
 
-**Checkpoints.** A new file gets the whole table as its checkpoint before any batch. The checkpoint
-takes a few batches of its own. The queue waits meanwhile, so the table does not change. To keep
-that wait short, rows are encoded beforehand, a few at a time between the batches, while the rest of
-the old file fills.
+**Checkpoints.** A new file starts with a checkpoint of the whole index, in batches of its own. The
+queue is paused meanwhile, so the index cannot change. To keep the pause short, metadata is encoded
+incrementally in advance (`CheckpointCache`).
 
 **States.** The log is in one of three states:
 
-* *Open*: as above.
-* *Full*: the disk has no space. Nothing is lost and nothing is confirmed. All listeners have been
-  told, once. The batch that found no room is tried again until there is some, and the others wait
-  behind it.
-* *Failed* (`failure` is set), for ever: a sync failed, or a write did not end within
-  `shutdown_write_timeout` of a shutdown, here or in another log of the same storage. What was
-  handed over and not confirmed may or may not be on the disk. It is not written again: a second
-  sync of the same data could succeed and prove nothing.
+* *Open*: normal operation.
+* *Full*: the disk has no space. Listeners are notified once. The current batch is retried until it
+  fits, and later writes wait. Nothing is lost.
+* *Failed* (`failure` is set; permanent): a sync failed, or a write exceeded
+  `shutdown_write_timeout`, in any log of this storage. Unconfirmed writes may or may not be on
+  disk. They are not retried, because a second sync can succeed although the data was lost.
 
-If a group writes something that cannot follow what it wrote before, only that group fails. Its row
-says so, as it will at the next start.
-
-The parts: `Mark`, a segment with consequences; `Common`, what several logs share; `Committer`;
-`GroupMarks`, how groups are made and removed; and `settle`, which waits until the disk has what the
-table knows.
+A write that is inconsistent with a group's earlier writes fails only that group. Recovery reaches
+the same result at the next start.
 """
 
 from __future__ import annotations
@@ -58,8 +51,7 @@ from ._metadata_index import BatchBody, MetadataIndex
 from ._segment import encode_end_of_checkpoint
 
 CHECKPOINT_BATCH_BYTES = 1 << 20
-# Other tasks get their turn (a checkpoint of Trio) after so many rows or writes. Each row or write
-# takes a few microseconds.
+# Yield to other tasks after this many items, each of which takes a few microseconds.
 GROUPS_PER_YIELD = 256
 WRITES_PER_YIELD = 1024
 
@@ -70,19 +62,17 @@ def _do_nothing() -> None:
 
 @attrs.define(eq=False)
 class SyncPoint:
-    """A segment on which something else depends: a group is made or removed, a log is cut, or
-    entries are moved.
+    """Tracks a queued segment that other work depends on: the creation or removal of a group, a
+    compaction, or a move of entries.
 
-    A mark is synced even without `sync_on_write`, because files are removed once it is durable. A
-    caller that waits for a mark may be cancelled; the mark is written all the same.
+    Its batch is synced even without `sync_on_write`, because files are removed once it is durable.
+    Cancelling `wait` does not cancel the write.
     """
 
     on_durable: Callable[[], None] = _do_nothing
-    """Called once the mark is on stable storage and applied to the table."""
+    """Called once the segment is durable and applied to the metadata index."""
     on_end: Callable[[], None] = _do_nothing
-    """Called after `on_durable`, or when the mark has failed, together with its group or with
-    the log.
-    """
+    """Called after `on_durable`, or when the group or the log has failed."""
     _done: trio.Event = attrs.Factory(trio.Event)
     _error: StorageError | None = None
 
@@ -104,18 +94,18 @@ class SyncPoint:
             self.on_end()
 
 
-# The group, its segments, the sequence number of the write (0: it is no write), and the mark. NB: a
-# plain tuple, since there is one for each write of each group.
+# Group id, segments, sequence number (0 unless it is a group's write), sync point. NB: a plain
+# tuple, because one is created for every write.
 _Item: TypeAlias = tuple[GroupId, bytes, int, SyncPoint | None]
 
 
 class SharedLogState:
-    """What the logs of a storage share. They are on one disk, so a full disk or a failure concerns
-    them all.
+    """The state shared by all logs of a storage. They are on one disk, so a full disk or a failure
+    affects them all.
 
     Args:
-        turns: held by a log while it writes. So only as many logs write at the same time as the
-            disk can serve, and the time that a log waits for its turn is no time of the disk.
+        write_slots: held by a log while it writes. This limits concurrent writes, and keeps the
+            time spent waiting for a slot out of `sync_age`.
     """
 
     def __init__(
@@ -124,18 +114,17 @@ class SharedLogState:
         self.shutdown = shutdown
         self.write_slots = nullcontext() if write_slots is None else write_slots
         self.stretch: AbstractContextManager[object] = nullcontext()
-        """Groups hear within it that their writes are durable."""
+        """Entered around the `WriteListener.persisted` calls of each batch."""
         self.committers: list[Committer] = []
         self.listeners: dict[GroupId, WriteListener] = {}
         self.failure: StorageError | None = None
-        """Why the logs take nothing now."""
+        """The reason why the logs no longer accept writes."""
         self.queued_bytes = 0
-        """What was handed over and is not confirmed, including the batches that are being written.
-        """
+        """The size of all unconfirmed writes, including the batches in flight."""
         self.full = set[Committer]()
-        """The logs that find no space."""
+        """The logs that are waiting for disk space."""
         self.writing: dict[Committer, float] = {}
-        """When the disk got the batches that are being written, the oldest first."""
+        """The start time of each batch in flight, oldest first."""
 
     def sync_age(self) -> float:
         if self.failure is not None:
@@ -143,8 +132,8 @@ class SharedLogState:
         return trio.current_time() - next(iter(self.writing.values())) if self.writing else 0.0
 
     def set_full(self, committer: Committer, full: bool) -> None:
-        """Note whether a log finds no space. The groups are told when the first log finds none, and
-        when all have some again.
+        """Record whether a log is out of space. Groups are notified when the first log runs out,
+        and when the last one recovers.
         """
         was_full = bool(self.full)
         (self.full.add if full else self.full.discard)(committer)
@@ -153,21 +142,21 @@ class SharedLogState:
                 listener.space_changed(was_full)
 
     def fail(self, error: StorageError) -> None:
-        """Let all logs fail, and tell all groups, once."""
+        """Fail all logs, and notify all groups once."""
         if self.failure is None:
             self.drop(error)
             for listener in list(self.listeners.values()):
                 listener.storage_failed(error)
 
     def drop(self, error: StorageError) -> None:
-        """Take nothing from now on, and tell all marks."""
+        """Stop accepting writes, and fail all pending sync points."""
         self.failure = self.failure or error
         for committer in self.committers:
             committer.drop(self.failure)
 
 
 class Committer:
-    """The queue of a log and the task that empties it."""
+    """A log's write queue, and the task that drains it."""
 
     def __init__(
         self,
@@ -177,7 +166,7 @@ class Committer:
         shared: SharedLogState,
     ) -> None:
         self.on_new_file: Callable[[], None] = _do_nothing
-        """Called when a new file has its checkpoint: older files may be cleaned now."""
+        """Called when a new file's checkpoint is complete, so older files may be removable."""
         self._shared_state = shared
         shared.committers.append(self)
         self._log = log
@@ -187,14 +176,12 @@ class Committer:
         self._batch: list[_Item] = []
         self._batch_bytes = 0
         self._wakeup = Wakeup()
-        self._scope: trio.CancelScope  # since `serve`
+        self._scope: trio.CancelScope  # set by `serve`
 
-    # -- what groups call: nothing here waits ------------------------------------------------------
+    # -- called by groups (non-blocking) -----------------------------------------------------------
 
     def attach(self, group_id: GroupId, listener: WriteListener) -> None:
-        """Set the listener for a group's writes. If the log has failed or the disk is full, the
-        listener is told at once.
-        """
+        """Set a group's listener. If the log has failed or the disk is full, notify it now."""
         shared = self._shared_state
         shared.listeners[group_id] = listener
         if shared.failure is not None:
@@ -208,9 +195,7 @@ class Committer:
     def submit(
         self, group_id: GroupId, data: bytes, sequence: int = 0, sync_point: SyncPoint | None = None
     ) -> None:
-        """Queue segments of one group. After a failure nothing is queued, and `mark` fails at
-        once.
-        """
+        """Queue segments of one group. If the log has failed, drop them and fail `sync_point`."""
         shared = self._shared_state
         if shared.failure is not None:
             if sync_point is not None:
@@ -224,26 +209,26 @@ class Committer:
 
     @property
     def failure(self) -> StorageError | None:
-        """Why the log takes nothing now."""
+        """The reason why the log no longer accepts writes."""
         return self._shared_state.failure
 
     @property
     def is_full(self) -> bool:
-        """Whether this log finds no space."""
+        """Whether this log is waiting for disk space."""
         return self in self._shared_state.full
 
     # -- the task ----------------------------------------------------------------------------------
 
     async def serve(self) -> None:
-        """Empty the queue until cancelled.
+        """Drain the queue until cancelled.
 
-        *Cancellation:* the batch that is being written is finished and confirmed first, within the
-        bound of `Shutdown`. What is still queued is for `Common.drop`.
+        *Cancellation:* the batch in flight is completed and confirmed first, until the `Shutdown`
+        deadline. `SharedLogState.drop` discards the rest of the queue.
         """
         shared = self._shared_state
         try:
-            # NB: this scope shields each batch, one after the other. To make a scope takes as long
-            # as most of the other work for a small batch.
+            # NB: one scope is reused to shield all batches. Creating a scope costs about as much as
+            # the rest of the work for a small batch.
             with shared.shutdown.bound() as self._scope:
                 self._scope.shield = False
                 await self._work()
@@ -262,21 +247,20 @@ class Committer:
             self._batch = queue.take(self._config.batch_bytes_max, may_exceed=True)
             self._batch_bytes -= queue.size
             await self._commit_batch()
-            # Do a part of the work of the next checkpoint, so that no write waits long for all of
-            # it.
+            # Encode part of the next checkpoint now, so that no write has to wait for all of it.
             while self._metadata_index.checkpoint_cache.prepare(
                 self._log.fullness, GROUPS_PER_YIELD
-            ):  # noqa: ASYNC110  # no polling: it works, in pieces
+            ):  # noqa: ASYNC110  # incremental work, not polling
                 await trio.lowlevel.checkpoint()
             if self._queue.count:
-                # Other tasks run first: groups that have something to write, and senders, which
-                # would contend with a thread of the disk for the interpreter. Under steady load
-                # this is also the only statement of the loop that notices a cancellation.
+                # Let other tasks run first: groups with more to write, and senders, which would
+                # otherwise compete with the disk thread for the GIL. Under steady load, this is
+                # also the loop's only cancellation point.
                 await trio.lowlevel.checkpoint()
 
     async def _commit_batch(self) -> None:
-        """See one batch through: write it, and try again while the disk is full. Return when the
-        batch is confirmed or the log has failed.
+        """Write one batch, retrying while the disk is full. Return when it is confirmed or the log
+        has failed.
         """
         group_ids, segments, _, all_sync_points = zip(*self._batch, strict=True)
         groups, sync_points = set(group_ids), [*filter(None, all_sync_points)]
@@ -289,14 +273,14 @@ class Committer:
         self._scope.shield = False
         failed = await self._apply(groups, written)
         if self._shared_state.failure is not None:
-            return  # another log has failed meanwhile, and all groups were told
+            return  # another log has failed, and all groups were notified
         if self._shared_state.full:
             self._set_full(False)
         self._confirm(sync_points, failed)
 
     async def _apply(self, groups: set[GroupId], written: WrittenBatch) -> list[GroupId]:
-        """Apply the batch to the table, in pieces of `WRITES_PER_CHECKPOINT` writes. Return the
-        groups that failed in it.
+        """Apply the batch to the metadata index, yielding every `WRITES_PER_YIELD` writes. Return
+        the groups that failed.
         """
         file, offset, data, start, end = written
         failed: list[GroupId] = []
@@ -316,8 +300,8 @@ class Committer:
     async def _write(
         self, groups: set[GroupId], segments: Sequence[bytes], *, sync: bool
     ) -> WrittenBatch | None:
-        """Write the batch. In a new file, write the checkpoint first. Return None if the disk is
-        full or the log has failed. The caller ends the shield that this begins.
+        """Write the batch, preceded by a checkpoint if the file is new. Return None if the disk is
+        full or the log has failed. This turns the shield on; the caller turns it off.
         """
         shared = self._shared_state
         async with shared.write_slots:
@@ -336,7 +320,7 @@ class Committer:
                 pass
             except OSError as error:
                 text = (
-                    f"writing or syncing failed ({error.strerror or error}): what was not confirmed"
+                    f"writing or syncing failed ({error.strerror or error}): unconfirmed writes"
                     " may or may not be on the disk"
                 )
                 shared.fail(StorageError("io", self._log.directory, text))
@@ -345,14 +329,12 @@ class Committer:
         return None
 
     async def _write_checkpoint(self) -> None:
-        """Write the whole table, in batches of its own. Each of them is synced, so that only the
-        last one can ever be torn.
-        """
+        """Write the metadata index. Each batch is synced, so only the last one can be torn."""
         groups: list[GroupId] = []
         segments: list[bytes] = []
         count = size = 0
-        # NB: a restart must not begin with a checkpoint that lacks a refused group: the group would
-        # come back empty, and could vote a second time.
+        # NB: recovery must not start from a checkpoint that omits a corrupt group. The group could
+        # then be re-created empty, and vote twice in one term.
         is_whole = not self._metadata_index.has_corruption
         for group_id, metadata in self._metadata_index.checkpoint_cache.take_all():
             groups.append(group_id)
@@ -373,8 +355,7 @@ class Committer:
 
     def _confirm(self, sync_points: list[SyncPoint], failed: list[GroupId]) -> None:
         batch, self._batch = self._batch, []
-        # The last sequence number of each group is all that its listener needs. A dict keeps the
-        # last value.
+        # A listener needs only its group's last sequence number, and a dict keeps the last value.
         last = {group_id: sequence for group_id, _, sequence, _ in batch if sequence}
         self._shared_state.queued_bytes -= self._batch_bytes
         for group_id in failed:
@@ -390,9 +371,7 @@ class Committer:
                     listener.persisted(sequence)
 
     def _report_failure(self, group_id: GroupId, batch: list[_Item]) -> None:
-        """Tell the listener and the marks of a group that it has failed. From now on nothing of
-        that group is confirmed.
-        """
+        """Fail a group's listener and sync points. No further write of that group is confirmed."""
         failure = self._metadata_index.by_group[group_id].failure
         if failure is None:
             return
@@ -408,7 +387,7 @@ class Committer:
             self._shared_state.set_full(self, full)
 
     def drop(self, error: StorageError) -> None:
-        """Drop all that is not confirmed, and tell its marks."""
+        """Drop all unconfirmed writes, and fail their sync points."""
         dropped, self._batch = self._batch + self._queue.take_all(), []
         self._shared_state.queued_bytes -= sum(len(data) for _, data, _, _ in dropped)
         for _, _, _, sync_point in dropped:
@@ -417,15 +396,14 @@ class Committer:
 
 
 GroupChange: TypeAlias = GroupRecord | Tombstone
-"""What a mark says: that a group is there, or that it was removed."""
+"""The creation or the removal of a group."""
 
 
 @attrs.define(eq=False)
 class PendingGroupChanges:
-    """The marks that make and remove groups, while they are on their way to the log: at most one
-    for each group.
+    """Group creations and removals that are queued but not yet durable, at most one per group.
 
-    The caller waits for its mark. If the caller is cancelled, the mark is finished all the same.
+    A change completes even if the caller that waits for it is cancelled.
 
     Args:
         on_removed: called once a tombstone is durable.
@@ -435,33 +413,34 @@ class PendingGroupChanges:
     _in_flight: dict[GroupId, tuple[GroupChange, SyncPoint]] = attrs.Factory(dict)
 
     def removal(self, group_id: GroupId) -> Tombstone | None:
-        """Return the tombstone of a group if it is on its way to the log. The group already
-        counts as removed everywhere: what came behind the tombstone would be lost.
+        """Return a group's pending tombstone, if any. Such a group must already be treated as
+        removed, because writes after the tombstone would be lost.
         """
         change, _ = self._in_flight.get(group_id, (None, None))
         return change if isinstance(change, Tombstone) else None
 
     async def wait_for_others(self, group_id: GroupId, change: GroupChange | None = None) -> None:
-        """Wait until the mark that an earlier, cancelled caller began is finished. So a replica is
-        never made between a removal and its tombstone.
+        """Wait for a change that an earlier, cancelled caller left pending, so that a replica is
+        never created while its removal is in flight.
 
         Args:
-            subject: a mark that says exactly this is not waited for.
+            change: a pending change equal to this one is not waited for.
         """
         await trio.lowlevel.checkpoint()
         while (in_flight := self._in_flight.get(group_id)) is not None and in_flight[0] != change:
             await in_flight[1].wait()
 
     async def write(self, committer: Committer, change: GroupChange, data: bytes) -> None:
-        """Write a mark and wait for it. If an earlier, cancelled caller has begun the same mark,
-        wait for that one.
+        """Write a change and wait until it is durable. Join an identical pending change if there is
+        one.
         """
         group_id = change.key.group_id
         in_flight = self._in_flight.get(group_id)
         if in_flight is not None and in_flight[0] == change:
             sync_point = in_flight[1]
         else:
-            # NB: the mark must not refer to itself. `gc.freeze` would keep such a cycle for ever.
+            # NB: the sync point must not refer to itself, because `gc.freeze` would keep the cycle
+            # forever.
             sync_point = SyncPoint(lambda: self._settle(group_id, change))
             self._in_flight[group_id] = (change, sync_point)
             committer.submit(group_id, data, sync_point=sync_point)
@@ -475,17 +454,15 @@ class PendingGroupChanges:
 
 
 SETTLE_SECONDS: Final = 1.0
-"""While `settle` waits for a mark, it looks once in so many seconds whether the disk became
-full.
-"""
+"""The interval at which `settle` checks whether the disk has become full."""
 
 
 async def settle(log: LogFile, metadata_index: MetadataIndex, committer: Committer) -> None:
-    """Wait until the disk has what the table knows. With `sync_on_write` it always has; otherwise a
-    mark brings a sync of all that came before the mark.
+    """Wait until everything in the metadata index is durable. With `sync_on_write` it always is;
+    otherwise this forces a sync.
 
-    A full disk takes no mark. But then nothing is left to be synced: cutting off what found no
-    space was a sync, too.
+    On a full disk there is nothing to wait for: truncating the batch that did not fit has already
+    synced the file.
 
     Raises:
         StorageError: the log has failed.

@@ -1,16 +1,13 @@
-"""The contract of a storage: what the groups and the manager of a node rely on.
+"""The storage interfaces that the groups and the manager rely on, and `StorageConfig`.
 
-One node has one `MultiRaftStorage`. Each group has one `LogStorage` of it, and one
-`SnapshotStorage`.
+Each node has one `MultiRaftStorage`, which provides a `LogStorage` and a `SnapshotStorage` for each
+group.
 
-* A group hands a write over without waiting. The storage confirms the write later, by its sequence
-  number, to the group's `WriteListener`.
-* Sequence numbers are node-wide and rise in the order of the writes.
-* Nothing here is thread-safe. Everything that is not ``async`` returns at once without touching the
-  disk.
-
-The parts, in this order: the records of a node, a peer and a group; the log of a group; its
-snapshots; the storage of the node; and `StorageConfig`, what a user can set about the disk.
+* A group queues a write without waiting. Once the write is durable, the storage *confirms* it by
+  passing its sequence number to the group's `WriteListener`.
+* Sequence numbers are node-wide, and increase in the order of the writes.
+* Nothing here is thread-safe. Methods that are not ``async`` return immediately and never wait for
+  the disk.
 """
 
 from __future__ import annotations
@@ -37,61 +34,57 @@ from ..core import (
 )
 
 EVERY_NUMBER: Final = EntryId(1 << 63, 1 << 63)
-"""As the number up to which replicas are barred: it bars every possible replica number."""
+"""A value for `barred` that prohibits every replica number."""
 
 
 @attrs.frozen
 class NodeRecord:
-    """The identity of this node, as its directory records it."""
+    """The identity of this node, as stored in its directory."""
 
     node_id: NodeId
     cluster_id: str
     store_id: str
-    """32 hex digits, random, made once together with the directory."""
+    """32 random hex digits, generated when the directory is created."""
     incarnation: int
-    """The number of this start: the node counts its starts."""
+    """The number of times that the node has started, including this start."""
 
 
 @attrs.frozen
 class PeerRecord:
-    """What this node durably remembers of another node."""
+    """The durable information about a peer. A node also keeps such a record for itself."""
 
     node_id: NodeId
     store_id: str | None = None
-    """The first store id that was seen for that node id."""
+    """The first store id seen for this node id."""
     address: str | None = None
-    """Where the node is. None with a version above 0: the node was forgotten."""
+    """The node's address. None with a version above 0 means that the node was forgotten."""
     address_version: int = 0
     """The version of `address`. The highest version wins."""
     configured: str | None = None
-    """Only of this node itself: the address that the configuration gave it at its last start."""
+    """Own record only: the address in the configuration at the last start."""
     promised: int = 0
-    """Only in the record that a node has of itself: for how many milliseconds its replicas may have
-    promised a leader to elect no other one.
+    """Own record only: the longest time, in milliseconds, for which a replica here may have
+    promised a leader not to elect another one.
     """
     entry_bytes_max: int = 0
-    """Only in that record, too: the largest command that its groups have allowed."""
+    """Own record only: the largest command size that the node's groups have allowed."""
 
 
 @attrs.frozen
 class GroupRecord:
-    """What a replica was made with. The record is written and synced before `create_group`
-    returns.
-    """
+    """The parameters with which a replica was created. Durable when `create_group` returns."""
 
     key: GroupKey
     me: Member
     configuration: Configuration
-    """The configuration at index 0. It has no voters if the replica joined a group that other nodes
-    began.
-    """
+    """The configuration at index 0. It has no voters if the replica joined an existing group."""
     awaits_number: bool = False
-    """The replica joined a group and has not learned its replica number yet. That number will be
-    higher than the one in `me`, which is barred.
+    """The replica joined a group and does not know its replica number yet. That number will be
+    higher than the one in `me`, which must not be reused.
     """
     class_name: str = ""
-    """The name of the machine's class, up to 255 bytes long, if the cluster has placed the group.
-    Empty: the program chooses the machine.
+    """For a named group, the name of its state machine class (at most 255 bytes). Empty if the
+    application supplies the state machine.
     """
 
 
@@ -101,86 +94,84 @@ def _made(durable: Durable | Callable[[], Durable]) -> Durable:
 
 @attrs.frozen
 class RecoveredGroup:
-    """A group as it was found at the start. Exactly one of `record` and `tombstone` is set, unless
-    `failure` is.
+    """The stored state of a group. Unless `failure` is set, exactly one of `record` and `tombstone`
+    is.
     """
 
     group_id: GroupId
     record: GroupRecord | None = None
     _durable: Durable | Callable[[], Durable] = attrs.field(default=Durable(), eq=_made)
-    """What `durable` returns, or a function that makes it. At its start, a node looks up each group
-    several times, and needs `durable` only to run the group.
+    """The value of `durable`, or a function that computes it. A starting node looks up each group
+    several times, but needs `durable` only to run the group.
     """
     tombstone: GroupKey | None = None
-    """The group was removed from this node. This key names the incarnation that was removed."""
+    """If the group was removed from this node, the key of the removed incarnation."""
     barred: EntryId = NOTHING
-    """With a tombstone: replica numbers of that incarnation up to this one are never used again. A
-    replica with a later number may join.
+    """With a tombstone: that incarnation's replica numbers up to this one must never be reused. A
+    replica with a higher number may join.
     """
     failure: StorageError | None = None
-    """The records of the group are damaged. The group must not start: it neither votes nor
-    acknowledges.
-    """
+    """Set if the group's data is corrupt. Such a group must not start, vote or acknowledge."""
 
     @property
     def durable(self) -> Durable:
-        """The state of the replica at the start. Its entries are on the disk only, and are read
-        when they are needed. NB: this may be made anew each time.
+        """The state with which the replica starts. It excludes the entries, which are read on
+        demand. NB: this may be recomputed on each access.
         """
         return _made(self._durable)
 
     def is_made(self, record: GroupRecord) -> bool:
-        """Return whether this is exactly the group that `record` describes, so that nothing is left
-        to be made.
+        """Return whether the group that `record` describes already exists.
 
         Raises:
-            GroupExistsError: another group or a tombstone stands in the way.
-            StorageError: the group is damaged. The error is its `failure`.
+            GroupExistsError: `record` conflicts with an existing group or a tombstone.
+            StorageError: the group is corrupt. The error is its `failure`.
         """
         if self.failure is not None:
             raise self.failure
         if self.record is not None and self.record != record:
-            raise GroupExistsError(f"group {self.record.key} exists here, and not as asked for")
+            raise GroupExistsError(
+                f"group {self.record.key} already exists on this node with different parameters"
+            )
         if self.tombstone is not None and record.key.incarnation <= self.tombstone.incarnation:
             self._check_return(self.tombstone, record)
         return self.record is not None
 
     def _check_return(self, tombstone: GroupKey, record: GroupRecord) -> None:
-        """Refuse a replica that must not follow this tombstone.
+        """Reject a replica that this tombstone prohibits.
 
-        A replica may come back to the same incarnation only if it awaits a new number and bars
-        every number that the tombstone bars: under one of these the removed replica may have
-        promised something.
+        A replica may rejoin the same incarnation only if it awaits a new number and bars every
+        number that the tombstone bars, because the removed replica may have voted or acknowledged
+        under any of them.
         """
         if record.key != tombstone or not record.awaits_number:
             raise GroupExistsError(
-                f"group {tombstone} was removed here; a new one needs a higher incarnation"
+                f"group {tombstone} was removed from this node; a new one needs a higher"
+                " incarnation"
             )
         if record.me.replica < self.barred or self.barred == EVERY_NUMBER:
             listed = "all" if self.barred == EVERY_NUMBER else f"those up to {self.barred}"
             raise GroupExistsError(
-                f"group {tombstone} was removed here; of its replica numbers, {listed} are barred"
-                " on this node"
+                f"group {tombstone} was removed from this node; of its replica numbers, {listed}"
+                " are barred from reuse"
             )
 
 
 class WriteListener(Protocol):
-    """Hears what becomes of a group's writes. The storage calls the methods synchronously, from its
-    own task. They must not block or raise.
+    """Receives the outcome of a group's writes. The storage calls these methods synchronously from
+    its own task, so they must not block or raise.
     """
 
     def persisted(self, sequence: int) -> None:
-        """All writes of this group up to `sequence` are on stable storage. Called once for each
-        finished batch.
-        """
+        """All of this group's writes up to `sequence` are durable. Called once per batch."""
 
     def storage_failed(self, error: StorageError) -> None:
-        """The log, or the part of it that belongs to this group, has failed. Unconfirmed writes
-        will never be confirmed.
+        """The whole log, or this group's part of it, has failed. Pending writes will never be
+        confirmed.
         """
 
     def space_changed(self, available: bool) -> None:
-        """The disk is full (False) or has space again (True). Unconfirmed writes are kept, and
+        """The disk became full (False) or has space again (True). Pending writes are kept, and are
         confirmed once there is space.
         """
 
@@ -190,8 +181,8 @@ class LogStorage(ABC):
 
     @abstractmethod
     def attach(self, listener: WriteListener) -> None:
-        """Set the listener for this group's writes. Call this before the first write. If the log
-        has failed or the disk is full, the listener is told at once.
+        """Set the listener for this group's writes, before the first write. If the log has failed
+        or the disk is full, the listener is notified immediately.
         """
 
     @abstractmethod
@@ -203,47 +194,49 @@ class LogStorage(ABC):
         install: InstallSnapshot | None = None,
         me: Member | None = None,
     ) -> None:
-        """Queue one write. After a crash it is there as a whole, or not at all.
+        """Queue one write. It is atomic: a crash keeps all of it or none.
+
+        The callers' flow control and `has_room` limit the amount of queued data. If the log has
+        failed, the write is ignored; the listener has already been notified.
 
         Args:
-            sequence: comes from `MultiRaftStorage.next_sequence` in the same synchronous stretch.
-            entries: sealed. The first entry replaces everything at and above its index.
-            install: takes effect before `entries`: the log begins behind this snapshot, which
-                `snapshots` has. Entries behind the snapshot stay if the log holds ``install.at``;
-                otherwise they are removed.
-            me: this node with the replica number that the replica has just learned, and the genesis
-                of the group that gave it. The number is higher than the one in the group's record,
-                and the replica awaits none from here on.
-
-        The amount of queued data is bounded by the windows of the callers and by `has_room`. After
-        the log has failed, the write is ignored: the listener has been told.
+            sequence: from `MultiRaftStorage.next_sequence`, with no ``await`` in between.
+            entries: sealed (encoded) entries. They replace all entries at and above the first one's
+                index.
+            install: a snapshot in `snapshots` at which the log now starts. It takes effect before
+                `entries`. Later entries are kept if the log contains ``install.at``, and removed
+                otherwise.
+            me: this node with its newly assigned replica number, and the genesis of the group that
+                assigned it. The number is higher than the one in the group's record. It clears
+                `GroupRecord.awaits_number`.
         """
 
     @abstractmethod
     def compact(self, compaction: Compaction) -> None:
-        """Queue that the beginning of the log is cut off, after all writes before this call. The
-        listener is not told when the cut is durable.
+        """Queue the removal of a prefix of the log, after all earlier writes. The listener is not
+        notified.
 
-        After a crash, all that was cut off may be there again, but never half of it. Nothing above
-        ``compaction.start`` is lost. Once the cut is durable, snapshots older than
-        ``compaction.snapshot`` are removed, except those that are still being read.
+        A crash may undo the compaction, but only as a whole. Entries above ``compaction.start`` are
+        never lost. Once the compaction is durable, snapshots older than ``compaction.snapshot`` are
+        removed; open readers keep working.
         """
 
     @abstractmethod
     async def read(self, load: LoadEntries) -> tuple[Entry, ...]:
-        """Read confirmed entries from ``load.first`` on: as many as fit the limits of `load`, and
-        at least one. Return () if the log was cut there.
+        """Read confirmed entries starting at ``load.first``: as many as the limits of `load` allow,
+        and at least one. Return () if that entry is no longer in the log.
 
         Raises:
-            CorruptLogError: the bytes on the disk are not the bytes that were written. The error
-                names path and offset.
+            CorruptLogError: the stored bytes are corrupt. The error includes the path and offset.
             StorageError: ``io``: the file cannot be read.
         """
 
     def read_at_once(self, load: LoadEntries) -> tuple[Entry, ...] | None:
-        """Do what `read` does, if that needs neither a wait nor much time. None: `read` has to do
-        it, and also finds out what is wrong. A storage need not define this. After a start, it
-        spares thousands of groups a task each.
+        """Like `read`, but only if it is fast and does not block. Return None otherwise, or on any
+        error; the caller then uses `read`.
+
+        Overriding this is optional. At startup it saves one task for each of possibly thousands of
+        groups.
         """
         return None
 
@@ -254,16 +247,15 @@ class LogStorage(ABC):
 
 
 class SnapshotStorage(ABC):
-    """The snapshots of one group: files of bytes, each named by the last entry that the snapshot
-    covers. The storage does not interpret their contents.
+    """The snapshots of one group. Each is an opaque byte sequence, identified by the last entry
+    that it covers.
 
-    A crash may leave files under a temporary name. They are removed when the group's directory is
-    first used in a process.
+    Temporary files left by a crash are removed when a process first uses the group's directory.
     """
 
     @abstractmethod
     async def create(self, at: EntryId) -> SnapshotWriter:
-        """Begin a snapshot under a temporary name. Several snapshots may be written at once.
+        """Start writing a snapshot under a temporary name. Several may be written concurrently.
 
         Raises:
             StorageError: ``full``, ``io``.
@@ -274,21 +266,20 @@ class SnapshotStorage(ABC):
         """Open a complete snapshot for reading.
 
         Raises:
-            StorageError: ``missing``: there is no snapshot of that name; ``io``.
+            StorageError: ``missing``: there is no such snapshot; ``io``.
         """
 
     @abstractmethod
     async def remove(self, at: EntryId) -> None:
-        """Remove a snapshot that no log refers to, because its install was refused. It is no error
-        if there is none.
+        """Remove a snapshot, if it exists, whose installation was rejected. The log does not refer
+        to it.
         """
 
     async def note_difference(self, text: str) -> None:
-        """Store a note that the replicas of the group were found to differ, for `trioraft fsck`.
-        The note replaces any earlier one.
+        """Store a note for ``trioraft fsck`` that the group's replicas have diverged. It replaces
+        any earlier note.
 
-        Nothing relies on the note. A storage that this command does not inspect need not define
-        this method.
+        Overriding this is optional: nothing else reads the note.
 
         Raises:
             StorageError: ``full``, ``io``.
@@ -297,7 +288,7 @@ class SnapshotStorage(ABC):
 
 
 class SnapshotWriter(ABC):
-    """Writes one snapshot. Only one call at a time is allowed."""
+    """Writes one snapshot. Calls must not overlap."""
 
     @abstractmethod
     async def append(self, data: bytes) -> None:
@@ -309,26 +300,24 @@ class SnapshotWriter(ABC):
 
     @abstractmethod
     async def commit(self) -> str:
-        """Make the snapshot durable under its name, in place of an earlier one of the same name.
+        """Make the snapshot durable under its final name, replacing any snapshot of that name.
         Return its path.
 
         Raises:
-            StorageError: ``full``, ``io``: the snapshot does not exist.
+            StorageError: ``full``, ``io``: the snapshot was not stored.
 
-        *Cancellation:* the snapshot exists or not.
+        *Cancellation:* the snapshot may or may not exist.
         """
 
     @abstractmethod
     async def discard(self) -> None:
-        """Remove what was written. After `commit` this does nothing. It also does its work when
-        cancelled.
+        """Remove the unfinished snapshot, even if the caller is cancelled. Does nothing after
+        `commit`.
         """
 
 
 class SnapshotReader(ABC):
-    """Reads one snapshot. The snapshot stays readable until the reader is closed, even if a newer
-    one has taken its place.
-    """
+    """Reads one snapshot, which stays readable until `close` even if it is replaced or removed."""
 
     @property
     @abstractmethod
@@ -338,7 +327,7 @@ class SnapshotReader(ABC):
     @property
     @abstractmethod
     def size(self) -> int:
-        """The bytes of the whole file."""
+        """The size of the snapshot in bytes."""
 
     @abstractmethod
     async def read(self, offset: int, size: int) -> bytes:
@@ -358,30 +347,29 @@ class MultiRaftStorage(ABC):
 
     @abstractmethod
     async def open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:
-        """Take the lock of the directory, read ``node.toml`` and the whole log, and count this
-        start. After `aclose`, and after an error, the storage may be opened again.
+        """Lock the directory, recover the stored state, and increment the node's incarnation. The
+        storage may be reopened after `aclose` or after an error.
 
         Raises:
-            StorageError: ``locked``, ``foreign`` (the directory of another node or cluster),
-                ``unwritable``, ``full``, ``format`` (written by a later version; nothing was
-                touched).
-            CorruptLogError: ``node.toml`` itself is damaged. Damage in the log does not raise: if
-                it names no group, *all groups* refuse to start (see `recovered`), but not the node.
+            StorageError: ``locked``, ``foreign`` (the directory belongs to another node or
+                cluster), ``unwritable``, ``full``, ``format`` (written by a later version; nothing
+                was modified).
+            CorruptLogError: ``node.toml`` is corrupt. Corruption in the log does not raise; it is
+                reported per group in `recovered`, and for all groups if it cannot be attributed.
         """
 
     @abstractmethod
     async def serve(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Write what the groups queue, batch by batch, until cancelled. This returns only by
-        cancellation, even after the log has failed.
+        """Write queued data in batches until cancelled. This never returns, even if the log fails.
 
-        *Cancellation:* the write in flight is waited for, within a bound, and confirmed. Then the
-        queue is dropped.
+        *Cancellation:* the write in flight is awaited, with a timeout, and confirmed. The rest of
+        the queue is dropped.
         """
 
-    def confirm_within(self, stretch: AbstractContextManager[object]) -> None:  # noqa: B027  # a storage need not do anything
-        """Call `WriteListener.persisted` for all groups of a batch within `stretch`, without a wait
-        in between. Then what these groups say leaves together, and sooner. The node calls this
-        once, before `serve`.
+    def confirm_within(self, stretch: AbstractContextManager[object]) -> None:  # noqa: B027  # overriding is optional
+        """Enter the context manager `stretch` around the `WriteListener.persisted` calls of each
+        batch, so that the messages which the groups send in response are batched. The node calls
+        this once, before `serve`. Overriding it is optional.
         """
 
     @abstractmethod
@@ -398,55 +386,53 @@ class MultiRaftStorage(ABC):
     @property
     @abstractmethod
     def peers(self) -> Mapping[NodeId, PeerRecord]:
-        """What this node knows of other nodes, kept up to date by `remember_peer`."""
+        """The stored peer records, kept up to date by `remember_peer`."""
 
     @abstractmethod
     async def remember_peer(self, record: PeerRecord) -> None:
-        """Store durably what is known of a peer. This returns after the sync.
+        """Store a peer record, and return once it is durable.
 
         Raises:
-            StorageError: the record could not be written. The old record stands, and it is safe to
-                try again.
+            StorageError: the write failed. The old record is intact, and it is safe to retry.
         """
 
     @abstractmethod
     async def create_group(self, record: GroupRecord) -> None:
-        """Make a group exist. This returns after the sync, for which `serve` must be running. If
-        exactly this group exists already, nothing is done.
+        """Create a group, and return once it is durable. `serve` must be running. Does nothing if
+        an identical group exists.
 
-        A replica that joins (`GroupRecord.awaits_number`) may follow a tombstone of its own
-        incarnation, if the number in `me` bars what the tombstone bars.
+        A joining replica (`GroupRecord.awaits_number`) may have the same incarnation as a
+        tombstone, if the number in `me` is at least the tombstone's barred number.
 
         Raises:
-            GroupExistsError: another group of that id stands in the way, or a tombstone of that
-                incarnation or of a later one.
-            CorruptLogError: the log has damage that may have held a vote of this very group.
+            GroupExistsError: a different group has that id, or there is a tombstone for that
+                incarnation or a later one.
+            CorruptLogError: a corrupt part of the log may have contained a vote of this group.
             StorageError: the log has failed.
 
-        *Cancellation:* the group may exist or come to exist. It is safe to ask again.
+        *Cancellation:* the group may still be created. It is safe to retry.
         """
 
     @abstractmethod
     async def remove_group(self, key: GroupKey, barred: EntryId | None = None) -> None:
-        """Remove a group: leave a tombstone and forget the rest. This returns after the sync. The
-        log of the group takes no more writes. Removing a damaged group heals it.
+        """Replace a group with a tombstone, and return once that is durable. The group's log
+        accepts no more writes. This is also how a corrupt group is cleared.
+
+        The group's files are removed after the tombstone is durable, or at the next start if the
+        node crashes first.
+
+        The incarnation of a corrupt group may be unreadable, so the caller supplies it in `key`.
+        The tombstone covers that incarnation or the highest readable one, whichever is higher, and
+        all earlier ones: a replica that lost its vote must not return.
 
         Args:
-            barred: replica numbers up to this one are never used again in this incarnation. None:
-                numbers up to the group's own; for a damaged group, whose own number cannot be
-                relied upon, all numbers.
-
-        The group is gone once the tombstone is durable. Its files are removed after that; what a
-        crash leaves of them is removed at a later start.
-
-        For a damaged group it may be unreadable which incarnation it had. The caller names the
-        incarnation. That one is barred, and every one before it, and so is every one up to the
-        highest that can be read: a replica that lost its vote must not come back.
+            barred: replica numbers up to this one are never reused in this incarnation. The default
+                is the group's own number, or all numbers if the group is corrupt.
 
         Raises:
-            GroupNotFoundError: the group of that id has another incarnation. For a damaged group:
-                it has a later one; or records of a later one can be read, and `barred` was given,
-                since a replica number says nothing of another incarnation.
+            GroupNotFoundError: the group has a different incarnation. For a corrupt group: it has a
+                later one, or `barred` was given and records of a later incarnation are readable (a
+                replica number applies to one incarnation only).
             StorageError: the log has failed.
 
         *Cancellation:* as for `create_group`.
@@ -454,16 +440,16 @@ class MultiRaftStorage(ABC):
 
     @abstractmethod
     def get_log_storage(self, group_id: GroupId) -> LogStorage:
-        """Return the log of a group that exists and is not damaged; the same object each time.
+        """Return a group's log. Repeated calls return the same object.
 
         Raises:
             GroupNotFoundError: there is no such group.
-            StorageError: the group is damaged. The error is its `failure`.
+            StorageError: the group is corrupt. The error is its `failure`.
         """
 
     def machine_directory(self, group_id: GroupId) -> str | None:
-        """Return the directory in which the state machine of a group may keep files of its own. It
-        need not exist. None: the storage has no place for that.
+        """Return the directory in which a group's state machine may keep files, or None if the
+        storage provides none. The directory may not exist yet.
         """
         return None
 
@@ -474,19 +460,19 @@ class MultiRaftStorage(ABC):
     @property
     @abstractmethod
     def has_room(self) -> bool:
-        """False while more than `queue_bytes_max` waits for the disk, while the disk is full, and
-        after the log has failed. The caller then refuses proposals.
+        """False while more than `queue_bytes_max` is queued, while the disk is full, and after the
+        log has failed. The node then rejects proposals.
         """
 
     @property
     @abstractmethod
     def is_full(self) -> bool:
-        """The disk has no space, and writes wait until there is some."""
+        """Whether the disk is full. Writes wait until there is space."""
 
     @abstractmethod
     def sync_age(self) -> float:
-        """Return for how many seconds the disk has been working on the oldest unfinished write.
-        0.0: there is none; inf: the log has failed.
+        """Return how many seconds the oldest write in flight has taken so far: 0.0 if there is
+        none, and infinity if the log has failed.
         """
 
     @property
@@ -496,9 +482,7 @@ class MultiRaftStorage(ABC):
 
     @property
     def sync_method(self) -> str:
-        """How the log is synced: ``io_uring`` or ``thread``. Another storage may name a way of its
-        own.
-        """
+        """How the log is synced: ``io_uring``, ``thread``, or a name chosen by a custom storage."""
         return "unknown"
 
 
@@ -519,41 +503,38 @@ def _is_path(instance: object, attribute: attrs.Attribute[str], value: str) -> N
 
 @attrs.frozen(kw_only=True)
 class StorageConfig:
-    """Where a node keeps its data, and within which limits: what a user can set about the disk."""
+    """The location of a node's data, and the limits for writing it."""
 
     base_dir: str = attrs.field(default="raft-data", converter=_path, validator=_is_path)
-    """The node's directory. It is made if it is missing. Each node needs its own. A leading ``~``
-    is expanded. A relative path is resolved when the storage is first opened, so the working
-    directory may change afterwards.
+    """The node's directory, as `str`, `pathlib.Path` or `trio.Path`. Each node needs its own; it is
+    created if missing. A leading ``~`` is expanded. A relative path is resolved when the storage is
+    first opened, so the working directory may change afterwards.
     """
 
     sync_on_write: bool = attrs.field(default=True, validator=truth)
-    """Sync a write before it counts. False: a power cut may lose what was acknowledged, and a node
-    may vote twice in one term. Raft is then safe if the process is killed, but not if the power
-    fails.
+    """Sync each write before acknowledging it. If False, Raft is still safe when the process is
+    killed, but a power failure may lose acknowledged entries or let a node vote twice in one term.
     """
 
     max_log_file_size: int = attrs.field(
         default=64 * MIB, validator=whole(4096, 1 << 30, " of bytes")
     )
-    """In bytes. A log file of at least this size is followed by a new one. The last batch may go
-    beyond it.
-    """
+    """The size in bytes at which a new log file is started. A file's last batch may exceed it."""
 
     queue_bytes_max: int = attrs.field(
         default=64 * MIB, validator=whole(4096, 1 << 34, " of bytes")
     )
-    """`has_room` is False while more than this waits for the disk."""
+    """While more than this many bytes are queued for the disk, the node rejects proposals."""
 
     batch_bytes_max: int = attrs.field(default=4 * MIB, validator=whole(4096, 1 << 30, " of bytes"))
-    """The most bytes that one sync covers; a single larger write may go beyond it. While more than
-    this waits, the groups take turns.
+    """The maximum number of bytes per sync, except for a single larger write. If more is queued,
+    groups are served round-robin.
     """
 
     shutdown_write_timeout: float = attrs.field(default=5.0, validator=seconds(0.0, 3600.0))
-    """For how many seconds a shutdown waits for the write in flight. After that the disk counts as
+    """Seconds that a shutdown waits for the write in flight. After that the disk is considered
     hung, and the outcome of the write is unknown.
     """
 
     space_poll_interval: float = attrs.field(default=1.0, validator=seconds(0.001, 3600.0))
-    """Seconds between two attempts to write while the disk is full."""
+    """Seconds between write attempts while the disk is full."""

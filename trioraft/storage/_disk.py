@@ -1,18 +1,24 @@
-"""The disk: the one small object that all file operations of the storage go through.
+"""`Disk`, the interface for all file operations of the storage, and `RealDisk`, which implements
+it.
 
-The other files of the storage ask a `Disk` and nothing else. So a simulated disk can lose, tear,
-reorder, fail or stall at any call.
+The storage accesses files only through a `Disk`, so a simulated disk can lose, tear, reorder, fail
+or stall any operation.
 
 Two kinds of failure must never be confused:
 
-* A *write* that finds no space has promised nothing. Cut it off and try again later. This is a
+* A *write* that runs out of space has promised nothing, and can be truncated and retried. It raises
   `NoSpaceError`.
-* A *sync* that fails, for any reason, leaves it unknown what is on the disk. The kernel may already
-  have marked the lost pages clean: a second sync would succeed and prove nothing. This is a plain
+* After a failed *sync*, the contents of the disk are unknown. The kernel may have marked the lost
+  pages clean, so a second sync would succeed without writing them. A failed sync raises a plain
   `OSError`, even if its errno is ENOSPC.
 
-The parts: `Disk`, the contract; `RealDisk`, the file system; `_RingDisk`, the same through
-io_uring; and the functions that threads run.
+`RealDisk` runs an operation in one of three ways:
+
+* Log appends and syncs use io_uring (`_RingDisk`) or a dedicated thread.
+* Housekeeping (listing a directory, reading a whole file, removing) uses `trio.Path`, which shares
+  Trio's default thread limiter with the application. It never waits for that limiter: see
+  `RealDisk._run`.
+* Everything else runs in worker threads under the disk's own limiters.
 """
 
 from __future__ import annotations
@@ -42,37 +48,34 @@ _log = logging.getLogger("trioraft.storage")
 
 NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 
-# The disk has its own threads, so that the threads of users never hold up the log. Reads have their
-# own again, so that a read never waits for the sync of a large file.
+# The disk has its own limiters, so the application's threads never delay the log. Reads have a
+# separate one, so they never wait for the sync of a large file.
 DISK_THREADS = 2
 READ_THREADS = 2
 
 TEMPORARY_SUFFIX = ".tmp"
-"""Ends the name of a file that is being written. A file that a crash left under such a name
-never counts.
-"""
+"""The suffix of a file that is being written. Such a file is ignored and removed after a crash."""
 
-# How many seconds io_uring may take to write and sync a small file. If it takes longer, it counts
-# as not working.
+# If io_uring takes longer than this to write and sync a small file, it is considered broken.
 TRIAL_SECONDS = 5.0
 TRIAL_DATA = bytes(range(256)) * 16
 
 
 class NoSpaceError(OSError):
-    """The disk or the quota is full: a file could not be made, or was written only in part.
-    Nothing of that write was synced.
+    """The disk is full or the quota is exceeded: a file could not be created, or a write was
+    incomplete. No part of that write was synced.
     """
 
 
 @attrs.define(eq=False)
 class DiskFile:
-    """An open file. Only the disk that opened the file understands more than its `path`."""
+    """An open file. All fields except `path` are private to the disk that opened it."""
 
     path: str
     handle: Any
     status: Any = None
     syncs_writes: bool = False
-    """A write ends when it is durable (`O_DSYNC`)."""
+    """The file was opened with `O_DSYNC`, so each write includes a sync."""
     companion: DiskFile | None = None
     """Closed together with this file."""
 
@@ -81,8 +84,8 @@ _open_files: Final = WeakSet[DiskFile]()
 
 
 def _opened(path: str, descriptor: int) -> DiskFile:
-    """Return an open file that forked children close at once. Otherwise they would keep the lock of
-    a process that was killed, and the space of files that were removed.
+    """Wrap a descriptor so that forked children close it immediately. Otherwise they would keep a
+    killed parent's lock, and the space of removed files.
     """
     file = DiskFile(path, descriptor)
     _open_files.add(file)
@@ -90,14 +93,14 @@ def _opened(path: str, descriptor: int) -> DiskFile:
 
 
 def _close(file: DiskFile) -> None:
-    # NB: the descriptor is forgotten first. Closing it twice could close an unrelated file that has
-    # got the same number since.
+    # NB: forget the descriptor first. A second close could hit an unrelated file that has reused
+    # the number.
     descriptor, file.handle = file.handle, -1
     if descriptor >= 0:
         try:
             os.close(descriptor)
         except OSError:
-            pass  # nothing relies on close: what had to be durable was synced
+            pass  # durability never depends on close
 
 
 def _close_all() -> None:
@@ -109,46 +112,46 @@ os.register_at_fork(after_in_child=_close_all)
 
 
 class Disk(Protocol):
-    """File operations as the storage needs them. Errors are `OSError`. Nothing is durable before a
-    sync, unless the method says so.
+    """The file operations that the storage needs. They raise `OSError`. Nothing is durable before a
+    sync, unless the method states otherwise.
 
-    *Cancellation:* an operation that has begun is finished before `Cancelled` is raised, however
-    long it takes.
+    The storage passes paths as `str`. The built-in disks also accept `trio.Path` and
+    `pathlib.Path`.
+
+    *Cancellation:* an operation that has started runs to completion before `Cancelled` is raised.
     """
 
     def abandoning(self) -> Disk:
-        """Return the same disk, except that a cancelled operation is given up: it may go on in its
-        thread, and its outcome is unknown.
+        """Return a view of this disk that abandons cancelled operations. They may continue in their
+        thread, with an unknown outcome.
 
-        This is for callers that shield each operation and give up on purpose, after a bound.
+        This is for callers that shield each operation and apply their own timeout.
         """
 
     async def for_log(self, directory: str, *, sync_on_write: bool = False) -> Disk:
-        """Return the same disk for the one writer of a log in the node's `directory`. It gives up
-        cancelled operations as `abandoning` says, and depends on threads as little as the system
-        allows.
+        """Return a view of this disk for the single writer of a log in the node's `directory`. It
+        abandons cancelled operations, and avoids threads where the system allows it.
 
-        Each `append` of that disk also looks at the paths. It raises an error if the file was
-        removed or replaced since it was opened, or the directory was made read-only: a restart
-        would not find what was written, or could not go on.
+        Its `append` also fails if the file was removed or replaced since it was opened, or if the
+        directory was made read-only, because a restart would then lose the write or fail.
 
         Args:
-            sync_on_write: the caller asks for a sync with each `append`.
+            sync_on_write: the caller will request a sync with every `append`.
         """
 
     def leave(self) -> None:
-        """Give back what the disk needs besides open files. The caller of `for_log` calls this
-        at the end.
+        """Release all resources other than open files. Call this on the result of `for_log` when
+        done.
         """
 
     @property
     def sync_method(self) -> str:
-        """How the disk writes and syncs: ``io_uring`` or ``thread``. Another kind of disk may
-        return a name of its own.
+        """How the disk writes and syncs: ``io_uring``, ``thread``, or a name chosen by a custom
+        disk.
         """
 
     async def make_directory(self, path: str) -> None:
-        """Make a directory and its parents, durably. It is no error if the directory exists."""
+        """Durably create a directory and its parents. The directory may already exist."""
 
     async def list_directory(self, path: str) -> list[str]:
         """Return the names in a directory, sorted."""
@@ -156,30 +159,30 @@ class Disk(Protocol):
     async def read_file(
         self, path: str, *, offset: int = 0, size: int | None = None, settle: bool = False
     ) -> bytes:
-        """Read a file from `offset` on: all of it, or up to `size` bytes.
+        """Read up to `size` bytes at `offset`, or the rest of the file if `size` is None.
 
         Args:
-            settle: sync the file first, and drop what is cached of it. Then what a killed process
-                wrote is durable before anything is built on it, and what a failed sync left only in
-                the cache is not mistaken for data.
+            settle: first sync the file and drop it from the page cache. This makes the unsynced
+                writes of a killed process durable before anything depends on them, and hides data
+                that a failed sync left only in the cache.
         """
 
     async def open(self, path: str, *, create: bool = False) -> DiskFile:
-        """Open a file to read and write; `create` makes the file, or empties it. The directory
-        entry of a new file is durable only after `sync_directory`.
+        """Open a file for reading and writing. `create` creates or empties it. A new file's
+        directory entry is durable only after `sync_directory`.
         """
 
     async def size(self, file: DiskFile) -> int:
-        """Return the bytes of an open file."""
+        """Return the size of an open file in bytes."""
 
     async def read(self, file: DiskFile, offset: int, size: int) -> bytes:
-        """Read `size` bytes at `offset`; fewer only where the file ends. An open file stays
-        readable after its name is gone.
+        """Read `size` bytes at `offset`, or fewer at the end of the file. An open file stays
+        readable after it is removed.
         """
 
     def read_at_once(self, file: DiskFile, offset: int, size: int) -> bytes | None:
-        """Read `size` bytes at `offset` without waiting for the disk. None: the system does not
-        have all of them in memory, or cannot tell. Then `read` has to do it.
+        """Read `size` bytes at `offset` from the page cache, without blocking. Return None if that
+        is not possible; the caller then uses `read`.
         """
 
     async def append(
@@ -194,39 +197,38 @@ class Disk(Protocol):
     async def sync(self, file: DiskFile) -> None: ...
 
     async def truncate(self, file: DiskFile, size: int) -> None:
-        """Cut the file to `size` bytes, and sync it."""
+        """Truncate the file to `size` bytes, and sync it."""
 
     async def replace_file(self, path: str, data: bytes) -> DiskFile:
-        """Give a file new contents, all or nothing; durable on return. What a failed attempt leaves
-        is overwritten by the next one.
+        """Replace a file's contents atomically and durably.
 
-        The contents are written under a temporary name and synced. Then the file is renamed, and
-        its directory synced.
+        The data is written to a temporary file, which is synced and renamed; then the directory is
+        synced. The next attempt overwrites whatever a failed one left.
 
         Returns: the new file, open.
 
         Raises:
-            NoSpaceError: the old file is still there.
+            NoSpaceError: the old file is unchanged.
         """
 
     async def rename(self, source: str, target: str) -> None:
         """Replace `target` atomically by `source`. This is durable only after `sync_directory`."""
 
     async def remove(self, path: str) -> None:
-        """Remove a file. It is no error if there is none."""
+        """Remove a file if it exists."""
 
     async def remove_directory(self, path: str) -> None:
-        """Remove an empty directory. It is no error if there is none. This is durable only after
-        `sync_directory` of its parent.
+        """Remove an empty directory if it exists. This is durable only after `sync_directory` of
+        its parent.
         """
 
     async def sync_directory(self, path: str) -> None: ...
 
     async def lock(self, path: str) -> DiskFile:
-        """Take an exclusive lock on a directory. It ends with the process at the latest.
+        """Lock a directory exclusively, until the result is closed or the process exits.
 
         Raises:
-            BlockingIOError: another process holds it; ``strerror`` may say which.
+            BlockingIOError: another process holds the lock; ``strerror`` may name it.
         """
 
     def close(self, file: DiskFile) -> None:
@@ -234,11 +236,11 @@ class Disk(Protocol):
 
 
 class RealDisk:
-    """The file system. Each operation runs in a thread, except those that a log waits for, if the
-    kernel can do them without one.
+    """The real file system. Logs are written through io_uring where it is available, and all other
+    operations run in threads. Paths may be `str`, `pathlib.Path` or `trio.Path`.
 
     Args:
-        io_uring: False: a thread writes the logs too.
+        io_uring: if False, logs are written by a thread too.
     """
 
     sync_method = "thread"
@@ -269,7 +271,7 @@ class RealDisk:
                 disk, method = await self._try_ring(path, sync_on_write), "io_uring"
             except OSError as error:
                 self._tries_ring = False
-                method = f"a thread, since io_uring does not work: {error.strerror or error}"
+                method = f"a thread, because io_uring does not work: {error.strerror or error}"
             await self.remove(path)
             await self.remove(path + TEMPORARY_SUFFIX)
         disk._directory = directory
@@ -279,8 +281,8 @@ class RealDisk:
         return disk
 
     async def _try_ring(self, path: str, sync_on_write: bool) -> RealDisk:
-        """Return a disk that uses io_uring, after it has made a file at `path`. The file is a
-        trial, because kernels, containers and file systems may refuse.
+        """Return an io_uring disk after testing it with a file at `path`. The test is needed
+        because kernels, containers and file systems may each reject io_uring.
         """
         disk = _RingDisk(Ring())
         try:
@@ -289,7 +291,7 @@ class RealDisk:
             if scope.cancelled_caught:
                 raise OSError(errno.ETIMEDOUT, f"a small file took more than {TRIAL_SECONDS:g} s")
             if await self.read_file(path) != TRIAL_DATA:
-                raise OSError(errno.EIO, "what was written is not what is read")
+                raise OSError(errno.EIO, "the data read back differs from the data written")
             if sync_on_write:
                 disk.dsync_device = await self._run(_find_dsync_device, path)
         except BaseException:
@@ -333,8 +335,8 @@ class RealDisk:
         try:
             count = os.preadv(file.handle, [buffer], offset, os.RWF_NOWAIT)
         except (OSError, AttributeError, NotImplementedError):
-            # Not in memory. Or this Python cannot ask for that: conda's on Linux, and those of
-            # other systems.
+            # The data is not cached, or this Python lacks RWF_NOWAIT (conda builds, and systems
+            # other than Linux).
             return None
         return bytes(buffer) if count == size else None
 
@@ -378,11 +380,11 @@ class RealDisk:
     def close(self, file: DiskFile) -> None:
         if file.handle >= 0:
             try:
-                # NB: closing releases a lock only if no process has a copy of the descriptor, and a
-                # child that is about to run another program has one for a moment.
+                # NB: unlock explicitly. Closing releases a lock only if no other process has a copy
+                # of the descriptor, and a child has one between fork and exec.
                 fcntl.flock(file.handle, fcntl.LOCK_UN)
             except OSError:
-                pass  # the file system has no locks
+                pass  # the file system does not support locks
         _close(file)
         if file.companion is not None:
             self.close(file.companion)
@@ -430,16 +432,17 @@ class RealDisk:
                         limiter=limiter or self._limiter,
                     )
             except OSError as error:
-                # NB: a sync does not fail for this reason, so none is repeated after a failure.
+                # NB: a sync never fails for lack of descriptors, so this never retries a failed
+                # sync.
                 await wait_for_descriptor(error)
 
 
 class _RingDisk(RealDisk):
-    """The file system for the writer of a log, through io_uring: no thread takes part in writing
-    a batch or in beginning a file.
+    """The log writer's view of the file system, through io_uring. Appending a batch and starting a
+    new file involve no thread.
 
-    A batch takes two submissions: its write, and then its sync with a look at the paths. On
-    `dsync_device` it takes one, a write that syncs by itself.
+    A batch takes two submissions: the write, then the sync together with the path checks. On
+    `dsync_device` it takes a single `O_DSYNC` write.
     """
 
     sync_method = "io_uring"
@@ -456,7 +459,7 @@ class _RingDisk(RealDisk):
 
     async def open(self, path: StrPath, *, create: bool = False) -> DiskFile:
         path = os.fspath(path)
-        # NB: a directory of log files may be a link to another disk.
+        # NB: the log directory may be a symbolic link to another device.
         [parent] = await self._ring.stat(posixpath.dirname(path) or ".")
         syncs_writes = parent.st_dev == self.dsync_device
         flags = _open_flags(create) | (os.O_DSYNC if syncs_writes else 0)
@@ -477,7 +480,7 @@ class _RingDisk(RealDisk):
             try:
                 written = await self._ring.write(file.handle, rest, offset)
             except OSError as error:
-                # NB: if all the bytes have found room, it is the sync that has failed.
+                # NB: if the file is long enough for all the data, it was the sync that failed.
                 if file.syncs_writes and os.fstat(file.handle).st_size >= offset + len(rest):
                     raise
                 raise _no_space(error) from None
@@ -523,15 +526,16 @@ class _RingDisk(RealDisk):
 
 
 def _find_dsync_device(path: str) -> int | None:
-    """Return the device of a trial file if a batch needs only one submission there. That holds for
-    ext4, and is not known of other file systems:
+    """Return the device of the test file if `O_DSYNC` writes are safe to use there.
 
-    * A write that syncs is left to a thread of the kernel. XFS does it while it is handed over,
-      and the event loop would wait for the disk. Only a file system that accepts `RWF_NOWAIT`
-      can do that, so this also checks that the kernel's ext4 refuses it.
-    * The path of an open file is in the kernel's memory, so the event loop can look at it without
-      waiting. A network file system may ask its server.
-    * Bytes that are overwritten need no space, so a full disk can be told from a failed sync.
+    That requires three properties, which are known to hold only for ext4:
+
+    * The kernel runs such a write in a worker thread. XFS runs it during submission, which would
+      block the event loop. Only file systems that accept `RWF_NOWAIT` can do that, so we also check
+      that this kernel's ext4 rejects the flag.
+    * The path of an open file is cached, so the event loop can `stat` it without blocking. A
+      network file system may query its server.
+    * Overwriting needs no space, so a full disk can be distinguished from a failed sync.
     """
     try:
         with open(path, "r+b", buffering=0) as file, open("/proc/self/mountinfo", "rb") as mounts:
@@ -540,7 +544,7 @@ def _find_dsync_device(path: str) -> int | None:
             if any(line.split()[2] == name and b" - ext4 " in line for line in mounts):
                 return device if _refuses_nowait(file.fileno()) else None
     except OSError:
-        pass  # two submissions work everywhere, also without /proc
+        pass  # two submissions work everywhere, even without /proc
     return None
 
 
@@ -550,7 +554,7 @@ def _refuses_nowait(descriptor: int) -> bool:
     except OSError as error:
         return error.errno in (errno.EINVAL, errno.EOPNOTSUPP)
     except (AttributeError, NotImplementedError):
-        pass  # this Python cannot ask: conda's
+        pass  # conda-forge's Python is built against a glibc without pwritev2
     return False
 
 
@@ -563,14 +567,14 @@ async def _translating_no_space(operation: Awaitable[T]) -> T:
 
 def _sync_data(descriptor: int) -> None:
     if sys.platform == "darwin":
-        # On macOS, `fsync` only reaches the drive's own cache.
+        # On macOS, `fsync` only reaches the drive's cache.
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
     else:
         os.fdatasync(descriptor)
 
 
 def _append(descriptor: int, offset: int, data: bytes | bytearray, sync: bool) -> None:
-    # `pwrite` and not `O_APPEND`: after a write that was cut off, the caller says where to go on.
+    # Not `O_APPEND`: after a partial write, the caller decides where to continue.
     rest = memoryview(data)
     try:
         while rest:
@@ -603,27 +607,27 @@ _NO_SUCH_PATH: Final = (FileNotFoundError, NotADirectoryError)
 
 
 def _log_missing_error(error: OSError) -> OSError:
-    text = "the log was removed or renamed while the node ran: put it back, and restart"
+    text = "the log was removed or renamed while the node was running: put it back, and restart"
     return OSError(error.errno, text)
 
 
 def _check_same_file(
     opened: os.stat_result, found: os.stat_result, directory: os.stat_result
 ) -> None:
-    """Check that a restart finds the file that is written to, and can go on.
+    """Check that a restart would find the file being written, and could write to the directory.
 
     Args:
         opened: the status of the open file.
-        found: of the file that its path leads to.
+        found: the status of the file that is now at its path.
     """
     if not os.path.samestat(opened, found):
-        text = "the log was replaced while the node ran: put it back, and restart"
+        text = "the log was replaced while the node was running: put it back, and restart"
         raise OSError(errno.ESTALE, text)
     _check_writable(directory)
 
 
 def _check_writable(directory: os.stat_result) -> None:
-    # NB: root could write all the same. But the operator has said that nothing is to be written.
+    # NB: root could still write, but we respect the operator's intent.
     if not directory.st_mode & 0o222:
         raise PermissionError(errno.EACCES, "the directory is read-only: make it writable")
 
@@ -668,8 +672,7 @@ def _rename(source: str, target: str) -> None:
 
 
 def _read(descriptor: int, offset: int, size: int) -> bytes:
-    # One `pread` returns less than asked for at the end of the file, and for very large sizes
-    # elsewhere too.
+    # A single `pread` may return less than requested if the size is very large.
     pieces: list[bytes] = []
     while size and (piece := os.pread(descriptor, size, offset)):
         pieces.append(piece)
@@ -685,7 +688,7 @@ def _read_file(path: str, offset: int, size: int | None, settle: bool) -> bytes:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         if size is None and not offset:
             return file.readall()
-        # NB: no more is asked for than there is, because the memory for it is taken first.
+        # NB: limit the request to the file size, because the buffer is allocated up front.
         rest = max(os.fstat(file.fileno()).st_size - offset, 0)
         return _read(file.fileno(), offset, rest if size is None else min(size, rest))
 
@@ -693,11 +696,11 @@ def _read_file(path: str, offset: int, size: int | None, settle: bool) -> bytes:
 def _make_directory(path: str) -> None:
     parent = os.path.dirname(os.path.abspath(path))
     if os.path.isdir(path):
-        # The process that made the directory may have been killed before it synced the parent.
+        # The process that created the directory may have been killed before it synced the parent.
         try:
             _sync_directory(parent)
         except PermissionError:
-            pass  # this process may not read the parent: the operator made the directory
+            pass  # the parent is unreadable, so the operator created the directory
         return
     if not os.path.isdir(parent):
         _make_directory(parent)
@@ -720,8 +723,8 @@ def _sync_directory(path: str) -> None:
 
 
 LOCK_NAME = "lock"
-"""The file that names the process which has locked the directory. Release b8069af locks this file
-instead of the directory, so it is locked too.
+"""The file with the id of the process that holds the directory lock. Release b8069af locks this
+file instead of the directory, so we lock both.
 """
 
 
@@ -757,15 +760,15 @@ def _check_not_held(path: str) -> None:
 
 
 def _name_holder(path: str) -> DiskFile | None:
-    """Replace the file by one that names this process, and return it locked."""
+    """Replace the file with one that contains our process id, and return it locked."""
     try:
-        # NB: a link in this place is removed, and not followed.
+        # NB: a symbolic link at this path is removed, not followed.
         with suppress(FileNotFoundError):
             os.remove(path)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         file = _opened(path, os.open(path, flags, 0o600))
     except OSError:
-        return None  # the disk may be full; the lock on the directory holds all the same
+        return None  # the disk may be full; the directory lock still holds
     try:
         fcntl.flock(file.handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         os.write(file.handle, str(os.getpid()).encode())
@@ -775,9 +778,7 @@ def _name_holder(path: str) -> DiskFile | None:
 
 
 def read_holder(directory: str) -> str:
-    """Return the id of the process that was the last one to lock a directory; "" if no file says
-    so.
-    """
+    """Return the id of the process that last locked a directory, or "" if it is unknown."""
     try:
         path = posixpath.join(directory, LOCK_NAME)
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
@@ -791,7 +792,7 @@ def read_holder(directory: str) -> str:
 
 
 async def remove_leftovers(disk: Disk, directory: str) -> None:
-    """Remove the files that a crash left under a temporary name: they never counted."""
+    """Remove the temporary files that a crash left behind."""
     for name in await disk.list_directory(directory):
         if name.endswith(TEMPORARY_SUFFIX):
             await disk.remove(posixpath.join(directory, name))

@@ -1,14 +1,13 @@
-"""Two ways to write the log without `trio.to_thread`: a thread of its own, and io_uring.
+"""Two low-latency alternatives to `trio.to_thread` for log writes: a dedicated thread and io_uring.
 
-Every acknowledgement waits for a write to the log, so the cost of handing that write over matters.
+Every acknowledgement waits for a log write, so the cost of dispatching that write matters.
 
-`DiskThread` is one thread that does one job after the other. `trio.to_thread.run_sync` costs two to
-three times as much per hop: it looks for an idle thread, copies the context, names the thread and
-counts against a limiter. A single writer needs none of that. (Measured on two cores: 70-105 µs a
-hop against 200-300 µs.)
+`DiskThread` runs jobs sequentially in one thread. `trio.to_thread.run_sync` costs two to three
+times as much per call, because it finds an idle thread, copies the context, names the thread and
+acquires a limiter. A single writer needs none of that.
 
-`Ring` needs no thread at all: the kernel carries out writes and syncs by itself. It is used where
-the system allows it.
+`Ring` needs no thread, because the kernel performs writes and syncs asynchronously. It is preferred
+where io_uring is available.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from ..observe import Repeats
 T = TypeVar("T")
 
 IDLE_SECONDS: Final = 10.0
-"""A thread that has had no job for this long ends."""
+"""The thread exits after being idle for this long."""
 
 
 class _Job:
@@ -45,7 +44,7 @@ class _Job:
         try:
             self.token.run_sync_soon(self._finish, result)
         except trio.RunFinishedError:
-            pass  # the event loop has ended, and no task waits for the job
+            pass  # the event loop has exited, so no task is waiting
 
     def _finish(self, result: outcome.Outcome[Any]) -> None:
         if self.task is not None:
@@ -53,8 +52,8 @@ class _Job:
 
 
 class _Worker:
-    """The thread. While it is idle, `parked` has one item. If a caller pops the item, the thread
-    gets a job from that caller. If the thread pops it, the thread ends.
+    """The thread. While it is idle, `parked` holds one item, and whoever pops it wins the race: a
+    caller then gives the thread a job, whereas the thread itself exits.
     """
 
     def __init__(self) -> None:
@@ -74,34 +73,32 @@ class _Worker:
                 try:
                     self.parked.pop()
                 except IndexError:
-                    self._ready.acquire()  # a caller was first: its job is on its way
+                    self._ready.acquire()  # a caller won the race and is about to submit a job
                 else:
                     return
             job, self.job = self.job, None
             if job is not None:
                 result = outcome.capture(job.function, *job.arguments)
-                # NB: the thread is parked before the answer is sent: the task that gets the answer
-                # may have the next job at once.
+                # NB: park before reporting the result, because the woken task may submit its next
+                # job immediately.
                 self.parked.append(None)
                 job.report(result)
 
 
 class DiskThread:
-    """Runs jobs one at a time, in order, each to its end.
+    """Runs jobs to completion, one at a time, in a daemon thread.
 
-    The thread starts with the first job, and ends after `IDLE_SECONDS` without one. It does not
-    hold up the end of the process.
+    The thread starts with the first job and exits after `IDLE_SECONDS` without one.
     """
 
     def __init__(self) -> None:
         self._worker: _Worker | None = None
 
     async def run(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Run ``function(*arguments)`` in the thread and return its result. Only one call at a time
-        is allowed.
+        """Run ``function(*arguments)`` in the thread and return its result. Not reentrant.
 
-        *Cancellation:* the job goes on, and its end is not reported. Bound the wait from outside,
-        and count the outcome as unknown.
+        *Cancellation:* the job keeps running and its result is discarded. Treat the outcome as
+        unknown.
         """
         job = _Job(function, arguments)
         self._hand_over(job)
@@ -119,7 +116,7 @@ class DiskThread:
             try:
                 worker.parked.pop()
             except IndexError:
-                pass  # the thread has ended, or is stuck in a job that was given up
+                pass  # the thread has exited, or is stuck in an abandoned job
             else:
                 worker.give(job)
                 return
@@ -129,60 +126,61 @@ class DiskThread:
 
 _log = logging.getLogger("trioraft.storage")
 _repeats: Final = Repeats(time.monotonic)
-"""There is one for all disks, because the descriptors are those of the process."""
+"""Shared by all disks, because the descriptor limit applies to the whole process."""
 _DESCRIPTOR_SECONDS: Final = 0.1
 
 
 async def wait_for_descriptor(error: OSError) -> None:
-    """Wait for a moment if a file could not be opened because the process or the system has no
-    descriptor left. That passes. Then open the file again.
+    """Sleep briefly if the process or the system is out of file descriptors, which is usually
+    temporary. The caller then retries.
 
     Raises:
-        OSError: `error` is another one.
+        OSError: `error` itself, if it has any other cause.
     """
     if error.errno not in (errno.EMFILE, errno.ENFILE):
         raise error
-    text = "no file can be opened for now: %s; raise the limit (ulimit -n)"
+    text = "out of file descriptors: %s; raise the limit (ulimit -n)"
     _repeats.log(_log, logging.ERROR, "descriptors", text, error.strerror)
     await trio.sleep(_DESCRIPTOR_SECONDS)
 
 
 try:
     from caio import linux_uring
-except ImportError:  # another system, or a kernel that refuses
-    linux_uring = None  # type: ignore[assignment]  # a module otherwise
+except ImportError:  # not Linux, or the kernel does not allow io_uring
+    linux_uring = None  # type: ignore[assignment]  # otherwise a module
 
-# The ring has places for so many operations: a sync, and looks at two paths meanwhile.
+# Enough for one sync and two concurrent `statx` calls.
 _QUEUE_DEPTH: Final = 4
-# The most bytes of one write: they are copied before the kernel gets them.
+# The size limit of one write. The data is copied before it is submitted.
 _PIECE_BYTES: Final = 16 << 20
-# The flag of `statx` that asks for the status of the descriptor itself.
+# AT_EMPTY_PATH: makes `statx` describe the descriptor itself.
 _EMPTY_PATH: Final = 0x1000
-# After how many seconds a write that the kernel has put off is tried again.
+# The delay before retrying a write that failed with EINTR or EAGAIN.
 _RETRY_SECONDS: Final = 0.01
 
 
 class Ring:
-    """Carries out one file operation after the other through io_uring, by the package `caio`.
+    """Performs file operations one at a time through io_uring, using the `caio` package.
 
-    A thread needs the interpreter's lock after each system call, and waits long for it beside an
-    application that computes. A ring needs no thread: the event loop hands an operation over, goes
-    on, and is woken by a descriptor once the operation has ended.
+    A thread must reacquire the GIL after each system call, which is slow if the application is
+    CPU-bound. With io_uring, the event loop submits an operation and is woken through a descriptor
+    when it completes.
 
-    Linux AIO is no alternative: it writes while the operation is handed over, so a frozen file
-    system would stop the event loop.
+    On completion the kernel interrupts the submitting thread, so an unrelated `epoll_wait` can fail
+    with EINTR. Python retries it, which costs one extra wakeup.
+
+    Linux AIO is not an alternative: it performs the write during submission, so a frozen file
+    system would block the event loop.
 
     Raises:
-        OSError: the kernel has no ring for this process. Each operation raises what the system call
-            of that name raises.
+        OSError: io_uring is not available. Each method raises the errors of its system call.
 
-    *Cancellation:* the operation goes on, and its outcome is unknown. The ring cannot be used after
-    that.
+    *Cancellation:* the operation continues with an unknown outcome, and the ring becomes unusable.
     """
 
     def __init__(self) -> None:
         if linux_uring is None:
-            raise OSError(errno.ENOSYS, "the system has none, or refuses it")
+            raise OSError(errno.ENOSYS, "the system does not support or allow it")
         try:
             self._context: Any = linux_uring.Context(max_requests=_QUEUE_DEPTH)
         except (OSError, SystemError) as error:
@@ -199,13 +197,11 @@ class Ring:
             except OSError as error:
                 await wait_for_descriptor(error)
             else:
-                descriptor: int = operation.get_value()  # NB: from here on the caller closes it
+                descriptor: int = operation.get_value()  # NB: the caller now owns the descriptor
                 return descriptor
 
     async def write(self, descriptor: int, data: memoryview, offset: int) -> int:
-        """Write the beginning of `data` and return how many bytes were written, as `os.pwrite`
-        does.
-        """
+        """Write a prefix of `data` and return its length, like `os.pwrite`."""
         piece = bytes(data[:_PIECE_BYTES])
         while True:
             try:
@@ -219,11 +215,11 @@ class Ring:
     async def sync(
         self, descriptor: int, *paths: str, metadata: bool = False
     ) -> list[os.stat_result]:
-        """Sync as `os.fdatasync` does; with `metadata`, as `os.fsync` does. NB: sync only once,
-        also after an error: a second sync could succeed and prove nothing.
+        """Sync like `os.fdatasync`, or like `os.fsync` if `metadata` is set.
 
-        Returns: the status of `paths`. The kernel looks at them while the disk syncs, so this takes
-            no time of its own.
+        NB: never retry after an error. A second sync can succeed although the data was lost.
+
+        Returns: the status of `paths`, which the kernel fetches concurrently with the sync.
         """
         sync = linux_uring.Operation.fsync if metadata else linux_uring.Operation.fdsync
         requests = [linux_uring.Operation.statx(path) for path in paths]
@@ -246,7 +242,7 @@ class Ring:
         return [request.get_value() for request in requests]
 
     async def _run(self, operation: Any, *others: Any) -> Any:
-        """Carry out operations at the same time, and return the first one."""
+        """Run the operations concurrently, and return the first one."""
         if self._is_busy:
             raise OSError(errno.EIO, "the outcome of an earlier operation is unknown")
         self._is_busy, context = True, self._context
@@ -267,9 +263,7 @@ class Ring:
         return operation
 
     def close(self) -> None:
-        """Close the descriptors of the ring, unless an operation may still be under way.
-        Idempotent.
-        """
+        """Close the ring's descriptors, unless an operation may still be in flight. Idempotent."""
         if not self._is_busy:
             self._context.close()
 
@@ -280,7 +274,7 @@ def _have_ended(context: Any, *operations: Any) -> bool:
     except BlockingIOError:
         return False
     context.process_events()
-    for operation in operations:  # noqa: SIM110  # a generator costs a call for each operation
+    for operation in operations:  # noqa: SIM110  # a generator would cost one call per operation
         if not operation.completed:
             return False
     return True
@@ -292,8 +286,8 @@ _rings: Final = WeakSet[Ring]()
 
 
 def _keep(ring: Ring) -> None:
-    """Keep a ring from ever being freed, even at the end of the interpreter. Freeing it would
-    wait for its operation, and take the outcome of the operation.
+    """Leak a ring, so that it is not freed even at interpreter exit. Freeing it would wait for its
+    pending operation and consume the completion.
     """
     import ctypes
 
@@ -306,6 +300,6 @@ def _keep_all() -> None:
         ring._is_busy = True  # the child must not use it either
 
 
-# A forked child has the rings of its parent, in the same memory. If the child freed a ring, it
-# would take the outcome of an operation, and the parent would wait for that outcome for ever.
+# A forked child shares the memory of its parent's rings. If the child freed one, it would consume a
+# completion for which the parent would then wait forever.
 os.register_at_fork(after_in_child=_keep_all)

@@ -1,8 +1,7 @@
-"""Disks that pass each operation on to another disk.
+"""Wrappers around a `Disk`.
 
-* `BoundedDisk` is for tasks that give up after a while when they are cancelled. `Shutdown` says
-  after how long.
-* `DiskPool` is for several logs that write at the same time.
+* `BoundedDisk` limits how long a shutdown waits for the disk. `Shutdown` holds the deadline.
+* `DiskPool` lets several logs write concurrently.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ T = TypeVar("T")
 
 
 class _IndirectDisk(ABC):
-    """A disk that passes each operation on to another one."""
+    """A disk that delegates each operation to another disk."""
 
     @abstractmethod
     async def _run(self, operation: Callable[[Disk], Awaitable[T]]) -> T: ...
@@ -83,19 +82,17 @@ class _IndirectDisk(ABC):
 
 
 class HungError(OSError):
-    """An operation was given up on, because it did not end in time after a shutdown. Its outcome is
-    unknown.
-    """
+    """An operation was abandoned at the shutdown deadline. Its outcome is unknown."""
 
 
 class Shutdown:
-    """How long the tasks of a storage wait for the disk once the storage shuts down.
+    """The deadline for disk operations once the storage shuts down.
 
-    A cancelled task does not stop its operation on the disk. So the task waits for the operation,
-    but not for ever.
+    Cancelling a task does not stop its disk operation, so the task waits for it until this
+    deadline.
 
     Args:
-        seconds: how long, from the beginning of the shutdown.
+        seconds: the timeout, counted from the start of the shutdown.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -103,30 +100,30 @@ class Shutdown:
         self._deadline = math.inf
         self._scopes = set[trio.CancelScope]()
         self.hung = False
-        """An operation was given up on. It may still go on in its thread, so the files and the lock
-        must stay until the process ends.
+        """An operation was abandoned. It may still be running, so the files and the lock must be
+        kept until the process exits.
         """
 
     async def wait(self) -> None:
-        """Sleep until cancelled: that is the beginning of the shutdown."""
+        """Sleep until cancelled, which starts the shutdown."""
         try:
             await trio.sleep_forever()
         finally:
             self.begin()
 
     def begin(self) -> None:
-        """Let the time run from now on."""
+        """Start the timeout."""
         self._deadline = trio.current_time() + self._seconds
         for scope in self._scopes:
             scope.deadline = self._deadline
 
     @contextmanager
     def bound(self) -> Iterator[trio.CancelScope]:
-        """Shield operations on a disk that gives up cancelled ones. The scope that does it may be
-        switched off and on again (`CancelScope.shield`).
+        """Shield operations on an abandoning disk from cancellation until the deadline. The caller
+        may toggle `CancelScope.shield` on the yielded scope.
 
         Raises:
-            HungError: they did not end in time.
+            HungError: the deadline expired.
         """
         scope = trio.CancelScope(shield=True, deadline=self._deadline)
         self._scopes.add(scope)
@@ -138,15 +135,15 @@ class Shutdown:
         if scope.cancelled_caught:
             self.hung = True
             text = (
-                f"it did not end within {self._seconds} s of the shutdown: its outcome is unknown"
+                f"it did not finish within {self._seconds} s of the shutdown: its outcome is"
+                " unknown"
             )
             raise HungError(errno.EIO, text)
 
 
 class BoundedDisk(_IndirectDisk):
-    """A `Disk` on which the tasks that `bound` runs cannot hang for ever: once they are cancelled,
-    they wait for an operation only as long as `Shutdown` says. All other tasks use the disk as it
-    is.
+    """A `Disk` on which tasks run by `bound` wait for an operation only until the `Shutdown`
+    deadline. All other tasks use the wrapped disk directly.
     """
 
     def __init__(self, disk: Disk, shutdown: Shutdown) -> None:
@@ -156,7 +153,7 @@ class BoundedDisk(_IndirectDisk):
         self._tasks = set[trio.lowlevel.Task]()
 
     async def bound(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work` in a task whose operations are bounded."""
+        """Run `work` with the shutdown deadline applied to its disk operations."""
         task = trio.lowlevel.current_task()
         self._tasks.add(task)
         try:
@@ -185,18 +182,18 @@ class BoundedDisk(_IndirectDisk):
         return self.unbounded.sync_method
 
     def close(self, file: DiskFile) -> None:
-        # NB: an operation that was given up may still use the descriptor. If that were closed, its
-        # number could belong to another file by then.
+        # NB: an abandoned operation may still use the descriptor. If we closed it, its number could
+        # be reused for another file.
         if not self._shutdown.hung:
             self.unbounded.close(file)
 
 
 class DiskPool(_IndirectDisk):
-    """The same disk several times, for logs that write at the same time. Each operation has one of
-    them for itself. While all are at work, further operations wait.
+    """A pool of writers for logs that write concurrently. Each operation has exclusive use of one
+    writer, and waits if all are busy.
 
     Args:
-        disks: from `Disk.for_log`.
+        disks: the results of `Disk.for_log`.
     """
 
     def __init__(self, disks: list[Disk]) -> None:

@@ -1,22 +1,21 @@
-"""`FileStorage`: the simple sibling of `WalStorage`, for a few groups. Everything of a group is in
-its own directory, which can be looked at, and copied while the node is stopped.
+"""`FileStorage`: a storage with a separate log for each group, suited to nodes with few groups.
 
-::
+All of a group's data is in one directory, which can be inspected or copied while the node is
+stopped::
 
     raft-data/
-      node.toml, lock           as in any storage
+      node.toml, lock           as with `WalStorage`
       group-7/
-        wal/00000001.wal        the log of this group, in the format of the shared log
+        wal/00000001.wal        this group's log, in the format of the shared log
         logs/150.log            as with `WalStorage`
         snapshots/1000-3.snap
 
-Each group has a `WriteAheadLog`. So a write costs one sync, where a shared log needs one for what
-many groups write.
+Each group has its own `WriteAheadLog`, so groups cannot share a sync.
 
-* The logs share the disks that they write with (`DiskPool`), and what they tell the groups
-  (`Common`): a full disk or a failure concerns all groups.
-* ``node.toml`` names each log. If a log is missing, its group is refused.
-* Of a removed group only the tombstone stays, in a log file of its own.
+* The logs share their writers (`DiskPool`) and their error state (`SharedLogState`): a full disk or
+  a failed sync affects all groups.
+* ``node.toml`` lists every log, so a group whose log is missing is detected as corrupt.
+* A removed group leaves one log file, which contains its tombstone.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from ._snapshot_files import SNAPSHOT_DIRECTORY
 from ._wal import DirectoryStorage, WriteAheadLog, group_not_found_error
 
 WRITERS = 4
-"""How many logs write at the same time. More would wait for the same disk."""
+"""The number of logs that write concurrently. More would only queue for the same disk."""
 
 
 def own_log_directory(base_dir: str, group_id: GroupId) -> str:
@@ -51,14 +50,14 @@ def own_log_directory(base_dir: str, group_id: GroupId) -> str:
 async def own_log_ends(
     disk: Disk, base_dir: str, names: Iterable[str], known: Mapping[GroupId | None, LogEnd]
 ) -> dict[GroupId, LogEnd]:
-    """Return the groups that have a log of their own, or had one, and where each log ends at least.
+    """Return the groups that have or had their own log, with the minimum expected end of each log.
 
-    ``node.toml`` names a log before its group has other files. So a group that has some, and whose
-    log is not named, has lost its log; or a former version wrote it.
+    A log is listed in ``node.toml`` before its group has any other files. So an unlisted group with
+    other files has lost its log, or was written by an earlier version.
 
     Args:
-        names: those in the node's directory.
-        known: what ``node.toml`` says.
+        names: the contents of the node's directory.
+        known: the log ends in ``node.toml``.
     """
     ends = {group_id: end for group_id, end in known.items() if group_id is not None}
     for name in names:
@@ -72,11 +71,11 @@ async def own_log_ends(
 
 
 class FileStorage(DirectoryStorage):
-    """The durable state of a node, with a directory and a log for each group.
+    """A storage with a separate directory and log for each group.
 
     Args:
-        disk: all file operations go through this object. Tests pass a simulated disk.
-        random_bytes: makes the store id and the identities of files.
+        disk: performs all file operations. Tests can pass a simulated disk.
+        random_bytes: generates the store id and the identities of log files.
     """
 
     async def _open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:
@@ -86,7 +85,7 @@ class FileStorage(DirectoryStorage):
             raise StorageError(
                 "foreign",
                 posixpath.join(base_dir, LOG_DIRECTORY),
-                "a shared log: WalStorage keeps its data here",
+                "found a shared log: this directory belongs to WalStorage",
             )
         node_file = found or self._new_node_file(node_id, cluster_id)
         least = await own_log_ends(self._disk, base_dir, names, node_file.logs)
@@ -100,8 +99,7 @@ class FileStorage(DirectoryStorage):
             )
             for group_id, end in sorted(least.items())
         }
-        # From here on the directory is changed, in an order that a crash may interrupt at any
-        # point.
+        # Only now do we modify the directory. A crash at any of these steps is safe.
         await remove_leftovers(self._disk, base_dir)
         writers = DiskPool([await self._open_writer() for _ in range(WRITERS)])
         self._init_logs(node_file.record, writers, trio.Semaphore(WRITERS))
@@ -116,7 +114,7 @@ class FileStorage(DirectoryStorage):
     # -- groups ------------------------------------------------------------------------------------
 
     def _log_of(self, group_id: GroupId, recovery: Recovery | None = None) -> WriteAheadLog:
-        """Return the log of a group. If there is none, it is made by its first write."""
+        """Return a group's log. A new log creates its files on its first write."""
         self._shared()
         log = self._logs.get(group_id)
         if log is None:
@@ -145,7 +143,7 @@ class FileStorage(DirectoryStorage):
 
 
 class _Recovered(Mapping[GroupId, RecoveredGroup]):
-    """What the logs say of their groups."""
+    """A merged view of the groups in all logs."""
 
     def __init__(self, logs: Mapping[GroupId | None, WriteAheadLog]) -> None:
         self._logs = logs

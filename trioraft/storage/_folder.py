@@ -1,15 +1,12 @@
-"""One directory of a group's own files, and the files that are made in it.
+"""`Folder`, a subdirectory for a group's files, and `NewFile`, which creates a file in it
+atomically.
 
-* A file gets its name when it is complete and synced. Until then it has a temporary name, a new one
-  for each try. So a file with its final name can be relied upon.
-* A crash may leave files with temporary names. They are removed when a process first uses the
-  directory.
-* A folder is *closed* when its group is removed. It refuses all later operations, and
-  `Folder.aclose` waits for those that are under way. So no file is made in a directory that is
-  being emptied, however late a task learns that its group is gone.
-
-`Folder` and `NewFile` serve all files of a group. `SnapshotFiles`, at the end, keeps the group's
-snapshots in such a folder.
+* A file is written under a unique temporary name, and renamed once it is complete and synced. So a
+  file with its final name is always complete.
+* Temporary files left by a crash are removed when a process first uses the directory.
+* A folder is closed when its group is removed. It then rejects new operations, and `Folder.aclose`
+  waits for those in flight. So a late task cannot create a file in a directory that is being
+  deleted.
 """
 
 from __future__ import annotations
@@ -24,13 +21,13 @@ import trio
 from .._errors import REPLACE_REPLICA, StorageError
 from ._disk import TEMPORARY_SUFFIX, Disk, DiskFile, NoSpaceError, remove_leftovers
 
-# How long a cancelled task waits for the disk to remove a file that is of no use.
+# How long a cancelled task waits to remove an unfinished file.
 CLEAN_UP_SECONDS = 5.0
 
 
 @attrs.define(eq=False)
 class Folder:
-    """A directory, which is made together with the first file in it."""
+    """A directory that is created lazily, with its first file."""
 
     disk: Disk
     path: str
@@ -46,7 +43,7 @@ class Folder:
         return posixpath.join(self.path, name)
 
     async def create(self, name: str) -> NewFile:
-        """Begin a new file.
+        """Create a file under a temporary name.
 
         Raises:
             StorageError: ``full``, ``io``; ``removed``: the group was removed.
@@ -68,7 +65,7 @@ class Folder:
             try:
                 await self._remove_leftovers()
             except OSError:
-                pass  # leftovers do no harm, and the next use tries again
+                pass  # leftovers are harmless, and the next use retries
             try:
                 return await self.disk.open(path)
             except FileNotFoundError:
@@ -87,7 +84,7 @@ class Folder:
             return await self.disk.read(file, offset, size)
 
     async def names(self) -> list[str]:
-        """The names of all complete files; none, if the directory was never made.
+        """Return the names of all complete files. The directory need not exist.
 
         Raises:
             StorageError: ``io``, ``removed``.
@@ -101,7 +98,7 @@ class Folder:
         return [name for name in found if not name.endswith(TEMPORARY_SUFFIX)]
 
     async def remove(self, name: str) -> None:
-        """Remove a file. A file that is not there is no error. A crash may bring the file back.
+        """Remove a file if it exists. The removal is not synced, so a crash may undo it.
 
         Raises:
             StorageError: ``io``, ``removed``.
@@ -111,10 +108,10 @@ class Folder:
             try:
                 await self.disk.remove(path)
             except (FileNotFoundError, NotADirectoryError):
-                pass  # the directory was never made
+                pass  # the directory was never created
 
     async def aclose(self) -> None:
-        """Refuse all further operations, and wait for those that are under way. Idempotent."""
+        """Reject further operations, and wait for those in flight. Idempotent."""
         self._closed = True
         while self._in_flight:
             self._idle = self._idle or trio.Event()
@@ -134,7 +131,7 @@ class Folder:
                 try:
                     await remove_leftovers(self.disk, self.path)
                 except FileNotFoundError:
-                    pass  # never made
+                    pass  # the directory was never created
                 self._clean = True
 
     @contextmanager
@@ -154,10 +151,10 @@ class Folder:
 
 @attrs.define(eq=False)
 class NewFile:
-    """A file that gets its name only when it is complete. One call at a time.
+    """A file that gets its final name only on `commit`. Calls must not overlap.
 
-    After an error or a cancellation the file is closed and cannot be used. `discard` removes what
-    was written of it; if that fails, the next process removes it.
+    An error or cancellation closes the file. `discard` then removes it; if that fails, the next
+    process does.
     """
 
     _folder: Folder
@@ -169,7 +166,7 @@ class NewFile:
     """Where `append` writes the next piece."""
 
     async def append(self, data: bytes) -> None:
-        """Write behind all that was written before.
+        """Write at the end of the file.
 
         Raises:
             StorageError: ``full``, ``io``, ``removed``.
@@ -183,14 +180,14 @@ class NewFile:
         self.size = max(self.size, offset + len(data))
 
     async def commit(self) -> str:
-        """Make the file durable under its name, in place of an older file of that name. Returns its
+        """Make the file durable under its final name, replacing any file of that name. Return its
         path.
 
         Raises:
-            StorageError: ``full``, ``io``, ``removed``. The file does not count. It may have its
-                name, but a crash may take the file away again.
+            StorageError: ``full``, ``io``, ``removed``. The file may have been renamed, but is not
+                durable.
 
-        *Cancellation:* the file may have its name or not, durably or not.
+        *Cancellation:* the file may or may not be renamed or durable.
         """
         path = self._folder.path_of(self._name)
         disk = self._folder.disk
@@ -203,16 +200,14 @@ class NewFile:
         return path
 
     async def discard(self) -> None:
-        """Remove what was written. Does nothing after `commit`. Also does its work when
-        cancelled.
-        """
+        """Remove the temporary file, even if cancelled. Does nothing after `commit`."""
         self._close()
         if not self._is_committed:
             with trio.move_on_after(CLEAN_UP_SECONDS, shield=True):
                 try:
                     await self._folder.remove(posixpath.basename(self._file.path))
                 except StorageError:
-                    pass  # the file is removed with the directory, or at its next use
+                    pass  # it is removed with the directory, or by the next process
         await trio.lowlevel.checkpoint()
 
     def _close(self) -> None:
@@ -223,7 +218,9 @@ class NewFile:
     @contextmanager
     def _using(self) -> Iterator[None]:
         if not self._is_open:
-            raise StorageError("io", self._file.path, "the file was given up")
+            raise StorageError(
+                "io", self._file.path, "the file was closed after an error or cancellation"
+            )
         try:
             with self._folder._using(self._file.path):
                 yield
@@ -234,7 +231,7 @@ class NewFile:
 
 @contextmanager
 def translated(path: str) -> Iterator[None]:
-    """Raise `StorageError` where the disk raises `OSError`."""
+    """Convert `OSError` to `StorageError`."""
     try:
         yield
     except NoSpaceError as error:

@@ -1,40 +1,25 @@
-"""The files that belong to one group alone: its directory, and the entries at rest in it.
+"""The directories of individual groups, and their removal.
+
+::
 
     group-{id}/
-      wal/                            the log of the group, with `FileStorage` only
-      logs/{first_index}.log          entries at rest
+      wal/                            the group's log (`FileStorage` only)
+      logs/{first_index}.log          segment files
       snapshots/{index}-{term}.snap   snapshots
-      snapshots/differs.txt           a note that replicas were found to differ
+      snapshots/differs.txt           a note that the replicas have diverged
 
-**Entries at rest.** The cleaner moves entries into ``logs/``, out of the log of all groups. A file
-there has three parts:
+A directory is created with its first file, and is not opened at startup.
 
-* *header*: 128 bytes, written last. A file without a header does not count.
-* *records*: sealed entries, one behind the other. They have the same bytes as in the log and on the
-  wire.
-* *table*: one row for about each 32 KiB of records. A row is the index and the offset of a record,
-  so that a read need not begin at the first record.
+Once a group's tombstone is durable, its directory is a *leftover*. It is deleted in the background,
+or before the group is created again, whichever comes first. After a crash, the next start finds
+leftovers by name.
 
-Such a file never changes. It may hold entries that its group has given up since: at its beginning
-(compacted) or at its end (replaced). Only the log says which entries in the file count. A new file
-may take the name once no entry in the old one counts.
+Only this library's files are deleted. A directory that contains anything else is kept and reported.
+With `FileStorage`, the directory also remains because ``wal/`` holds the tombstone.
 
-**The directory** is made with the first file in it. A start does not open it.
-
-**Removal.** A group is removed once its tombstone is durable. Its directory is then *left over*. It
-is emptied in the background, or before a new incarnation of the group is made, whichever comes
-first. After a crash on the way, the next start finds the rest of the directory by its name.
-
-Only files with a name of the library are removed. A directory that holds anything else stays, and
-is reported. With `FileStorage` the directory also holds the log of the group, ``wal/``, and stays
-because the tombstone is in there.
-
-NB: a directory of a group that the log does not know is not left over. No crash leaves one, because
-a group is durable before its directory is made. So a part of the log must have been lost unnoticed,
-and the directory may be the last trace of that group. It stays until a group with that id is made.
-
-The parts, in this order: names, the header, `AtRestWriter`, `AtRestFiles`, which makes, reads and
-removes the files of one group, and `GroupDirectories`, which has the directories of all groups.
+NB: the directory of a group that the log does not know is not a leftover. A crash cannot cause one,
+because a group is durable before its directory is created. It indicates that part of the log was
+lost, and may be the last trace of the group. It is kept until a group with that id is created.
 """
 
 from __future__ import annotations
@@ -60,7 +45,7 @@ from ._snapshot_files import SNAPSHOT_DIRECTORY, SnapshotFiles, is_in_snapshots
 
 _DIRECTORY_NAME = re.compile(r"group-(0|[1-9][0-9]{0,19})\Z")
 
-# Which names in each directory of a group are the library's.
+# For each subdirectory, a predicate for the file names that belong to this library.
 _OURS: dict[str, Callable[[str], bool]] = {
     LOGS_DIRECTORY: lambda name: (
         segment_file_first(name) is not None or name.endswith(TEMPORARY_SUFFIX)
@@ -68,7 +53,7 @@ _OURS: dict[str, Callable[[str], bool]] = {
     SNAPSHOT_DIRECTORY: is_in_snapshots,
 }
 
-# The errors when a directory to be removed is not empty, or is not a directory.
+# The errors of `rmdir` for a path that is not an empty directory.
 _FOREIGN = frozenset({errno.ENOTEMPTY, errno.EEXIST, errno.ENOTDIR})
 
 
@@ -77,58 +62,52 @@ def group_directory_name(group_id: GroupId) -> str:
 
 
 def group_of_directory(name: str) -> GroupId | None:
-    """The group in the name of a directory; None for any other name."""
+    """Parse the name of a group's directory. Return None for any other name."""
     match = _DIRECTORY_NAME.match(name)
     return int(match[1]) if match is not None else None
 
 
 @attrs.define(eq=False)
 class GroupDirectory:
-    """One replica's own files."""
+    """The files of one replica."""
 
     key: GroupKey
     snapshots: SnapshotFiles
     segment_files: SegmentFiles
 
     async def aclose(self) -> None:
-        """Refuse all further operations, and wait for those that are under way. Files that are open
-        for reading stay readable.
-        """
+        """Reject further operations, and wait for those in flight. Open files stay readable."""
         await self.snapshots.folder.aclose()
         await self.segment_files.folder.aclose()
 
 
 class GroupDirectories:
-    """The directories of all groups of a node that were used since the start, and those that are
-    left over.
-    """
+    """The group directories that this process has used, and the leftovers of removed groups."""
 
     def __init__(self, disk: Disk, base_dir: str, store_id: bytes) -> None:
         self._disk, self._base_dir, self._store_id = disk, base_dir, store_id
         self._used: dict[GroupId, GroupDirectory] = {}
-        # The removed groups, oldest first, each with the objects that tasks of the former replica
-        # may still hold.
+        # Removed groups, oldest first, each with the directory objects that tasks of the removed
+        # replica may still hold.
         self._leftovers: dict[GroupId, list[GroupDirectory]] = {}
         self._unknown: set[GroupId] = set()
         self._emptying = trio.Lock()
         self.on_leftover: Callable[[], None] | None = None
-        """Called when a directory is left over. It need not be removed at once."""
+        """Called when a directory becomes a leftover. It need not be deleted immediately."""
         self.foreign: dict[str, None] = {}
-        """Paths of removed groups that stay, because something there is not the library's. The
-        values mean nothing.
-        """
+        """An ordered set of the leftover paths that are kept because they contain foreign files."""
 
     @property
     def leftovers(self) -> list[GroupId]:
-        """Removed groups whose directories may still be there."""
+        """Removed groups whose directories may still exist."""
         return list(self._leftovers)
 
     def find_leftovers(self, names: Iterable[str], groups: Mapping[GroupId, bool]) -> None:
-        """At a start, note the directories that an earlier process left.
+        """At startup, find the directories that an earlier process left behind.
 
         Args:
-            names: all names in the node's directory.
-            groups: all groups that the log knows, and whether each was removed.
+            names: the contents of the node's directory.
+            groups: for each group in the log, whether it was removed.
         """
         for name in names:
             group_id = group_of_directory(name)
@@ -140,7 +119,7 @@ class GroupDirectories:
                 self._leftovers[group_id] = []
 
     def of(self, key: GroupKey) -> GroupDirectory:
-        """The directory of a living replica; the same object each time."""
+        """Return the directory of a live replica. Repeated calls return the same object."""
         found = self._used.get(key.group_id)
         if found is None or found.key != key:
             path = self.path(key.group_id)
@@ -156,7 +135,7 @@ class GroupDirectories:
         return posixpath.join(self._base_dir, group_directory_name(group_id))
 
     def leave(self, group_id: GroupId) -> None:
-        """Note that the group was removed, durably: its directory is left over now."""
+        """Mark a group's directory as a leftover. The group's tombstone must be durable."""
         waiting = self._leftovers.setdefault(group_id, [])
         used = self._used.pop(group_id, None)
         if used is not None:
@@ -165,21 +144,20 @@ class GroupDirectories:
             self.on_leftover()
 
     async def remove(self, group_id: GroupId) -> None:
-        """Remove the directory of a group that does not exist now, if there is one. The removal is
-        durable on return.
+        """Durably delete the directory, if any, of a group that does not currently exist.
 
         Raises:
-            StorageError: ``io``: a part of the directory may still be there, and stays left over.
+            StorageError: ``io``: part of the directory may remain, as a leftover.
         """
-        # NB: nearly every new group has nothing left over. A lock is held until all other tasks
-        # have run. So behind it, thousands of new groups would be made one by one.
+        # NB: check before locking. Almost no new group has leftovers, and acquiring a lock yields
+        # to all other tasks, so thousands of new groups would be created one per scheduler pass.
         if not self._is_leftover(group_id):
             return
         async with self._emptying:
             if not self._is_leftover(group_id):
-                return  # another caller has removed it
-            # NB: tasks of the former replica may still write. They are refused from here on, so
-            # that no file comes back.
+                return  # another caller has deleted it
+            # NB: tasks of the removed replica may still be writing. Stop them first, so that they
+            # create no new files.
             for directory in self._leftovers.get(group_id, ()):
                 await directory.aclose()
             with translated(self.path(group_id)):
@@ -194,7 +172,7 @@ class GroupDirectories:
         try:
             names = await self._disk.list_directory(path)
         except FileNotFoundError:
-            # An earlier try may have removed the directory, but not durably yet.
+            # An earlier attempt may have removed the directory without syncing its parent.
             await self._disk.sync_directory(self._base_dir)
             return
         except NotADirectoryError:
@@ -223,7 +201,7 @@ class GroupDirectories:
             await self._disk.sync_directory(path)
 
     async def _remove_directory(self, path: str) -> bool:
-        """Remove the directory if it is empty. Returns whether it is gone."""
+        """Remove the directory if it is empty. Return whether it is gone."""
         try:
             await self._disk.remove_directory(path)
         except OSError as error:

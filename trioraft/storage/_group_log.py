@@ -1,12 +1,11 @@
-"""One group's log, as its driver uses it.
+"""`GroupLog`, one group's view of the log, and `LogReader`, which reads entries from log files.
 
-* `LogReader` reads entries back out of the log files, for all groups.
-* `GroupLog` is one group's part of the log: it checks each write, writes through the committer, and
-  finds through the table where its entries are.
+`GroupLog` validates writes and queues them with the committer. For reads, it looks up the location
+of the entries in the metadata index.
 
-Entries may be moved, cut off or replaced while they are read. So a read that fails is damage only
-if the row still names the same places afterwards, and entries that were replaced during the read
-are dropped from its result.
+Entries may be moved, compacted or replaced during a read. So a failed read indicates corruption
+only if the locations are unchanged afterwards, and entries that were replaced meanwhile are dropped
+from the result.
 """
 
 from __future__ import annotations
@@ -40,24 +39,25 @@ from ._segment import WRITE_BYTES_MAX, encode_compacted, encode_write
 
 
 def check_number(before: Member, now: Member) -> None:
-    """Check that a new replica number belongs to the same node, and is higher than the one before.
+    """Check that a new replica number belongs to the same node and is higher than the old one.
 
     Raises:
-        InvariantError: it is not. The replica was called `before` until now.
+        InvariantError: it does not.
     """
     if now.node_id != before.node_id or now.replica <= before.replica:
-        raise InvariantError(f"{before} is to be called {now}: a replica's number only rises")
+        raise InvariantError(
+            f"cannot renumber {before} as {now}: a replica number can only increase"
+        )
 
 
 FILES_OPEN_MAX = 8
 
-# Two extents with a gap up to this size are read at once: reading the gap is cheaper than a second
-# thread hop.
+# Extents separated by at most this gap are read together, which is cheaper than a second thread
+# call.
 GAP_BYTES_MAX = 32 << 10
 READ_BYTES_MAX = 1 << 20
 
-# Decoding small records takes about a millisecond for this many bytes. Then other tasks get their
-# turn.
+# Yield to other tasks after decoding this much, which takes about a millisecond for small records.
 DECODED_BYTES_PER_YIELD = 32 << 10
 
 
@@ -66,18 +66,17 @@ class _OpenFile:
     file: DiskFile
     users: int = 0
     is_wanted: bool = True
-    """The file is kept open for the next reader. False: its last user closes it."""
+    """Whether the file is cached for later reads. If not, its last user closes it."""
 
 
 class LogReader:
-    """Reads records of any log file, while the committer appends to the newest file and the cleaner
-    removes the oldest.
+    """Reads records from any log file, concurrently with the committer and the cleaner.
 
-    Reads are positional. Up to `files_open_max` files are kept open, and an open file stays
-    readable when its name is gone. Extents that lie close together are read at once.
+    Reads are positional, and nearby extents are read together. Up to `files_open_max` files are
+    kept open; they stay readable after they are removed.
 
-    Each record has a checksum, and must be the entry that the row names at this place. So neither a
-    rotten record nor one that was overwritten is ever returned.
+    Each record is verified against its checksum and against the expected index and term, so a
+    corrupt or overwritten record is never returned.
     """
 
     def __init__(self, disk: Disk, metadata_index: MetadataIndex) -> None:
@@ -92,15 +91,15 @@ class LogReader:
         term_of: Callable[[Index], Term],
         bytes_max: int,
     ) -> list[Entry]:
-        """Read the entries of these extents in order: as many as fit `bytes_max` bytes of payload,
-        and at least one.
+        """Read the entries of these extents in order: as many as fit in `bytes_max` bytes of
+        payload, and at least one.
 
         Args:
-            term_of: the term that the row has for an index.
+            term_of: returns the expected term for an index.
 
         Raises:
-            CorruptLogError: the entries are not there. NB: if the row has changed during the read,
-                that is no damage.
+            CorruptLogError: the entries are not there. NB: this is not real corruption if the
+                group's metadata changed during the read.
             StorageError: ``io``.
         """
         found: list[Entry] = []
@@ -125,8 +124,8 @@ class LogReader:
     def read_at_once(
         self, key: GroupKey, extents: Sequence[Extent], term_of: Callable[[Index], Term]
     ) -> tuple[Entry, ...] | None:
-        """Read all entries of these extents, if their files are open, the system has them in
-        memory, and they do not lie so far apart that it takes long. None: `read` has to do it.
+        """Read all entries of these extents without blocking. Return None unless their files are
+        open, the data is in the page cache, and the total read is small.
 
         Raises:
             CorruptLogError: the entries are not there.
@@ -146,7 +145,7 @@ class LogReader:
         return tuple(found)
 
     def forget(self, file: int) -> None:
-        """The file was removed: close it as soon as no read uses it."""
+        """Close a removed file as soon as no read uses it."""
         found = self._open.pop(file, None)
         if found is not None:
             self._release(found)
@@ -164,7 +163,7 @@ class LogReader:
         term_of: Callable[[Index], Term],
     ) -> Sequence[Entry]:
         if len(data) < start + extent.length:
-            raise self._corruption_error(extent, f"the file ends; {_name(key, extent)} were there")
+            raise self._corruption_error(extent, f"the file ends before {_name(key, extent)}")
         try:
             entries = open_records(
                 data, start, start + extent.length, group=key, payload_bytes_max=extent.length
@@ -175,10 +174,10 @@ class LogReader:
         entries = entries[max(before, 0) : before + extent.last - extent.first + 1]
         for index, entry in zip(range(extent.first, extent.last + 1), entries, strict=False):
             if entry.index != index or entry.term != term_of(index):
-                text = f"entry {entry} of {key} is where {index}@{term_of(index)} was"
+                text = f"found entry {entry} of {key}, expected {index}@{term_of(index)}"
                 raise self._corruption_error(extent, text)
         if len(entries) != extent.last - extent.first + 1:
-            raise self._corruption_error(extent, f"only a part of {_name(key, extent)} is there")
+            raise self._corruption_error(extent, f"{_name(key, extent)} are incomplete")
         return entries
 
     def _corruption_error(self, extent: Extent, text: str) -> CorruptLogError:
@@ -205,8 +204,7 @@ class LogReader:
         found = self._open.get(number)
         if found is None:
             made = _OpenFile(await self._disk.open(self._metadata_index.files.path_of(number)))
-            # Another reader may have opened the file first, and the file may have been removed
-            # since.
+            # Meanwhile another reader may have opened the file, or the cleaner may have removed it.
             found = self._open.setdefault(number, made)
             if found is not made:
                 self._disk.close(made.file)
@@ -226,8 +224,8 @@ class LogReader:
                 self._disk.close(found.file)
 
     def _release(self, found: _OpenFile) -> None:
-        # NB: never close a file while a thread reads it. The system may give its descriptor number
-        # to another file at once.
+        # NB: never close a file while a thread reads it, because its descriptor number could be
+        # reused immediately.
         found.is_wanted = False
         if not found.users:
             self._disk.close(found.file)
@@ -238,7 +236,7 @@ def _name(key: GroupKey, extent: Extent) -> str:
 
 
 def _close_together(extents: Sequence[Extent]) -> Iterator[list[Extent]]:
-    """Split the extents into pieces, each of which is read at once."""
+    """Group the extents into runs that can each be fetched with one read."""
     piece: list[Extent] = []
     for extent in extents:
         if piece:
@@ -255,19 +253,18 @@ def _close_together(extents: Sequence[Extent]) -> Iterator[list[Extent]]:
 
 @attrs.define(eq=False)
 class GroupLog(LogStorage):
-    """One group's part of a log, for one life of a replica, as the driver of the group holds it.
+    """The `LogStorage` of one replica.
 
-    A life ends when the replica is removed. The log is closed then, because a new replica may begin
-    under the same key.
+    It is closed when the replica is removed, because a new replica may later use the same key.
 
     Args:
-        tidy: called with the group once the log is cut, durably. Files below the beginning of the
-            log may be removed then.
+        schedule_prune: called with the group id once a compaction is durable, so that obsolete
+            files can be removed.
     """
 
     key: GroupKey
     me: Member
-    """The replica, with the newest replica number that was handed over."""
+    """This member, with the latest replica number passed to `write`."""
     metadata: GroupMetadata
     committer: Committer
     metadata_index: MetadataIndex
@@ -275,7 +272,7 @@ class GroupLog(LogStorage):
     directories: GroupDirectories
     schedule_prune: Callable[[GroupId], None]
     is_closed: bool = attrs.field(default=False, init=False)
-    """The group was removed, or is about to be."""
+    """The group was removed, or its removal is pending."""
 
     def attach(self, listener: WriteListener) -> None:
         self._check_open()
@@ -310,14 +307,14 @@ class GroupLog(LogStorage):
 
     def _check_open(self) -> None:
         if self.is_closed:
-            raise InvariantError(f"a write of {self.key}, which was removed")
+            raise InvariantError(f"cannot write to {self.key}, which was removed")
 
     @property
     def directory(self) -> GroupDirectory:
-        """The group's own files.
+        """The group's directory.
 
         Raises:
-            StorageError: ``removed``: the files may be those of a later replica by now.
+            StorageError: ``removed``: the files may now belong to a later replica.
         """
         if self.is_closed:
             path = self.directories.path(self.key.group_id)
@@ -362,18 +359,17 @@ class GroupLog(LogStorage):
     async def _read_piece(
         self, first: Index, last: Index, bytes_max: int
     ) -> tuple[Sequence[Entry], bool]:
-        """Read entries from one file at rest, or from several places in log files that are read
-        together.
+        """Read entries from one segment file, or from several extents of log files.
 
-        Returns the entries, and whether more may fit. There are no entries if the log does not have
-        the first one.
+        Return the entries, and whether more may fit. The result is empty if the log does not
+        contain entry `first`.
         """
         while plan := self._plan(first, last, bytes_max):
             try:
                 entries = await self._read_locations(plan, bytes_max)
             except StorageError:
-                # The log changes during the read: the entries may have been moved, cut off or
-                # replaced. If their places are the same as before, this is damage.
+                # The entries may have been moved, compacted or replaced during the read. If their
+                # locations are unchanged, the error is real.
                 if plan == self._plan(first, last, bytes_max):
                     raise
             else:
@@ -381,7 +377,7 @@ class GroupLog(LogStorage):
         return (), False
 
     def _plan(self, first: Index, last: Index, bytes_max: int) -> list[Extent | SegmentFileRange]:
-        """Where the next entries are, as many as may fit: several extents, or one file at rest."""
+        """Return the locations to read next: several extents, or one segment file."""
         metadata, size = self._metadata(), 0
         plan: list[Extent | SegmentFileRange] = []
         if first <= metadata.outline.start.index:
@@ -418,15 +414,14 @@ class GroupLog(LogStorage):
         for entry in entries:
             if entry.term != terms.at(entry.index):
                 text = (
-                    f"entry {entry} of {self.key} is where"
-                    f" {entry.index}@{terms.at(entry.index)} was"
+                    f"found entry {entry} of {self.key}, expected"
+                    f" {entry.index}@{terms.at(entry.index)}"
                 )
                 raise CorruptLogError(files.path(location.origin), 0, text)
         return entries
 
     def _metadata(self) -> GroupMetadata:
-        # NB: compare rows by identity. A new replica of the group may have taken the place of this
-        # one.
+        # NB: compare by identity, because a new replica of the group may have replaced this one.
         if self.metadata_index.by_group.get(self.key.group_id) is not self.metadata:
             raise StorageError(
                 "removed",

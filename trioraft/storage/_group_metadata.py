@@ -1,17 +1,14 @@
-"""A row: all that the log says of one group, except the entries themselves.
+"""`GroupMetadata`: everything that the log records about one group, except the entries themselves.
 
-Each kind of segment has its effect here, as one method of `Row`. Recovery applies what it reads,
-and the committer what it has just written, in the same order. So what a running node knows is
-always what a restart would find. A segment that says something impossible raises `BadBytesError`.
-The row cannot be relied upon then, and the caller knows where in the log the segment was.
+Each kind of segment is applied by one method of `GroupMetadata`. Recovery and the committer apply
+the same segments in the same order, so a running node's state always matches what a restart would
+find. An inconsistent segment raises `BadBytesError`. The metadata is then invalid, and the caller
+reports the segment's position in the log.
 
-The row knows the term (`Row.outline`) and the *place* of each entry. A place is an extent of a log
-file, or a file at rest in the group's own directory. In a row that comes from a checkpoint, some
-entries have no place at first: they were in older files, and were carried into newer ones later in
-the log. At the end of a recovery each entry has a place, or the group is refused.
-
-The parts: `Extents`, the places in log files; `Tombstone` and `AtRest`; `Row`; and
-`Configurations`, which keeps equal configurations as one object.
+The metadata includes the term (`GroupMetadata.outline`) and the *location* of each entry: an
+`Extent` of a log file, or a `SegmentFileRange`. A checkpoint stores no extents, so after loading
+one, some entries have no location until the segments that rewrote them are read. A group that still
+lacks a location at the end of recovery is corrupt.
 """
 
 from __future__ import annotations
@@ -51,31 +48,30 @@ from ._log_file import BadBytesError
 
 
 class Extent(NamedTuple):
-    """Records in a log file. The entries from `first` to `last` count."""
+    """A run of records in a log file, of which the entries from `first` to `last` are live."""
 
     first: Index
     last: Index
     file: int
     """The number of the log file."""
     offset: int
-    """Where in the file the records start."""
+    """The file offset of the records."""
     length: int
-    """The bytes of the records."""
+    """The size of the records in bytes."""
 
 
 _WIDTH: Final = len(Extent._fields)
-_EXTENT: Final = struct.Struct(f"{_WIDTH}Q")  # NB: an array takes bytes faster than numbers
+_EXTENT: Final = struct.Struct(f"{_WIDTH}Q")  # NB: extending an array with bytes is faster
 
 
 class Extents:
-    """Where a group's entries are in the log files: one extent for each piece that was written.
+    """The locations of a group's entries in the log files: one extent per write.
 
-    A node's log may hold a million small writes, and a node very many groups. So the extents of a
-    group are plain numbers in one array, not objects. They are in the order of their entries, and
-    no two share an entry.
+    A log may contain a million small writes, so extents are stored as integers in one array instead
+    of as objects. They are sorted by index and do not overlap.
 
-    Some records of an extent may not count: entries that were cut off at either end, or moved out
-    of the middle. A reader passes over everything that is not between `first` and `last`.
+    An extent may include dead records: entries that were compacted, truncated or moved. Readers
+    skip everything outside `first` to `last`.
     """
 
     __slots__ = ("_numbers",)
@@ -90,16 +86,16 @@ class Extents:
         return Extent._make(self._numbers[_WIDTH * position : _WIDTH * (position + 1)])
 
     def append(self, first: Index, last: Index, file: int, offset: int, length: int) -> None:
-        """Add an extent behind all others."""
+        """Add an extent after all others."""
         self._numbers.frombytes(_EXTENT.pack(first, last, file, offset, length))
 
     def insert(self, extent: Extent) -> None:
-        """Add an extent whose entries have no other place here. Call `vacate` first."""
+        """Add an extent that overlaps no other. Call `vacate` first."""
         position = _WIDTH * self.position_of(extent.first)
         self._numbers[position:position] = array("Q", extent)
 
     def vacate(self, first: Index, last: Index) -> None:
-        """Drop the entries from `first` to `last`: they were cut off, or have another place."""
+        """Drop the entries from `first` to `last`, which were removed or moved."""
         numbers, low = self._numbers, self.position_of(first)
         high = bisect_right(
             range(len(self)), last, lo=low, key=lambda position: numbers[_WIDTH * position]
@@ -122,48 +118,48 @@ class Extents:
         return [self[position] for position, its_file in enumerate(files) if its_file == file]
 
     def position_of(self, index: Index) -> int:
-        """Return the position of the extent that has the entry, or of the first extent behind
-        the entry; `len` if there is none.
+        """Return the position of the extent that contains `index`, or else of the next extent, or
+        `len` if there is none.
         """
         numbers = self._numbers
         if numbers and numbers[1 - _WIDTH] < index:
-            return len(self)  # nearly always
+            return len(self)  # the common case
         return bisect_left(
             range(len(self)), index, key=lambda position: numbers[_WIDTH * position + 1]
         )
 
     def count(self) -> int:
-        """Return how many entries have a place here."""
+        """Return the number of live entries."""
         return sum(self._numbers[1::_WIDTH]) - sum(self._numbers[::_WIDTH]) + len(self)
 
     def bytes(self) -> int:
-        """Return the bytes of all records, including records that were cut off an extent."""
+        """Return the size of all records in bytes, including dead ones."""
         return sum(self._numbers[4::_WIDTH])
 
     def longest(self) -> int:
-        """Return the bytes of the largest extent."""
+        """Return the size of the largest extent in bytes."""
         return max(self._numbers[4::_WIDTH], default=0)
 
 
 class Tombstone(NamedTuple):
-    """What is left of a group that was removed. The greater of two tombstones bars more."""
+    """The record of a removed group. Of two tombstones, the greater prohibits more."""
 
     key: GroupKey
     barred: EntryId
-    """Replica numbers of that incarnation up to this one are never used again."""
+    """That incarnation's replica numbers up to this one must never be reused."""
 
 
 class SegmentFileRange(NamedTuple):
-    """A file of entries in a group's own directory. The entries from `first` to `last` count."""
+    """A segment file, of which the entries from `first` to `last` are live."""
 
     origin: Index
-    """The first entry in the file, after which the file is named. `first` is larger once the log
-    was cut.
+    """The index of the file's first entry, which is also its name. Compaction raises `first` above
+    it.
     """
     first: Index
     last: Index
     size: int
-    """The bytes of the whole file."""
+    """The size of the whole file in bytes."""
 
     @property
     def name(self) -> str:
@@ -171,7 +167,7 @@ class SegmentFileRange(NamedTuple):
 
 
 class GroupMetadata:
-    """What is known of one group, be it living, removed or damaged."""
+    """The metadata of one group, which may be live, removed or corrupt."""
 
     __slots__ = (
         *("group_id", "key", "me", "record", "hard_state", "outline", "commit", "snapshot"),
@@ -187,26 +183,27 @@ class GroupMetadata:
     ) -> None:
         self.group_id = group_id
         self.key = key
-        """The group that lives here or was removed; None: only damage is known of it."""
+        """The key of the live or removed group. None if the group is known only from corrupt data.
+        """
         self.me = me
-        """This node with the newest number of its replica. In a tombstone: with the highest
-        number that is barred.
+        """This member, with its latest replica number. For a tombstone, with the highest barred
+        number.
         """
         self.record = record
-        """None: the group was removed, or is not known."""
+        """None if the group was removed or is unknown."""
         self.hard_state = HardState()
         self.outline = Outline()
-        """If it names no configuration, that of `record` is in force."""
+        """If this has no configuration, the one in `record` applies."""
         self.commit: Index = 0
         self.snapshot: EntryId = NOTHING
         self.segment_files: tuple[SegmentFileRange, ...] = ()
-        """The files at rest, in rising order. An entry that counts has one place only: no two
-        files share it, nor do a file and an extent.
+        """Sorted by index. Each live entry has exactly one location, so these ranges overlap
+        neither each other nor an extent.
         """
         self.failure: StorageError | None = None
         self.is_repaired = False
-        """The tombstone of this group, or of the life before this one, came after the last
-        damage that named no group.
+        """The tombstone of this replica, or of its predecessor, is later in the log than any
+        corruption that affects all groups.
         """
         self._extents: Extents | None = None
 
@@ -231,7 +228,7 @@ class GroupMetadata:
         )
 
     def recovered(self) -> RecoveredGroup:
-        """Return the group as `MultiRaftStorage.recovered` shows it."""
+        """Return the group's value in `MultiRaftStorage.recovered`."""
         if self.failure is not None:
             return RecoveredGroup(self.group_id, self.record, failure=self.failure)
         if self.record is None:
@@ -251,39 +248,39 @@ class GroupMetadata:
         )
 
     def fail(self, failure: StorageError) -> None:
-        """Refuse the group. From now on nothing of it counts, except a tombstone. The first
-        failure stays, and so does what is known of the identity of the group.
+        """Mark the group as corrupt. Later segments are ignored, except a tombstone. The first
+        error and the group's identity are kept.
         """
         if self.failure is None:
             self.failure = failure
 
     def tombstone_for(self, key: GroupKey, barred: EntryId | None, seen: Tombstone) -> Tombstone:
-        """Return the tombstone for the removal of `key`. For a damaged group it bars every replica
-        that the group may have been, as far as that is known.
+        """Return the tombstone for removing `key`. For a corrupt group, it bars every replica that
+        the group is known to have possibly been.
 
         Args:
-            barred: the number up to which the caller wants replicas barred, if any.
-            seen: the highest incarnation and replica number of the group that can be read, also
-                behind damage, or that was written for it since.
+            barred: the replica number up to which the caller wants to bar, if any.
+            seen: the group's highest incarnation and replica number in any readable or pending
+                segment.
 
         Raises:
-            GroupNotFoundError: the group that lives here is another one; or `barred` belongs to an
-                earlier incarnation than the newest one that was seen.
+            GroupNotFoundError: the live group has a different key, or `barred` belongs to an
+                earlier incarnation than the latest one seen.
         """
         is_damaged = self.failure is not None
         own = 0 if self.key is None else self.key.incarnation
         if self.record is not None and (
             key.incarnation < own or (key.incarnation > own and not is_damaged)
         ):
-            raise GroupNotFoundError(f"group {key} is not here; {self.key} is")
+            raise GroupNotFoundError(f"group {key} is not on this node, which has {self.key}")
         newest = max(own, seen.key.incarnation) if is_damaged else 0
         if key.incarnation < newest:
             if barred is not None:
-                # NB: a replica number of one incarnation says nothing of a later incarnation, in
-                # which the replica may have promised something under a higher number.
+                # NB: a replica number applies to one incarnation only. In a later one, the replica
+                # may have voted under a higher number.
                 raise GroupNotFoundError(
-                    f"group {key} is not here; there are records of incarnation {newest}: a number"
-                    " must be of that"
+                    f"group {key} is not on this node; there are records of incarnation {newest},"
+                    " so the replica number must belong to that incarnation"
                 )
             key = GroupKey(self.group_id, newest)
         if barred is None:
@@ -292,24 +289,24 @@ class GroupMetadata:
         return Tombstone(key, max(barred, known, seen.barred if seen.key == key else NOTHING))
 
     def bars(self, key: GroupKey, barred: EntryId | None) -> bool:
-        """Return whether the row is already a tombstone that bars at least this much."""
+        """Return whether this is already a tombstone that bars at least as much."""
         return (
             self.failure is None
             and self.tombstone is not None
             and self.tombstone >= Tombstone(key, barred or NOTHING)
         )
 
-    # -- effects -----------------------------------------------------------------------------------
+    # -- applying segments -------------------------------------------------------------------------
 
     def vote(self, hard_state: HardState) -> None:
         """Set the term and the vote.
 
         Raises:
-            BadBytesError: the term falls, or it is a second vote in one term.
+            BadBytesError: the term decreases, or this is a second vote in one term.
         """
         before = self.hard_state
         if hard_state.term < before.term:
-            raise BadBytesError(f"the term falls from {before.term} to {hard_state.term}")
+            raise BadBytesError(f"the term decreases from {before.term} to {hard_state.term}")
         if (
             hard_state.term == before.term
             and before.vote is not None
@@ -319,9 +316,11 @@ class GroupMetadata:
         self.hard_state = hard_state
 
     def learn_number(self, replica: EntryId, genesis: int) -> None:
-        """Set the new number that the replica has from here on, and the genesis of its group."""
+        """Set the replica's new number, and the genesis of its group."""
         if self.me is None or self.record is None or replica <= self.me.replica:
-            raise BadBytesError(f"the replica number of {self.me} becomes {replica}: it only rises")
+            raise BadBytesError(
+                f"the replica number of {self.me} changes to {replica}, but it can only increase"
+            )
         self.me = Member(self.me.node_id, replica, genesis)
         self.record = attrs.evolve(self.record, me=self.me, awaits_number=False)
 
@@ -335,8 +334,8 @@ class GroupMetadata:
         offset: int,
         length: int,
     ) -> bool:
-        """Extend the log by entries of one term that follow its last entry. If there is more to do
-        than that, or the group does not live, do nothing and return False.
+        """Fast path: append entries of one term directly after the last entry. In any other case,
+        or if the group is not live, do nothing and return False.
         """
         outline = self.outline
         if (
@@ -348,7 +347,7 @@ class GroupMetadata:
         ):
             return False
         if term == outline.newest:
-            outline.last_index = last  # NB: this is `Outline.extend`, where only the end changes
+            outline.last_index = last  # NB: `Outline.extend`, inlined for an unchanged term
         else:
             outline.extend(last, term)
         outline.time = time
@@ -359,8 +358,8 @@ class GroupMetadata:
         return True
 
     def replace_from(self, first: Index, term: Term) -> None:
-        """Remove the entries at and above `first`, which new entries replace (paper 5.3). `term`
-        is that of the first new entry.
+        """Truncate the log before `first`, to make room for new entries (Raft paper, section 5.3).
+        `term` is the term of the first new entry.
         """
         outline = self.outline
         last = outline.last_index
@@ -369,10 +368,12 @@ class GroupMetadata:
                 f"entry {first}@{term} follows {outline.last}: something is missing"
             )
         if first <= outline.start.index:
-            raise BadBytesError(f"entry {first}@{term} in a log that begins behind {outline.start}")
+            raise BadBytesError(
+                f"entry {first}@{term} is in a log that was compacted up to {outline.start}"
+            )
         if term < (before := outline.at(first - 1)):
             raise BadBytesError(
-                f"entry {first}@{term} follows {first - 1}@{before}: terms never fall"
+                f"entry {first}@{term} follows {first - 1}@{before}: terms must not decrease"
             )
         if first <= last:
             self._truncate(first - 1)
@@ -381,47 +382,47 @@ class GroupMetadata:
         """Extend the log up to `last`, with entries of `term`."""
         if term < self.outline.last.term or last <= self.outline.last_index:
             raise BadBytesError(
-                f"entry {last}@{term} follows {self.outline.last}: terms never fall, and indexes"
-                " rise"
+                f"entry {last}@{term} follows {self.outline.last}: terms must not decrease, and"
+                " indexes must increase"
             )
         self.outline.extend(last, term)
 
     def add_extent(self, first: Index, last: Index, file: int, offset: int, length: int) -> None:
-        """Set the place of the entries by which the log was just extended."""
+        """Set the location of the entries that were just appended."""
         if self._extents is None:
             self._extents = Extents()
         self._extents.append(first, last, file, offset, length)
 
     def configure(self, index: Index, configuration: Configuration) -> None:
-        """Note that the last entry changes the configuration of the group."""
+        """Record that the last entry is a configuration change."""
         if self.record is not None and not self.outline.configurations:
             self.outline.configure(0, self.record.configuration)
         self.outline.configure(index, configuration)
 
     def compact(self, snapshot: EntryId, start: EntryId, commit: Index) -> None:
-        """Cut off the log up to `start`. Nothing behind `start` is lost, and what was cut off
-        earlier stays cut off.
-        """
-        # NB: the term is 0 where there is no entry.
+        """Remove the entries up to `start`. An older compaction never restores entries."""
+        # NB: `at` returns 0 for an index that is not in the log.
         is_new = start.index > self.outline.start.index
         if is_new and (not start.term or self.outline.at(start.index) != start.term):
             raise BadBytesError(
-                f"the log from {self.outline.start} to {self.outline.last} was cut at {start},"
-                " which it does not have"
+                f"the log from {self.outline.start} to {self.outline.last} was compacted up to"
+                f" {start}, which it does not contain"
             )
         if start.index > snapshot.index:
-            raise BadBytesError(f"the log was cut at {start}, beyond the snapshot {snapshot}")
+            raise BadBytesError(
+                f"the log was compacted up to {start}, beyond the snapshot {snapshot}"
+            )
         self.outline.compact(start.index)
         self._forget_locations(start.index)
         self.snapshot = max(self.snapshot, snapshot, key=_index)
         self.commit = max(self.commit, commit)
 
     def install(self, at: EntryId, configuration: Configuration, time: Millis = 0) -> None:
-        """Let the log begin behind a snapshot. If the log has the last entry of the snapshot,
-        the entries behind that one stay; otherwise the log is empty (paper 7, figure 13).
+        """Start the log at a snapshot. Later entries are kept if the log contains the snapshot's
+        last entry; otherwise the log is emptied (Raft paper, section 7, figure 13).
         """
         if at.index < self.outline.start.index:
-            return  # older than what was cut off
+            return  # already compacted beyond this snapshot
         if self.outline.install(at, configuration, time):
             self._forget_locations(at.index)
         else:
@@ -432,8 +433,8 @@ class GroupMetadata:
     def relocate(
         self, first: Index, last: Index, term: Term, file: int, offset: int, length: int
     ) -> bool:
-        """Note that entries are in the log file `file` now. This counts only for entries that
-        the log still has, with that term. Return whether there are any.
+        """Record that entries were rewritten into log file `file`. This applies only to entries
+        that the log still contains with that term. Return whether there are any.
         """
         first, last = self._present(first, last, term)
         if first > last:
@@ -447,15 +448,15 @@ class GroupMetadata:
     def move_to_segment_file(
         self, origin: Index, last: Index, size: int, runs: Sequence[tuple[Index, Term]]
     ) -> None:
-        """Note that entries are in a file of the group's own now. This counts only for entries
-        that the log still has, with these terms.
+        """Record that entries were moved to a segment file. This applies only to entries that the
+        log still contains with these terms.
         """
         ends = [first - 1 for first, _ in runs[1:]] + [last]
         present = [
             self._present(first, end, term) for (first, term), end in zip(runs, ends, strict=True)
         ]
-        # By log matching, the entries that the log still has are one piece. Only entries before it
-        # were cut off, and only entries behind it were truncated.
+        # By the Log Matching Property, the surviving entries are contiguous: compaction removes a
+        # prefix, and truncation a suffix.
         present = [each for each in present if each[0] <= each[1]]
         if present:
             first, last = present[0][0], present[-1][1]
@@ -467,12 +468,12 @@ class GroupMetadata:
             )
 
     def still_has(self, at: EntryId) -> bool:
-        """Return whether an entry that was read is the one that the log holds at that index. An
-        entry that was cut off since still counts as held. One that was truncated does not.
+        """Return whether an entry that was read is still valid. A compacted entry is; a truncated
+        one is not.
         """
         return at.index < self.outline.start_index or self.outline.at(at.index) == at.term
 
-    # -- places ------------------------------------------------------------------------------------
+    # -- locations ---------------------------------------------------------------------------------
 
     def is_in(self, file: int) -> bool:
         """Return whether any entry is in that log file."""
@@ -483,8 +484,8 @@ class GroupMetadata:
         return [] if self._extents is None else self._extents.in_file(file)
 
     def locations(self, first: Index) -> Iterator[Extent | SegmentFileRange]:
-        """Yield the places of the entries from `first` on, in order. Do not use the iterator
-        beyond the next await: the row changes.
+        """Yield the locations of the entries from `first` on, in order. Do not use the iterator
+        across an ``await``, because the metadata may change.
         """
         extents = self._extents
         position = 0 if extents is None else extents.position_of(first)
@@ -498,37 +499,34 @@ class GroupMetadata:
         yield from files
 
     def find_loss(self) -> str | None:
-        """Return a text that says what is missing of a group whose log was read to the end;
-        None: the group is whole.
+        """After the whole log was read, describe what the group has lost. Return None if it is
+        complete.
         """
         outline = self.outline
         if outline.last.term > self.hard_state.term:
             return (
-                f"the log of group {self.group_id} ends with {outline.last}, and its term is"
+                f"the log of group {self.group_id} ends with {outline.last}, but its term is"
                 f" {self.hard_state.term}: a vote was lost"
             )
         if self.snapshot.index < outline.start.index:
             return (
-                f"the log of group {self.group_id} begins behind {outline.start}, and its snapshot"
-                f" reaches up to {self.snapshot}"
+                f"the log of group {self.group_id} starts after {outline.start}, but its snapshot"
+                f" ends at {self.snapshot}"
             )
         if (gap := self.find_gap()) is not None:
             return (
-                f"entries {gap[0]} to {gap[1]} of group {self.group_id} are in no file: put the"
-                f" missing one back, or {REPLACE_REPLICA}"
+                f"entries {gap[0]} to {gap[1]} of group {self.group_id} are not in any file: put"
+                f" the missing file back, or {REPLACE_REPLICA}"
             )
         return None
 
     def find_gap(self) -> tuple[Index, Index] | None:
-        """Return the first and the last index of the first entries that have no place; None:
-        each entry has a place.
-        """
+        """Return the first range of indexes that have no location, or None if there is none."""
         start, last = self.outline.start.index, self.outline.last_index
         count = sum(each.last - each.first + 1 for each in self.segment_files)
         if self._extents is not None:
             count += self._extents.count()
-        # No two places share an entry, and no place has an entry that the log does not have. So it
-        # is enough to count them.
+        # Locations do not overlap and cover only entries in the log, so counting is enough.
         if count == last - start:
             return None
         following = start + 1
@@ -539,8 +537,8 @@ class GroupMetadata:
         return following, last
 
     def _bytes(self) -> int:
-        """Return roughly how many bytes the entries take. A file at rest whose entries were cut
-        off in part counts in proportion to the entries that are left.
+        """Estimate the size of the entries in bytes. A partly compacted segment file counts in
+        proportion to its remaining entries.
         """
         rest = sum(
             each.size * (each.last - each.first + 1) // (each.last - each.origin + 1)
@@ -552,15 +550,15 @@ class GroupMetadata:
     def _number(self) -> EntryId:
         return NOTHING if self.me is None else self.me.replica
 
-    # -- parts of effects --------------------------------------------------------------------------
+    # -- helpers -----------------------------------------------------------------------------------
 
     def _present(self, first: Index, last: Index, term: Term) -> tuple[Index, Index]:
-        """Return the first and the last of these entries that the log has with that term. If it
-        has none, the first is larger than the last.
+        """Return the part of this index range that the log contains with `term`. If there is none,
+        the first result is greater than the second.
         """
         outline = self.outline
         low, high = max(first, outline.start.index + 1), min(last, outline.last_index)
-        # Terms never fall, so the entries of one term are one piece.
+        # Terms never decrease, so the entries of one term are contiguous.
         return max(low, outline.find(high, term - 1) + 1), min(high, outline.find(high, term))
 
     def _truncate(self, last: Index) -> None:
@@ -575,7 +573,7 @@ class GroupMetadata:
             )
 
     def _forget_locations(self, index: Index) -> None:
-        """Forget the places of the entries at or below `index`, which were cut off."""
+        """Drop the locations of the compacted entries up to `index`."""
         if self._extents is not None:
             self._extents.vacate(0, index)
         self.segment_files = tuple(
@@ -585,7 +583,7 @@ class GroupMetadata:
         )
 
     def _vacate(self, first: Index, last: Index) -> None:
-        """Forget the places of these entries: they are about to get another one."""
+        """Drop the locations of entries that are about to get a new one."""
         if self._extents is not None:
             self._extents.vacate(first, last)
         self.segment_files = tuple(_without(self.segment_files, first, last))
@@ -613,18 +611,18 @@ def _first(file: SegmentFileRange) -> Index:
 
 
 class ConfigurationCache:
-    """Keeps equal configurations as one object, because most groups of a node have the same
-    members. Each configuration is remembered by its bytes, for as long as it is in use.
+    """Interns configurations by their encoding, because most groups of a node have the same
+    members. Unused ones are released.
     """
 
     def __init__(self) -> None:
         self._known: WeakValueDictionary[bytes, Configuration] = WeakValueDictionary()
 
     def decode(self, data: bytes) -> Configuration:
-        """Return the configuration that these bytes encode.
+        """Decode a configuration.
 
         Raises:
-            BadBytesError: the bytes are no configuration.
+            BadBytesError: the encoding is invalid.
         """
         configuration = self._known.get(data)
         if configuration is None:

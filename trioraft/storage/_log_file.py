@@ -1,35 +1,31 @@
-"""The files of the log: their bytes, their names, and how batches are appended to them.
-``docs/disk.md`` specifies the same bytes for other languages.
+"""Log files: their encoding and names, and `LogFile`, which appends batches to them.
+
+``docs/disk.md`` specifies the format.
 
 **Files.**
 
-* **A log file that has a name has a header.** The file is made under a temporary name with its
-  header in it, synced, renamed, and its directory synced: all before the first batch. So a
-  confirmed batch is in a file whose name a crash cannot take away.
-* **Every file but the first begins with a checkpoint**, which takes several batches. Until the
-  checkpoint is complete, nothing else is in the file. So a checkpoint that could not be finished,
-  because the disk was full or the power failed, is cut off as a whole and written anew.
-* **Only the newest file has zeros behind its last batch.** They are written ahead of small batches:
-  a sync that need not make the file longer takes less than half the time. Zeros read like a batch
-  that never reached the disk, so a start cuts them off.
+* A log file always has a complete header. It is written under a temporary name, synced and renamed,
+  and its directory is synced, all before the first batch. So a crash cannot remove the file of a
+  confirmed batch.
+* Every file but the first starts with a checkpoint, which may span several batches. Nothing else is
+  written until it is complete, so an interrupted checkpoint can be truncated and rewritten.
+* The newest file is preallocated with zeros after its last batch, because a sync that does not
+  extend the file takes less than half the time. Recovery treats these zeros as a torn batch and
+  truncates them.
 
-**Batches.** A batch is what one sync makes durable. It starts on a 512-byte sector, because a disk
-writes a sector as a whole or not at all. So a batch whose write was interrupted is *torn*: it has
-whole sectors that read as zeros, or the file ends inside it. Any other batch that does not match
-its checksum is *damaged*: it was written and synced, and its bytes have changed since.
+**Batches.** A batch is the data that one sync makes durable. It is aligned to 512-byte sectors,
+which disks write atomically. A batch whose write was interrupted is *torn*: some of its sectors
+read as zeros, or the file ends inside it. Any other batch with a bad checksum is *corrupt*: it was
+synced, and has changed since.
 
-The format leaves nothing to guess when these two are to be told apart:
+Three features of the format distinguish the two cases:
 
-* The fixed part of a batch header lies in one sector, and has a checksum of its own. So the extent
-  of the batch is known even where the list of groups or the body is damaged.
-* The header counts the sectors that are zeros *as written* (a payload of zeros). Only further ones
-  count as lost.
-* The header names the file by its random identity. So bytes of another file never pass for a batch
-  of this one.
-
-The parts, in this order: the header of a file, batches, the question whether a batch is torn or
-damaged, the names of the files, `LogEnd`, the state that a writer needs to go on, and `LogFile`,
-which appends batches and begins new files.
+* The fixed batch header fits in one sector and has its own checksum, so the batch's size is known
+  even if its group list or body is corrupt.
+* The header counts the sectors that were written as zeros, so only additional zero sectors indicate
+  a torn write.
+* The header contains the file's random identity, so data from another file is never mistaken for a
+  batch of this one.
 """
 
 from __future__ import annotations
@@ -51,12 +47,12 @@ SECTOR = 512
 ZERO_SECTOR = bytes(SECTOR)
 
 AHEAD_BYTES_MAX: Final = 256 << 10
-"""The most zeros that are written ahead of the batches."""
+"""The maximum number of preallocated zero bytes."""
 _AHEAD_SHARE: Final = 8
-"""At most an eighth of a file is zeros."""
+"""At most an eighth of a file is preallocated."""
 _AHEAD_BATCHES_MIN: Final = 8
-"""Zeros are written only if so many batches like the present one fit in. For larger batches, it
-costs more to write everything twice than it saves.
+"""Preallocate only if this many batches of the current size would fit. For larger batches, writing
+every sector twice costs more than it saves.
 """
 
 FORMAT_VERSION = 1
@@ -68,37 +64,38 @@ IDENTITY_BYTES = 16
 NO_IDENTITY = bytes(IDENTITY_BYTES)
 
 _FILE_HEADER = struct.Struct("<8sIIQQ16s16s16s")
-"""Magic, checksum of what follows, version, number, first sequence, identity, identity of the
-previous file, store id.
+"""Magic, checksum of the rest, version, number, first sequence, identity, identity of the previous
+file, store id.
 """
 _FILE_CHECKED_FROM = 12
 
 _BATCH_HEADER = struct.Struct("<8sIIQ16sQIIII")
-"""Magic, checksum of what follows, count of groups, sequence, identity of the file, bytes of the
-body, checksum of the body, checksum of the list of groups, sectors that are zeros as written, 0."""
+"""Magic, checksum of the rest, group count, sequence, file identity, body size, body checksum,
+group list checksum, count of zero sectors, 0.
+"""
 _BATCH_CHECKED_FROM = 12
 BATCH_HEADER_SIZE = _BATCH_HEADER.size
 
 
 class BadBytesError(Exception):
-    """These bytes were never written like this. The error never leaves the storage: the code
-    that reads the file catches it, and adds path and offset.
+    """Stored data is invalid. This never escapes the storage: the reader catches it, and adds the
+    path and offset.
     """
 
 
-# --- the file header: one sector, synced before the file gets its name ----------------------------
+# --- the file header: one sector, synced before the file is renamed -------------------------------
 
 
 @attrs.frozen
 class FileHeader:
-    """The identity of a log file, and its place in the log."""
+    """The identity of a log file, and its position in the log."""
 
     number: int
     """Files are numbered from 1, without a gap."""
     first_sequence: int
-    """The sequence number of its first batch. Batches are numbered through all files."""
+    """The sequence number of its first batch. Batch numbers continue across files."""
     identity: bytes
-    """Random, made together with the file."""
+    """Random bytes, generated with the file."""
     previous: bytes
     """The identity of the file before this one; zeros for the first file."""
     store_id: bytes
@@ -119,11 +116,10 @@ def encode_file_header(header: FileHeader) -> bytes:
 
 
 def decode_file_header(data: bytes) -> FileHeader:
-    """Read the first sector of a file.
+    """Decode the first sector of a file. The caller must check `version`.
 
     Raises:
-        BadBytesError: the sector is no file header. A header of a later version raises no error:
-            look at `version`.
+        BadBytesError: the sector is not a valid file header.
     """
     if len(data) < SECTOR:
         raise BadBytesError("the file is shorter than its header")
@@ -138,10 +134,10 @@ def decode_file_header(data: bytes) -> FileHeader:
 
 
 def own_file_header(data: bytes, path: str, store_id: bytes) -> FileHeader:
-    """Return the header of a file whose batches may be read.
+    """Decode a file header, and check its version and store id.
 
     Raises:
-        CorruptLogError: the bytes are no file header, or that of another store.
+        CorruptLogError: the header is invalid, or belongs to another store.
         StorageError: ``format``: a later version wrote the file.
     """
     try:
@@ -150,8 +146,8 @@ def own_file_header(data: bytes, path: str, store_id: bytes) -> FileHeader:
         raise CorruptLogError(path, 0, str(error)) from None
     if header.version > FORMAT_VERSION:
         text = (
-            f"written by a later version (format {header.version}, this one knows"
-            f" {FORMAT_VERSION}); nothing was touched"
+            f"written by a later version (format {header.version}, this version supports"
+            f" {FORMAT_VERSION}); nothing was modified"
         )
         raise StorageError("format", path, text)
     if header.store_id != store_id:
@@ -163,7 +159,7 @@ def own_file_header(data: bytes, path: str, store_id: bytes) -> FileHeader:
 
 
 class BatchHeader(NamedTuple):
-    """The fixed part of a batch header, and what follows from it."""
+    """The fixed part of a batch header."""
 
     sequence: int
     group_count: int
@@ -174,12 +170,12 @@ class BatchHeader(NamedTuple):
 
     @property
     def body_offset(self) -> int:
-        """Where the body starts, from the start of the batch."""
+        """The offset of the body within the batch."""
         return BATCH_HEADER_SIZE + 8 * self.group_count
 
     @property
     def size(self) -> int:
-        """Bytes of the whole batch, padding included."""
+        """The size of the whole batch in bytes, including padding."""
         return aligned(self.body_offset + self.body_bytes)
 
 
@@ -188,7 +184,7 @@ def aligned(size: int) -> int:
 
 
 class EncodedBatch(NamedTuple):
-    """A batch, and where its body is."""
+    """An encoded batch, and the position of its body."""
 
     data: bytearray
     body_start: int
@@ -227,12 +223,10 @@ def encode_batch(
 
 
 def count_zero_sectors(data: bytes | bytearray, start: int = 0, end: int | None = None) -> int:
-    """Count the whole sectors that are zeros. The sector at `start` is left out: it has the
-    magic.
-    """
+    """Count the sectors that are all zeros, except the one at `start`, which has the magic."""
     if end is None:
         end = len(data)
-    # One search in C settles the usual case, in which there is no run of that many zeros.
+    # Usually there is no such run of zeros, and a single `find` proves it.
     position = data.find(ZERO_SECTOR, start + SECTOR, end)
     count = 0
     while position >= 0:
@@ -244,8 +238,8 @@ def count_zero_sectors(data: bytes | bytearray, start: int = 0, end: int | None 
 
 
 def decode_batch_header(data: bytes, offset: int, identity: bytes) -> BatchHeader | None:
-    """Read the fixed part of a batch header at `offset`; None if there is no batch header of
-    this file.
+    """Decode the fixed batch header at `offset`. Return None if it is invalid or belongs to another
+    file.
     """
     if (
         data[offset : offset + len(BATCH_MAGIC)] != BATCH_MAGIC
@@ -276,7 +270,7 @@ def decode_batch_header(data: bytes, offset: int, identity: bytes) -> BatchHeade
 
 
 def decode_group_ids(data: bytes, offset: int, header: BatchHeader) -> tuple[GroupId, ...] | None:
-    """Return the groups in the batch at `offset`; None if the list is cut off or damaged."""
+    """Return the group ids of the batch, or None if the list is truncated or corrupt."""
     listed = data[offset + BATCH_HEADER_SIZE : offset + header.body_offset]
     if len(listed) != 8 * header.group_count or zlib.crc32(listed) != header.groups_checksum:
         return None
@@ -284,35 +278,33 @@ def decode_group_ids(data: bytes, offset: int, header: BatchHeader) -> tuple[Gro
 
 
 def body_matches(data: bytes, offset: int, header: BatchHeader) -> bool:
-    """Return whether the body of the batch at `offset` is complete, and as it was written."""
+    """Return whether the body of the batch at `offset` is complete and matches its checksum."""
     start = offset + header.body_offset
     end = start + header.body_bytes
-    # NB: the length is checked first. Nothing is sliced or allocated for a length that the file
-    # contradicts.
+    # NB: validate the length before slicing or allocating anything for it.
     if end > len(data):
         return False
     with memoryview(data) as view:
         return zlib.crc32(view[start:end]) == header.body_checksum
 
 
-# --- torn, or damaged -----------------------------------------------------------------------------
+# --- torn or corrupt ------------------------------------------------------------------------------
 
 MISSING: Final = f"the file is missing: put it back, or {REPLACE_REPLICA}"
 
 
 def is_unwritten(data: bytes, offset: int) -> bool:
-    """Return whether the sector at `offset`, where a batch must begin, never reached the disk.
+    """Return whether the sector at `offset`, where a batch should start, never reached the disk.
 
-    A disk writes a sector as a whole or not at all. So a sector that is neither zeros nor cut off
-    was written, and has changed since.
+    Sector writes are atomic, so a complete sector that is not all zeros was written.
     """
     sector = data[offset : offset + SECTOR]
     return len(sector) < SECTOR or not any(sector)
 
 
 def next_batch(data: bytes, offset: int, identity: bytes, after: int) -> int | None:
-    """Return the first sector from `offset` on where a later batch of this file starts; None if
-    there is none.
+    """Return the offset of the next batch of this file with a sequence number above `after`, or
+    None.
     """
     position = data.find(BATCH_MAGIC, offset)
     while position >= 0:
@@ -325,9 +317,7 @@ def next_batch(data: bytes, offset: int, identity: bytes, after: int) -> int | N
 
 
 LOG_DIRECTORY = "wal"
-"""The directory of the log files: inside the node's directory, or inside that of a group which has
-its own log.
-"""
+"""The directory of the log files, within the node's directory or (with `FileStorage`) a group's."""
 
 _LOG_NAME = re.compile(r"([0-9]{8,})\.wal\Z")
 
@@ -338,47 +328,44 @@ def log_name(number: int) -> str:
 
 
 def log_number(name: str) -> int | None:
-    """Return the number in the name of a log file; None for any other name."""
+    """Parse the name of a log file into its number. Return None for any other name."""
     match = _LOG_NAME.match(name)
     return int(match[1]) if match is not None and name == log_name(int(match[1])) else None
 
 
 FIRST_FILE = 1
-"""The number of the only file without a checkpoint: there is nothing before it."""
+"""The first file is the only one without a checkpoint."""
 
 
 class LogEnd(NamedTuple):
-    """Where a log ends: what a writer needs to go on."""
+    """The end of a log: the state that a writer needs to continue it."""
 
     sequence: int = 0
     """The number of the last batch."""
     number: int = 0
-    """The number of the newest file; 0: there is none."""
+    """The number of the newest file, or 0 if there is none."""
     identity: bytes = NO_IDENTITY
-    """The identity of the newest file; if its header could not be read, that of the last file
-    before it whose header could.
-    """
+    """The identity of the newest file that has a readable header."""
     size: int = 0
-    """Where the last whole batch of the newest file ends."""
+    """The end offset of the last complete batch in the newest file."""
     usable: bool = False
-    """The newest file may be appended to. False: there is no file; or it is damaged, and stays as
-    it is; or the disk became full while it was written.
+    """Whether the newest file may be appended to. False if there is none, if it is corrupt, or if
+    the disk filled up while it was written.
     """
     first_sequence: int = 1
     """The number of the first batch in the newest file."""
     checkpoint_size: int = 0
-    """Where the checkpoint of the newest file ends; 0: the file has no complete checkpoint yet, and
-    nothing else either. In the first file, which needs no checkpoint, this is the end of the
-    header.
+    """The end offset of the newest file's checkpoint, or of the header in the first file. 0 if the
+    checkpoint is incomplete, in which case the file contains nothing else.
     """
 
 
 RecordLogEnd: TypeAlias = Callable[[Disk, LogEnd], Awaitable[None]]
-"""Writes down durably where a log ends, outside of the log. Called with the disk of the log."""
+"""Durably records a log's end outside the log, using the log writer's disk."""
 
 
 class WrittenBatch(NamedTuple):
-    """A batch that was written, and where it is."""
+    """A written batch, and its position in the log."""
 
     file: int
     offset: int
@@ -389,14 +376,14 @@ class WrittenBatch(NamedTuple):
 
 @attrs.define(eq=False)
 class LogFile:
-    """Appends batches to the newest file, and begins a new file when the caller asks for one.
+    """Appends batches to the newest file, and starts new files on request.
 
-    The first batch of this process, and the first one in each new file behind its checkpoint, are
-    *remembered* outside of the log before they count. So a start misses the newest file if it is
-    gone, and a log that was put back from a copy older than this process.
+    The position of this process's first batch, and of the first batch after each checkpoint, is
+    stored with `record_end` before the batch is confirmed. This lets recovery detect a missing
+    newest file, or a log restored from a copy that predates this process.
 
-    Only one call at a time is allowed. After an error other than `NoSpaceError` the object must not
-    be used again.
+    Calls must not overlap. After any error other than `NoSpaceError`, the object must not be used
+    again.
     """
 
     disk: Disk
@@ -408,22 +395,21 @@ class LogFile:
     make_identity: Callable[[], bytes]
     record_end: RecordLogEnd
     is_finished: bool = False
-    """The next batch begins a new file, however full this one is."""
+    """Start a new file for the next batch, regardless of this file's size."""
     syncs: int = 0
-    """The number of syncs of batches and of cuts."""
+    """The number of syncs, for batches and for truncations."""
     _file: DiskFile | None = None
     _synced: bool = True
     _is_end_recorded: bool = False
     _zeros_end: int = 0
-    """The zeros that were written ahead end here, or before. There are none unless this is beyond
+    """An upper bound for the end of the preallocated zeros. There are none unless it exceeds
     `end.size`.
     """
 
     @property
     def is_full(self) -> bool:
-        """Whether the next batch belongs in a new file. A checkpoint, which only repeats older
-        files, never fills a file by itself: otherwise each new file would be followed by another
-        one at once, without end.
+        """Whether the next batch needs a new file. A checkpoint alone never fills a file; otherwise
+        a large one would cause an endless series of new files.
         """
         return (
             not self.end.usable
@@ -433,27 +419,27 @@ class LogFile:
 
     @property
     def fullness(self) -> float:
-        """The size of the newest file, as a part of the size at which a new file is begun. The last
-        batch takes it beyond 1.0.
+        """The size of the newest file, as a fraction of its size limit. The last batch takes it
+        above 1.0.
         """
         return self.end.size / max(self.file_size_max, 2 * self.end.checkpoint_size)
 
     async def append(
         self, group_ids: Iterable[GroupId], segments: Sequence[bytes], *, sync: bool = False
     ) -> WrittenBatch:
-        """Write one batch. On return it is durable, if `sync_on_write` or `sync` is set.
+        """Write one batch. It is durable on return if `sync_on_write` or `sync` is set.
 
         Raises:
-            NoSpaceError: nothing of the batch was written, or it was cut off again, together with
-                an unfinished checkpoint. Try again later. The file may count as full then.
-            OSError: it is unknown what is on the disk.
+            NoSpaceError: the batch, and any incomplete checkpoint, was removed from the file. Retry
+                later, after checking `is_full`.
+            OSError: the contents of the disk are unknown.
         """
         file, end = self._file or await self._open(), self.end
-        # NB: a batch of an unfinished checkpoint may be cut off by the next start.
+        # NB: never record a batch of an incomplete checkpoint, which recovery may truncate.
         must_record_end = not self._is_end_recorded and end.checkpoint_size > 0
         sync = sync or self.sync_on_write or must_record_end
         batch = encode_batch(end.identity, end.sequence + 1, group_ids, segments)
-        # NB: built without `_replace`, which is slow: there is a new end for each batch.
+        # NB: this runs for every batch, and `_replace` is slow.
         new_end = LogEnd(
             end.sequence + 1,
             end.number,
@@ -480,8 +466,8 @@ class LogFile:
         return WrittenBatch(end.number, end.size, batch.data, batch.body_start, batch.body_end)
 
     async def _write_with_zeros(self, file: DiskFile, batch: bytearray) -> bool:
-        """Write and sync a batch with zeros behind it. False: the batch has to be written alone,
-        because zeros would not pay, or found no space.
+        """Write and sync a batch followed by zeros. Return False if preallocation is not worthwhile
+        or does not fit; the caller then writes the batch alone.
         """
         size = self.end.size + len(batch)
         ahead = min(AHEAD_BYTES_MAX, size // _AHEAD_SHARE, self.file_size_max - size)
@@ -492,20 +478,18 @@ class LogFile:
         try:
             await self.disk.append(file, self.end.size, batch + bytes(ahead), sync=True)
         except NoSpaceError:
-            return False  # what was written is a part of the batch and of the zeros, and may stay
+            return False  # a partial write of the batch and the zeros is harmless
         return True
 
     def finish_checkpoint(self) -> None:
-        """Note that all that was written to this file is its checkpoint, which is complete and
-        synced.
-        """
+        """Record that the file's contents so far are a complete, synced checkpoint."""
         if self.end.checkpoint_size or not self._synced:
-            raise InvariantError("a checkpoint that is none")
+            raise InvariantError("the checkpoint is already finished, or is not synced")
         self.end = self.end._replace(checkpoint_size=self.end.size)
 
     async def start_file(self) -> None:
-        """Begin a new file. On return the new file is durable and empty, and everything before it
-        is durable too. The first file is made together with its directory.
+        """Start a new file. On return, it and all earlier data are durable. The first file also
+        creates the directory.
         """
         await self.trim_and_sync()
         end = self.end
@@ -530,7 +514,7 @@ class LogFile:
         )
 
     async def trim_and_sync(self) -> None:
-        """Let the file end with its last batch, and make everything durable that is not yet."""
+        """Remove the preallocated zeros, and sync any unsynced data."""
         if self._zeros_end > self.end.size:
             await self.disk.truncate(self._file or await self._open(), self.end.size)
             self._count_sync()
@@ -550,8 +534,8 @@ class LogFile:
         return self._file
 
     async def _cut(self) -> None:
-        """Cut off the part of a batch that still found room. The next attempt goes to a new file,
-        unless this file has nothing but its checkpoint.
+        """Truncate a batch that was only partly written. The retry goes to a new file, unless this
+        one contains only its checkpoint.
         """
         if self._file is None:
             return

@@ -1,29 +1,23 @@
-"""`MemoryStorage`: a node's state without files, for tests and examples. The simulated disk under
-it is here too.
+"""`MemoryStorage`, for tests and examples, and the simulated disk that it runs on.
 
-**The storage** is the real log on a simulated disk, so a test runs what a program runs. This disk
-never fails by itself. It outlives the process: `MemoryStorage.restart` is the power cut, and
-returns the storage that the next process finds.
+`MemoryStorage` is the real `WalStorage` on a simulated disk, so tests exercise production code. Its
+disk fails only on request. `MemoryStorage.restart` simulates a power failure, and returns the
+storage for the next process.
 
-**The disk** is in memory, and fails on purpose, controlled by named options and one seed. A
-`SimulatedDisk` is the physical disk. A process works on it through a `SimulatedMount`, which
-`SimulatedDisk.mount` makes.
+`SimulatedDisk` models a physical disk in memory, with faults controlled by named options and one
+seed. Each simulated process accesses it through a `SimulatedMount`.
 
-`SimulatedDisk.crash` simulates a power cut. It first makes all mounts dead, so that nothing the
-dead process still does (its clean-up, its cancelled tasks) has any effect. Then it decides what the
-physical disk holds:
+`SimulatedDisk.crash` simulates a power failure. It first disables all mounts, so the dead process's
+cleanup code has no effect. Then it decides what survives:
 
-* Of each unsynced write, every 512-byte sector is there or not. A missing sector reads as zeros, or
-  as the data that was there before.
-* A file may be cut at any byte after its last synced end.
-* Every unsynced change of a directory (a file made, renamed or removed) is there or not, whether or
-  not the content of the file was synced.
+* Each 512-byte sector of an unsynced write is kept or lost independently. A lost sector reads as
+  zeros or as its previous contents.
+* A file may be truncated at any byte after its last synced end.
+* Each unsynced directory change (create, rename, remove) is kept or lost, whether or not the file's
+  contents were synced.
 
-There are no threads here, and time passes only in `trio.sleep`. So the disk runs on Trio's mock
-clock with autojump.
-
-The parts, in this order: what a test sees of each step (`DiskCall`, `Hook`), files and directories,
-`SimulatedDisk`, `SimulatedMount`, and `MemoryStorage`.
+The disk uses no threads and takes time only in `trio.sleep`, so it works with an autojumping mock
+clock.
 """
 
 from __future__ import annotations
@@ -50,19 +44,20 @@ from ._wal import WalStorage
 SECTOR = 512
 
 Keep: TypeAlias = Literal["all", "none", "random"] | int
-"""Which unsynced changes survive a crash. A number names the only one that does, from 0 on."""
+"""Which unsynced changes survive a crash. An integer keeps only the change with that 0-based index.
+"""
 
 
 class _Survivors:
-    """Decides for one unsynced change after the other whether it reached the physical disk."""
+    """Decides, for each unsynced change in turn, whether it survives a crash."""
 
     def __init__(self, keep: Keep, rng: random.Random) -> None:
         self.keep, self.rng = keep, rng
         self.count = 0
-        """How many changes there were."""
+        """The number of changes so far."""
 
     def take(self, chance: float = 0.5) -> bool:
-        """Whether the next change survives; `chance` counts for random ones."""
+        """Return whether the next change survives. `chance` is the probability in random mode."""
         self.count += 1
         if self.keep == "random":
             return self.rng.random() < chance
@@ -71,7 +66,7 @@ class _Survivors:
 
 @attrs.frozen
 class DiskCall:
-    """One step of a disk operation, as a hook sees it. An append that syncs has two steps:
+    """One step of a disk operation, as passed to a hook. An append that syncs has two steps:
     ``write`` and ``sync``.
     """
 
@@ -94,7 +89,8 @@ class _File:
     durable: bytearray = attrs.Factory(bytearray)
     """The content that certainly survives a crash."""
     pending: list[tuple[int, bytes | None]] = attrs.Factory(list)
-    """The changes since the last sync: (offset, data) for a write, (size, None) for a cut."""
+    """The changes since the last sync: (offset, data) for a write, (size, None) for a truncation.
+    """
 
     def write(self, offset: int, data: bytes) -> None:
         _put(self.data, offset, data)
@@ -144,9 +140,7 @@ class _Directory:
     entries: dict[str, _File | _Directory] = attrs.Factory(dict)
     durable: dict[str, _File | _Directory] = attrs.Factory(dict)
     pending: list[dict[str, _File | _Directory | None]] = attrs.Factory(list)
-    """The changes since the last sync. Each one happens completely or not at all: a rename changes
-    two entries at once.
-    """
+    """The changes since the last sync. Each is atomic; a rename changes two entries at once."""
 
     def change(self, changes: dict[str, _File | _Directory | None]) -> None:
         _assign(self.entries, changes)
@@ -173,18 +167,17 @@ class _Directory:
 
 
 class SimulatedDisk:
-    """The physical disk.
+    """An in-memory model of a physical disk, with fault injection.
 
     Args:
-        rng: decides what survives a crash, and how much of a failing write was written.
-        capacity: bytes of all files together. A write beyond it is cut short and fails with ENOSPC.
-            Can be changed at any time.
-        write_seconds: time that a write takes.
-        sync_seconds: time that a sync takes.
-        lying: syncs return without effect, as on a drive that ignores them. This serves to make a
-            test fail on purpose.
-        dead_calls: what a call of a dead process does: it blocks until cancelled, or fails with
-            EIO.
+        rng: decides what survives a crash, and how much of a failing write is written.
+        capacity: the total size of all files in bytes. A write beyond it is partial and fails with
+            ENOSPC. May be changed at any time.
+        write_seconds: the duration of a write.
+        sync_seconds: the duration of a sync.
+        lying: syncs have no effect, as on a drive that ignores them. Use this to check that a test
+            can fail.
+        dead_calls: whether calls from a crashed process block until cancelled, or raise EIO.
     """
 
     def __init__(
@@ -204,8 +197,8 @@ class SimulatedDisk:
         self.dead_calls = dead_calls
         self.hook: Hook | None = None
         self.failing_syncs = 0
-        """This many of the next syncs fail with EIO. The data of a failed sync may be lost, and a
-        later sync does not bring it back.
+        """The number of upcoming syncs that fail with EIO. The data of a failed sync may be lost,
+        even if a later sync succeeds.
         """
         self.calls: Counter[str] = Counter()
         """Steps so far, by verb."""
@@ -220,8 +213,8 @@ class SimulatedDisk:
         return mount
 
     def crash(self, keep: Keep = "random") -> int:
-        """Cut the power: all mounts are dead, and each unsynced change survives or not, as `keep`
-        says. Return how many there were: each sector of a write, and each change of a directory.
+        """Simulate a power failure: disable all mounts, and keep the unsynced changes that `keep`
+        selects. Return the number of unsynced changes (written sectors and directory changes).
         """
         self.kill()
         survivors = _Survivors(keep, self.rng)
@@ -229,37 +222,35 @@ class SimulatedDisk:
         return survivors.count
 
     def kill(self) -> None:
-        """End the process only: all mounts are dead and their locks are free, but the kernel still
-        has everything that was written.
+        """Simulate a killed process: disable all mounts and release their locks, but keep unsynced
+        data.
         """
         for mount in self._mounts:
             mount.dead = True
         self._mounts.clear()
 
     def fork(self, rng: random.Random) -> SimulatedDisk:
-        """Make a second disk in the same state, unsynced changes included, without mounts, faults
-        or delays.
+        """Return a copy of the disk, including unsynced changes, but without mounts, faults or
+        delays.
         """
         twin = SimulatedDisk(rng)
         twin._root = copy.deepcopy(self._root)
         return twin
 
     def contents(self, path: StrPath) -> bytes:
-        """The content that a read of the file returns now."""
+        """Return the current contents of a file."""
         path = os.fspath(path)
         return bytes(self._file(path).data)
 
     def overwrite(self, path: StrPath, data: bytes) -> None:
-        """Replace a file on the physical disk without the knowledge of any mount, like decay or an
-        operator does.
-        """
+        """Durably replace a file, bypassing all mounts, to simulate bit rot or an operator."""
         path = os.fspath(path)
         directory, name = self._parent(path)
         file = _File(bytearray(data), bytearray(data))
         directory.entries[name] = directory.durable[name] = file
 
     def delete(self, path: StrPath) -> None:
-        """Remove a file from the physical disk without the knowledge of any mount."""
+        """Durably remove a file, bypassing all mounts."""
         path = os.fspath(path)
         directory, name = self._parent(path)
         directory.entries.pop(name, None)
@@ -381,7 +372,7 @@ class SimulatedMount:
 
     def read_at_once(self, file: DiskFile, offset: int, size: int) -> bytes | None:
         if self.dead or self._disk.hook is not None:
-            return None  # `read` shows what is wrong with the disk
+            return None  # let `read` run the hook or report the failure
         data = bytes(file.handle.data[offset : offset + size])
         return data if len(data) == size else None
 
@@ -487,8 +478,7 @@ class SimulatedMount:
             if growth > room:
                 node.write(offset, data[: len(data) - growth + room])
                 raise NoSpaceError(errno.ENOSPC, "no space left on the simulated disk")
-        # The data is written before the time passes, so that a crash in the middle of the write may
-        # leave any part of it.
+        # Write before sleeping, so that a crash during the write may keep any part of it.
         node.write(offset, data)
         if self._disk.write_seconds:
             await trio.sleep(self._disk.write_seconds)
@@ -501,8 +491,8 @@ class SimulatedMount:
                 self._disk.failing_syncs -= 1
                 raise OSError(errno.EIO, "simulated sync failure")
         except OSError:
-            # This is what Linux does: it marks the pages clean whether they were written or not, so
-            # no later sync writes them.
+            # Like Linux, mark the pages clean whether or not they were written, so that no later
+            # sync writes them.
             if not self.dead:
                 file.settle(_Survivors("random", self._disk.rng))
             raise
@@ -555,11 +545,11 @@ _SPACE_POLL_SECONDS = 0.01
 
 
 class MemoryStorage(WalStorage):
-    """A node's state in memory.
+    """An in-memory storage, for tests and examples.
 
     Args:
-        write_seconds: the time that one sync takes.
-        queue_bytes_max: `has_room` is False while more than this waits.
+        write_seconds: the duration of one sync.
+        queue_bytes_max: `has_room` is False while more than this many bytes are queued.
     """
 
     def __init__(
@@ -591,8 +581,8 @@ class MemoryStorage(WalStorage):
             await self._running.wait()
 
     def restart(self) -> MemoryStorage:
-        """Cut the power. What was not synced is lost, and the groups that use this object hear
-        nothing more. The storage that is returned is to be opened next.
+        """Simulate a power failure, and return the storage for the next process to open. Unsynced
+        data is lost, and groups that use this object receive no further notifications.
         """
         if self._shared_state is not None:
             self._shared_state.listeners.clear()
@@ -603,15 +593,15 @@ class MemoryStorage(WalStorage):
         return following
 
     def pause(self) -> None:
-        """Let no sync end until `resume`."""
+        """Block all syncs until `resume`."""
         self._running = trio.Event()
 
     def resume(self) -> None:
-        """Let syncs end again."""
+        """Unblock syncs."""
         self._running.set()
 
     def set_space(self, available: bool) -> None:
-        """Fill the disk, or make space. The groups hear of it at the next write."""
+        """Make the disk full, or free its space. Groups are notified at the next write."""
         self._physical_disk.capacity = None if available else 0
 
     def fail(self, error: StorageError) -> None:

@@ -1,26 +1,23 @@
-"""The table: what the log says, as one row for each group and each tombstone.
+"""`MetadataIndex`: the in-memory state of a log, with one `GroupMetadata` per group or tombstone.
 
-A batch is applied to the table segment by segment, in the order of the log. At a start, recovery
-applies what it reads. Later the committer applies each batch as soon as the batch is on stable
-storage, before any group is told. Both give the table the same bytes. So the table of a running
-node is what a restart would read, and a checkpoint is the table, written down.
+Batches are applied segment by segment, in log order: by recovery at startup, and then by the
+committer once each batch is written. Both apply the same bytes, so a running node's index equals
+what a restart would rebuild. A checkpoint is a serialized copy of the index.
 
-The table passes over some segments:
+These segments are ignored:
 
-* segments of a damaged group, except the tombstone that heals it;
-* segments that come late, behind the tombstone of their replica;
-* segments of groups that are not known yet, if the log does not begin with its first file and no
-  checkpoint of all groups was read so far: a later checkpoint says what became of these groups.
+* those of a corrupt group, except the tombstone that clears it;
+* those that follow their replica's tombstone;
+* those of unknown groups, if the first log file is gone and no complete checkpoint has been read
+  yet. A later checkpoint supplies the state of these groups.
 
-A replica that joins a group may have the key of a replica that was removed here. The tombstone
-separates these two *lives*: once it is durable, nothing of the first life is submitted, and the
-second life begins behind it. So each life has a row of its own. Code that keeps a row
-(`_group_log.GroupLog`, `_cleaner.Mover`) compares it by identity with the row in the table, and so
-sees whether its life is still the present one.
+A joining replica may have the same key as one that was removed. The tombstone separates them:
+nothing of the old replica is submitted once it is durable, and the new replica starts after it.
+Each has its own `GroupMetadata` object, so code that holds one (`GroupLog`, `EntryMover`) compares
+it by identity with the index to detect that its replica is gone.
 
-The parts: `EncodedRows` keeps rows ready for the next checkpoint. `LogFiles` knows which files
-there are, which groups have entries in them, and with which file a restart can begin. `Table`
-applies batches, and refuses groups that are damaged.
+`CheckpointCache` encodes metadata ahead of the next checkpoint. `LogFiles` tracks which log files
+exist and are still needed.
 """
 
 from __future__ import annotations
@@ -60,48 +57,47 @@ from ._segment import (
 )
 
 PREPARE_FROM = 0.5
-"""How full a file is when the pass of `EncodedRows` begins. With a later beginning, fewer rows
-would change after the pass has encoded them. But then a few large batches could fill the rest
-of the file.
+"""The fullness of a log file at which `CheckpointCache` starts its pass. A later start would waste
+less work on metadata that changes again, but a few large batches could then fill the file before
+the pass ends.
 """
 
 
 class CheckpointCache:
-    """The row of each group as a segment, so that a checkpoint finds most of them ready.
+    """Caches each group's encoded metadata, so that a checkpoint finds most of it ready.
 
-    A checkpoint holds up all writes. With thousands of groups, most of that time would go into
+    A checkpoint blocks all writes, and with thousands of groups most of that time would be spent
     encoding. Therefore:
 
-    * What a checkpoint wrote of a group is kept. It is used for the next checkpoint too, unless a
-      batch has named the group since.
-    * The missing rows are encoded before the file is full, in step with the file as it fills up.
-      This is one *pass* over them for each file. A row that changes after the pass has encoded it
-      is left to the checkpoint. So a table that always changes costs one more encoding of each row.
+    * An encoding is reused for later checkpoints until a batch involves its group.
+    * Missing encodings are computed in one *pass* per log file, paced by how full the file is.
+      Metadata that changes after the pass is encoded by the checkpoint itself. So at worst, each
+      group is encoded twice per file.
 
-    The table forgets what is kept of a group whenever it applies a batch that names the group. So
-    what is kept is always what would be encoded now.
+    The index invalidates a group's encoding whenever it applies a batch for that group, so the
+    cache is never stale.
     """
 
     def __init__(self, by_group: Mapping[GroupId, GroupMetadata]) -> None:
         self._by_group = by_group
         self._kept: dict[GroupId, bytes] = {}
         self._configurations: EncodedConfigurations = {}
-        # The groups that the pass still has to encode; None: the pass has not begun.
+        # The groups that the pass has yet to encode, or None before the pass.
         self._ahead: list[GroupId] | None = None
-        # How many groups these were when the pass began, and how full the file was then.
+        # Their number, and the file's fullness, at the start of the pass.
         self._count, self._begun = 0, 0.0
 
     def forget(self, group_ids: Collection[GroupId]) -> None:
-        """Forget what is kept of these groups: a batch names them."""
+        """Invalidate the encodings of these groups."""
         kept = self._kept
         for group_id in group_ids if kept else ():
             kept.pop(group_id, None)
 
     def prepare(self, fullness: float, count: int) -> bool:
-        """Continue the pass by at most `count` groups. Return whether more groups are due.
+        """Encode at most `count` more groups. Return whether more are due.
 
         Args:
-            fullness: that of the newest file. The pass ends when it reaches 1.0.
+            fullness: the fullness of the newest file. The pass completes when it reaches 1.0.
         """
         if self._ahead is None:
             if PREPARE_FROM <= fullness < 1.0:
@@ -115,8 +111,8 @@ class CheckpointCache:
         return due > count
 
     def take_all(self) -> Iterator[tuple[GroupId, bytes]]:
-        """Yield the segment of each group that can be relied upon: together they are a
-        checkpoint. This ends the pass. The table must not change meanwhile.
+        """Yield a checkpoint: the segment of each group that is not corrupt. This ends the pass.
+        The index must not change during the iteration.
         """
         self._ahead = None
         for group_id in self._by_group:
@@ -126,7 +122,7 @@ class CheckpointCache:
         self._configurations.clear()
 
     def _find(self, group_id: GroupId) -> bytes | None:
-        """Return the segment of a group; None: a checkpoint says nothing of that group."""
+        """Return a group's segment, or None if checkpoints omit the group."""
         metadata = self._by_group[group_id]
         if metadata.failure is not None or metadata.key is None:
             return None
@@ -139,12 +135,12 @@ class CheckpointCache:
 
 
 class LogFiles:
-    """The log files that the table was read from: which there are, which groups have entries in
-    them, and with which of them a restart can begin.
+    """Tracks the log files: which exist, which groups have entries in them, and from which of them
+    recovery can start.
 
     Args:
-        directory: that of the log files, for messages.
-        rows: those of all groups. They are not changed here.
+        directory: the directory of the log files.
+        by_group: the metadata of all groups. It is not modified here.
     """
 
     def __init__(self, directory: str, by_group: Mapping[GroupId, GroupMetadata]) -> None:
@@ -161,19 +157,19 @@ class LogFiles:
         self.numbers.append(number)
 
     def remove(self, number: int) -> None:
-        """Note that a file is gone from the disk."""
+        """Forget a file that was removed."""
         self.numbers.remove(number)
         self._complete.discard(number)
         self._groups_in.pop(number, None)
 
     def groups_put_in(self, number: int) -> set[GroupId]:
-        """Return the groups that ever had entries in a file. A caller that puts entries into the
-        file adds their group to this set.
+        """Return the mutable set of groups that ever had entries in a file. Callers that add
+        entries to the file add their group to it.
         """
         return self._groups_in.setdefault(number, set())
 
     def groups_in(self, number: int) -> list[GroupId]:
-        """Return the groups that still have entries in a file, in rising order."""
+        """Return the groups that have live entries in a file, sorted."""
         known = self._groups_in.get(number)
         if known is None:
             return []
@@ -186,8 +182,8 @@ class LogFiles:
         return sorted(found)
 
     def is_complete(self, number: int) -> bool:
-        """Return whether the file begins with a checkpoint of all groups, on stable storage. If
-        so, a restart can begin with this file.
+        """Return whether the file starts with a durable checkpoint of all groups, so that recovery
+        can start from it.
         """
         return number in self._complete
 
@@ -195,9 +191,7 @@ class LogFiles:
         self._complete.add(number)
 
     def unneeded(self) -> list[int]:
-        """Return the oldest files in which no group has entries, as many as a restart can do
-        without.
-        """
+        """Return the longest prefix of the files that recovery does not need."""
         count = 0
         for position, number in enumerate(self.numbers[:-1], 1):
             if self.groups_in(number):
@@ -211,58 +205,55 @@ class BatchBody(NamedTuple):
     """The body of a batch that matched its checksum: ``data[start:end]``."""
 
     groups: AbstractSet[GroupId]
-    """The groups that the batch names."""
+    """The groups listed in the batch header."""
     file: int
     """The number of the log file."""
     batch: int
-    """Where in the file the batch starts."""
+    """The file offset of the batch."""
     data: bytes | bytearray
     start: int
     end: int
     shift: int
-    """Where in the file ``data[0]`` is."""
+    """The file offset of ``data[0]``."""
 
 
 class MetadataIndex:
-    """What the log says, as of the last batch that was applied.
+    """The state of the log, as of the last applied batch.
 
     Args:
-        directory: that of the log files, for messages.
+        directory: the directory of the log files.
     """
 
     def __init__(self, directory: str) -> None:
         self.by_group: dict[GroupId, GroupMetadata] = {}
         self.files = LogFiles(directory, self.by_group)
         self.corruption: CorruptLogError | None = None
-        """Damage that may have held records of any group. While it is set, no group may be made
-        either, unless its tombstone is younger than the damage.
+        """Corruption that may have affected any group. While this is set, a group can be created
+        only if its tombstone is later in the log than the corruption.
         """
         self.checkpoint_cache = CheckpointCache(self.by_group)
-        """The rows as a checkpoint writes them."""
+        """The encoded metadata for the next checkpoint."""
         self.configurations = ConfigurationCache()
         self.skips_unknown = False
-        """The log does not begin with its first file, and no checkpoint of all groups was read
-        yet.
-        """
+        """The first log file is gone, and no checkpoint of all groups has been read yet."""
         self._failed: set[GroupId] = set()
-        # The highest incarnation that any segment of a group names. It is not taken from the row:
-        # the group may be damaged, together with the segment that says how it began.
+        # The highest incarnation in any segment of each group. This is separate from the metadata,
+        # because the segment that created the group may itself be corrupt.
         self._seen: dict[GroupId, int] = {}
-        # The highest replica number that any segment names, for each group and incarnation.
+        # The highest replica number in any segment, per group and incarnation.
         self._numbers: dict[GroupKey, EntryId] = {}
-        # Rows that a checkpoint has of unknown groups. They count once the checkpoint is known to
-        # be complete.
+        # Unknown groups found in the current checkpoint. They are added once it proves complete.
         self._new_groups: dict[GroupId, GroupMetadata] = {}
         self._encoded: EncodedConfigurations = {}
-        # Of the newest file: how many segments were read, how many of them were rows of a
-        # checkpoint, and which groups are named by damaged batches.
+        # For the newest file: the number of segments read, how many of them were checkpoint
+        # metadata, and the groups listed in corrupt batches.
         self._segments_read = self._metadata_read = 0
         self._lost: set[GroupId] = set()
         self.has_checkpoint = False
-        """Whether the newest file, as far as it was read, begins with a complete checkpoint."""
+        """Whether a complete checkpoint has been read from the newest file."""
 
     def add_file(self, number: int) -> None:
-        """Note that there is a new file. All that is applied from now on is in that file."""
+        """Register a new file, which contains all batches applied from now on."""
         self.files.add(number)
         self._forget_checkpoint()
         self._segments_read = self._metadata_read = 0
@@ -270,36 +261,35 @@ class MetadataIndex:
         self.has_checkpoint = False
 
     def removable(self) -> list[int]:
-        """Return the oldest files, as many as no restart needs. Remove them in this order, one
-        by one, each durably before the next.
+        """Return the oldest files that recovery does not need. Remove them in this order, and sync
+        each removal before the next.
         """
         return [] if self.has_corruption else self.files.unneeded()
 
     @property
     def has_only_metadata(self) -> bool:
-        """Whether nothing but a part of a checkpoint was read of the newest file."""
+        """Whether the newest file so far contains only part of a checkpoint."""
         return self._segments_read == self._metadata_read
 
-    # -- damage ------------------------------------------------------------------------------------
+    # -- corruption --------------------------------------------------------------------------------
 
     @property
     def has_corruption(self) -> bool:
-        """Whether any group is refused. No file is removed then, because it may hold records of
-        that group.
+        """Whether any group is corrupt. If so, no file may be removed, because it may contain that
+        group's records.
         """
         return self.corruption is not None or bool(self._failed)
 
     def may_create(self, group_id: GroupId) -> bool:
-        """Return whether a group may be made, as far as damage that named no group is concerned.
-        The part that cannot be read may hold a vote of this group, unless the tombstone of
-        the group is younger.
+        """Return False if a corrupt part of the log may contain a vote of this group. A later
+        tombstone of the group rules that out.
         """
         metadata = self.by_group.get(group_id)
         return self.corruption is None or (metadata is not None and metadata.is_repaired)
 
     def fail_all(self, error: CorruptLogError) -> None:
-        """Refuse all groups: those that are known, and any that may have been in the part that
-        cannot be read.
+        """Mark all groups as corrupt, including unknown ones that may have been in the unreadable
+        data.
         """
         for metadata in self.by_group.values():
             self.fail(metadata, self._global_corruption(metadata) or error)
@@ -307,14 +297,12 @@ class MetadataIndex:
         self.corruption = self.corruption or error
 
     def fail_batch(self, group_ids: Collection[GroupId], file: int, offset: int, text: str) -> None:
-        """Refuse the groups that a batch of the newest file names: the batch is damaged, and
-        nothing of it counts.
-        """
+        """Mark the groups listed in a corrupt batch of the newest file as corrupt."""
         self._lost.update(group_ids)
         self._fail_groups(group_ids, file, offset, text)
 
     def drop_others(self, group_id: GroupId) -> list[GroupId]:
-        """Forget all groups but one. Return those that were there, in rising order."""
+        """Forget all groups except one. Return the ids of the others, sorted."""
         others = sorted((self.by_group.keys() | self._seen.keys()) - {group_id, NO_GROUP.group_id})
         for other in others:
             self.by_group.pop(other, None)
@@ -323,12 +311,15 @@ class MetadataIndex:
         return others
 
     def fail_unknown(self) -> None:
-        """Refuse the groups of which something was read, but not how they began: they must not
-        vanish silently. This is called after the last file.
+        """After the last file, mark as corrupt the groups that have segments but no creation
+        record, so that they do not vanish silently.
         """
         for group_id in sorted(self._seen.keys() - self.by_group.keys()):
             self.by_group[group_id] = metadata = GroupMetadata(group_id)
-            lost = f"how group {group_id} began is in no file, and in no checkpoint that counts"
+            lost = (
+                f"the creation record of group {group_id} is not in any log file or valid"
+                " checkpoint"
+            )
             self.fail(
                 metadata,
                 self.corruption
@@ -336,9 +327,8 @@ class MetadataIndex:
             )
 
     def seen(self, group_id: GroupId) -> Tombstone:
-        """Return the highest incarnation of a group that anything readable names, also behind
-        damage, and the highest replica number of that incarnation. Zeros: nothing names the
-        group.
+        """Return a group's highest incarnation in any readable segment, even after corruption, and
+        the highest replica number of that incarnation. Both are zero for an unknown group.
         """
         key = GroupKey(group_id, self._seen.get(group_id, 0))
         return Tombstone(key, self._numbers.get(key, NOTHING))
@@ -354,8 +344,8 @@ class MetadataIndex:
             metadata = self.by_group.get(group_id)
             if metadata is None:
                 metadata = self.by_group[group_id] = GroupMetadata(group_id)
-            # After damage that named no group, what is missing of a group here was lost in that
-            # damage: so the group fails with the earlier error.
+            # After corruption that affects all groups, that is the likely cause of this
+            # inconsistency, so report the earlier error.
             text_of_group = f"{text}; it held records of group {group_id}"
             self.fail(
                 metadata,
@@ -364,28 +354,29 @@ class MetadataIndex:
             )
 
     def fail(self, metadata: GroupMetadata, error: StorageError) -> None:
-        """Refuse a group. From now on nothing of it counts, except a tombstone. The first error
-        stays.
+        """Mark a group as corrupt. Its later segments are ignored, except a tombstone. The first
+        error is kept.
         """
         metadata.fail(error)
         self._failed.add(metadata.group_id)
 
     def _global_corruption(self, metadata: GroupMetadata) -> CorruptLogError | None:
-        """Return the damage that named no group, if it concerns this row."""
+        """Return the corruption that affects all groups, unless a tombstone has cleared it for this
+        one.
+        """
         return None if metadata.is_repaired else self.corruption
 
     # -- applying ----------------------------------------------------------------------------------
 
     def apply(self, body: BatchBody) -> list[GroupId]:
-        """Apply a batch. Return the groups of which the batch says something impossible: they have
-        failed.
+        """Apply a batch. Return the groups that failed because their segments are inconsistent.
 
-        This is one loop with short cuts, because every write passes through it, and at a start the
-        whole log does at once.
+        The common case is inlined, because this loop handles every write, and the whole log at
+        startup.
 
         Raises:
-            BadBytesError: the body does not consist of segments of the named groups. What comes
-                before the first bad segment was applied.
+            BadBytesError: the body is malformed, or has a segment of an unlisted group. The
+                preceding segments were applied.
         """
         groups, file, batch, data, offset, end, shift = body
         failed: list[GroupId] = []
@@ -396,8 +387,8 @@ class MetadataIndex:
         while offset < end:
             self._segments_read += 1
             if offset <= quick_end:
-                # The short cut: entries of one term that follow the last entry of their group. Most
-                # segments are like that.
+                # Fast path for most segments: entries of one term that directly follow the group's
+                # last entry.
                 kind, size, group_id, incarnation, first, last, term, last_term, time, flags = (
                     unpack(data, offset)
                 )
@@ -423,7 +414,7 @@ class MetadataIndex:
             kind, key, start, offset = decode_segment_header(data, offset, end)
             if key.group_id not in groups and key != NO_GROUP:
                 raise BadBytesError(
-                    f"a segment of group {key.group_id}, which the batch does not name"
+                    f"a segment of group {key.group_id}, which the batch header does not list"
                 )
             try:
                 self._apply_segment(kind, key, start, offset, body)
@@ -500,7 +491,8 @@ class MetadataIndex:
             and barred < metadata.me.replica
         ):
             raise BadBytesError(
-                f"a tombstone of {key} bars numbers up to {barred}, and there was {metadata.me}"
+                f"a tombstone of {key} bars numbers up to {barred}, but the replica was"
+                f" {metadata.me}"
             )
         self.by_group[key.group_id] = removed = GroupMetadata.removed(
             Tombstone(key, barred), node_id
@@ -511,7 +503,7 @@ class MetadataIndex:
     def _apply_rewritten(self, key: GroupKey, start: int, end: int, body: BatchBody) -> None:
         header = decode_entries_header(body.data, start, end)
         if header.first_term != header.last_term:
-            raise BadBytesError("records that were carried are of several terms")
+            raise BadBytesError("a rewritten segment has records of several terms")
         metadata = self._find_live(key)
         offset, length = body.shift + start + ENTRIES_HEADER_SIZE, end - start - ENTRIES_HEADER_SIZE
         if metadata is not None and metadata.relocate(
@@ -526,21 +518,20 @@ class MetadataIndex:
         if metadata is None:
             self.by_group[key.group_id] = GroupMetadata.live(record)
         elif metadata.failure is not None or metadata.record == record:
-            return  # the caller asked twice, because its first call was cancelled
+            return  # a retry after a cancelled call
         elif metadata.record is not None:
-            raise BadBytesError(f"group {key} was made twice")
+            raise BadBytesError(f"group {key} was created twice")
         else:
             _check_tombstone(metadata, record)
-            # The new row is as healed as the tombstone was: damage before the tombstone does not
-            # concern this replica.
+            # Corruption before the tombstone does not affect the new replica either.
             self.by_group[key.group_id] = made = GroupMetadata.live(record)
             made.is_repaired = metadata.is_repaired
 
     def _require_live(self, key: GroupKey) -> GroupMetadata | None:
-        """Return the row that a segment is about; None: the segment is to be passed over.
+        """Return the metadata that a segment applies to, or None if the segment should be ignored.
 
         Raises:
-            BadBytesError: the group does not exist at that point of the log.
+            BadBytesError: the group does not exist at this point in the log.
         """
         metadata = self.by_group.get(key[0])
         if metadata is None and self.skips_unknown:
@@ -554,8 +545,8 @@ class MetadataIndex:
         return metadata
 
     def _find_live(self, key: GroupKey) -> GroupMetadata | None:
-        """Return the row as `_living` does, for segments that the storage writes by itself. Such
-        a segment may reach the log when the group is gone: it is passed over then.
+        """Like `_require_live`, for the cleaner's segments. These may reach the log after their
+        group was removed, and are then ignored.
         """
         metadata = self.by_group.get(key[0])
         return (
@@ -574,20 +565,20 @@ class MetadataIndex:
         elif metadata.failure is None and (
             metadata.key != key or encode_metadata_content(metadata, self._encoded) != content
         ):
-            # Everything before the checkpoint was read, so the checkpoint must repeat what is known
-            # already. Otherwise something was read that should not count.
-            raise BadBytesError(f"the checkpoint says otherwise of {key} than what comes before it")
+            # The preceding log was read, so the checkpoint must match the known state. Otherwise we
+            # have applied something invalid.
+            raise BadBytesError(f"the checkpoint of {key} contradicts the preceding log")
 
     def _apply_end(self, count: int, is_whole: bool, file: int) -> None:
         self.has_checkpoint = True
         missing = count - self._metadata_read
         if missing and missing != len(self._lost):
-            return  # the checkpoint does not count: it is unknown which rows are missing
-        # Otherwise the missing rows were in damaged batches. These batches name their groups, which
-        # have failed. The other groups can go on.
+            return  # ignore the checkpoint: we cannot tell which groups are missing
+        # Any missing groups were in corrupt batches, and have already failed. The others can
+        # continue.
         if self.skips_unknown and not is_whole:
-            # NB: a group was refused when this checkpoint was written, and its damaged part may
-            # have held a vote. So a restart must not begin with this checkpoint.
+            # NB: this checkpoint omits a corrupt group that may have voted, so recovery must not
+            # start from it.
             self._forget_checkpoint()
             return
         for group_id, metadata in self._new_groups.items():
@@ -598,7 +589,7 @@ class MetadataIndex:
                     (group_id,),
                     file,
                     0,
-                    f"a checkpoint has a row of {metadata.key}, which was never made",
+                    f"a checkpoint contains {metadata.key}, which was never created",
                 )
         self._forget_checkpoint()
         self.skips_unknown = False
@@ -611,16 +602,16 @@ class MetadataIndex:
 
 
 def _check_tombstone(removed: GroupMetadata, record: GroupRecord) -> None:
-    """Check that a replica may follow the tombstone of a removed one.
+    """Check that a tombstone permits the creation of a replica.
 
     Raises:
-        BadBytesError: the replica should never have been made.
+        BadBytesError: it does not.
     """
     try:
         removed.recovered().is_made(record)
     except GroupExistsError as error:
         raise BadBytesError(
-            f"group {record.key} was made although {removed.key} had been removed: {error}"
+            f"group {record.key} was created although {removed.key} had been removed: {error}"
         ) from None
 
 
@@ -636,4 +627,4 @@ _EFFECTS: Final[dict[int, Callable[[MetadataIndex, GroupKey, bytes], None]]] = {
     SegmentKind.SEGMENT_FILE: MetadataIndex._apply_segment_file,
     SegmentKind.METADATA: MetadataIndex._apply_metadata,
 }
-"""The effects of those kinds of segments that need nothing but their content."""
+"""The handlers of the segment kinds that need only the segment's content."""

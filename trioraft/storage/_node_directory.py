@@ -1,14 +1,12 @@
-"""A node's directory: one process takes it, and the node's own file is in it.
+"""The lock on a node's directory, and its ``node.toml``.
 
-* ``node.toml`` says which node the directory belongs to, and what the node remembers of its peers.
-  People can read it. It is always written as a whole. Its last line is a checksum of the lines
-  above, because a damaged store id or incarnation would otherwise be believed.
-* The process that uses the directory has a lock on the directory itself, so that no second one
-  does. The file ``lock`` only names that process, for messages.
+* ``node.toml`` identifies the node, and stores its peer records and the ends of its logs. It is
+  human-readable and always replaced as a whole. Its last line is a checksum, because a corrupt
+  store id or incarnation would otherwise go unnoticed.
+* The process that uses the directory locks the directory itself. The file ``lock`` holds that
+  process's id, for error messages.
 
-The parts, in this order: `NodeFile` with its reader and writer, the lock, `check_finished`,
-`NodeHome`, which a storage uses for all this, and `find_user`, which tells an inspection whether a
-process uses the directory.
+A storage uses both through `NodeDirectory`.
 """
 
 from __future__ import annotations
@@ -34,14 +32,14 @@ from ._log_file import LogEnd
 NODE_FILE_NAME = "node.toml"
 
 NODE_FORMAT = 1
-"""The version of the whole directory: of this file, and of what may lie beside it."""
+"""The format version of the whole directory, not only of this file."""
 
 MIGRATING_FORMAT = 2
-"""The version of a file with a `Journal`. Earlier releases reject it without touching anything."""
+"""The version of a file with a `Journal`. Earlier releases reject it without modifying anything."""
 
 UNFINISHED = "unfinished"
-"""A directory in the node's directory. While a file is in it that has its final name, a recovery or
-a restore is not finished (`_rebuild`), and no node may start.
+"""A subdirectory of the node's directory. While it contains a non-temporary file, a forced recovery
+or restore is unfinished (see `offline`), and the node must not start.
 """
 
 _CHECKSUM_LINE = re.compile(rb'^checksum = "([0-9a-f]{8})"\n\Z', re.MULTILINE)
@@ -63,8 +61,8 @@ class NodeFile:
     record: NodeRecord
     peers: Mapping[NodeId, PeerRecord] = attrs.Factory(dict)
     logs: Mapping[GroupId | None, LogEnd] = attrs.Factory(dict)
-    """For each log, by its group, its newest file and a batch that was confirmed. If the log ends
-    before them now, a part was lost. None: the log of all groups.
+    """The minimum end of each log: its newest file and a confirmed batch. A log that ends earlier
+    has lost data. The key is the group id, or None for the shared log.
     """
     legacy_end: LogEnd | None = None
     """What b8069af wrote instead of `logs`. It is read, and never written."""
@@ -72,10 +70,10 @@ class NodeFile:
 
 
 async def read_node_file(disk: Disk, base_dir: str) -> NodeFile | None:
-    """Read the file; None if there is none. Changes nothing.
+    """Read ``node.toml``, or return None if it does not exist.
 
     Raises:
-        CorruptLogError: the file is not as it was written.
+        CorruptLogError: the file is corrupt.
         StorageError: ``format``: a later version wrote it.
     """
     path = posixpath.join(base_dir, NODE_FILE_NAME)
@@ -131,21 +129,21 @@ def render_node_file(node_file: NodeFile) -> bytes:
 
 def parse_node_file(data: bytes, path: str) -> NodeFile:
     try:
-        # The version is checked before the checksum, because the file of a later version may end in
-        # another way.
+        # Check the version before the checksum, because a later version may store the checksum
+        # differently.
         document = tomllib.loads(data.decode())
         version = document["format"]
         known = MIGRATING_FORMAT if "migration" in document else NODE_FORMAT
         if type(version) is int and version > known:
             text = (
-                f"written by a later version (format {version}, this one knows {NODE_FORMAT});"
-                " nothing was touched"
+                f"written by a later version (format {version}, this version supports"
+                f" {NODE_FORMAT}); nothing was modified"
             )
             raise StorageError("format", path, text)
         match = _CHECKSUM_LINE.search(data)
         if match is None or int(match[1], 16) != zlib.crc32(data[: match.start()]):
             raise CorruptLogError(
-                path, 0, "the file does not match its checksum: it was edited, or has rotted"
+                path, 0, "the file does not match its checksum: it was edited, or is corrupt"
             )
         return _node_file(document)
     except (UnicodeDecodeError, tomllib.TOMLDecodeError, KeyError, TypeError) as error:
@@ -182,7 +180,7 @@ def _node_file(document: dict[str, Any]) -> NodeFile:
 
 
 def _quoted(text: str) -> str:
-    """The text as a TOML basic string."""
+    """Quote `text` as a TOML basic string."""
     escaped = (
         char if char not in '"\\' and char.isprintable() else f"\\U{ord(char):08x}" for char in text
     )
@@ -190,7 +188,7 @@ def _quoted(text: str) -> str:
 
 
 async def lock_directory(disk: Disk, base_dir: str) -> DiskFile:
-    """Make the directory if it is missing, and lock it for this process.
+    """Create the directory if it is missing, and lock it.
 
     Raises:
         StorageError: ``locked``: another process uses it; ``full``, ``unwritable``.
@@ -200,8 +198,8 @@ async def lock_directory(disk: Disk, base_dir: str) -> DiskFile:
         return await disk.lock(base_dir)
     except BlockingIOError as error:
         text = (
-            f"another node uses this directory ({error.strerror}); give each node a directory of"
-            " its own, or stop the other one"
+            f"another node uses this directory ({error.strerror}); give each node its own"
+            " directory, or stop the other one"
         )
         raise StorageError("locked", base_dir, text) from None
     except OSError as error:
@@ -211,11 +209,11 @@ async def lock_directory(disk: Disk, base_dir: str) -> DiskFile:
 async def check_finished(
     disk: Disk, base_dir: str, names: Sequence[str], *, sync: bool = True
 ) -> None:
-    """Refuse a directory in which a recovery or a restore was interrupted.
+    """Reject a directory in which a forced recovery or a restore was interrupted.
 
     Args:
-        names: those in the node's directory.
-        sync: a node is about to start there.
+        names: the contents of the node's directory.
+        sync: True if a node is about to start in it.
 
     Raises:
         StorageError: ``unfinished``.
@@ -226,16 +224,17 @@ async def check_finished(
     if any(not name.endswith(TEMPORARY_SUFFIX) for name in await disk.list_directory(path)):
         text = (
             "a recovery or a restore of this directory was interrupted: run the same command"
-            " again, which finishes it"
+            " again to finish it"
         )
         raise StorageError("unfinished", path, text)
-    # NB: what was removed there must not come back after a power cut, once a node has written.
+    # NB: once the node has written, a power failure must not bring back files that were removed
+    # from here.
     if sync:
         await disk.sync_directory(path)
 
 
 def unusable(path: str, error: OSError) -> StorageError:
-    """The error for a directory or file that cannot be read or written at a start."""
+    """Convert an `OSError` during startup to a `StorageError`."""
     if isinstance(error, NoSpaceError):
         return StorageError("full", path, f"no space to start: {error.strerror}")
     return StorageError("unwritable", path, f"cannot be used: {error.strerror or error}")
@@ -243,18 +242,18 @@ def unusable(path: str, error: OSError) -> StorageError:
 
 @attrs.define(eq=False)
 class NodeDirectory:
-    """The lock and ``node.toml``, as an open storage holds them."""
+    """The lock and ``node.toml`` of an open storage."""
 
     disk: Disk
     base_dir: str
     is_open: bool = False
-    """The lock is held, and this start is counted."""
+    """The lock is held, and the incarnation has been incremented."""
     _is_in_use: bool = False
     _lock: DiskFile | None = None
     _node_file: NodeFile | None = None
     _write_lock: trio.Lock = attrs.Factory(trio.Lock)
     _log_ends: dict[GroupId | None, LogEnd] = attrs.Factory(dict)
-    """Where logs ended when that was to be remembered. Not all of this may be in the file yet."""
+    """The log ends passed to `record_log_ends`. Some may not be in the file yet."""
 
     @property
     def path(self) -> str:
@@ -262,11 +261,11 @@ class NodeDirectory:
 
     @contextmanager
     def opening(self) -> Iterator[None]:
-        """Open a storage within this context. If opening fails, the lock is released. After that,
-        and after `leave`, the storage may be opened again.
+        """Wrap the opening of a storage, and release the lock if it fails. The storage may be
+        reopened after a failure or after `leave`.
 
         Raises:
-            StorageError: ``full``, ``unwritable``: where the disk raises `OSError`.
+            StorageError: ``full``, ``unwritable``: converted from `OSError`.
         """
         if self._is_in_use:
             raise InvariantError("the storage is open already: close it first")
@@ -281,13 +280,14 @@ class NodeDirectory:
             raise
 
     async def take(self, node_id: NodeId, cluster_id: str) -> NodeFile | None:
-        """Lock the directory, and read which node it belongs to; None if it belongs to no node yet.
-        The directory and the file ``lock`` are made if they are missing; nothing else changes.
+        """Lock the directory and read ``node.toml``. Return None if the directory is new.
+
+        This creates the directory and the file ``lock``, and modifies nothing else.
 
         Raises:
             ConfigError: `cluster_id` is not printable.
             StorageError: ``locked``, ``full``, ``unwritable``, ``foreign``, ``format``.
-            CorruptLogError: ``node.toml`` is damaged.
+            CorruptLogError: ``node.toml`` is corrupt.
         """
         if not cluster_id.isprintable():
             raise ConfigError(f"cluster_id must be printable text, not {cluster_id!r}")
@@ -313,8 +313,8 @@ class NodeDirectory:
     async def count_start(
         self, node_file: NodeFile, ends: Mapping[GroupId | None, LogEnd]
     ) -> NodeRecord:
-        """Write `node_file`, with an incarnation that is higher by one, and with the ends of the
-        logs as this start has found them. Returns the new record.
+        """Write `node_file` with the next incarnation and the given log ends. Return the new
+        record.
         """
         record = attrs.evolve(node_file.record, incarnation=node_file.record.incarnation + 1)
         node_file = attrs.evolve(node_file, record=record, logs=_noted(ends))
@@ -340,7 +340,7 @@ class NodeDirectory:
     async def remember_peer(self, record: PeerRecord) -> None:
         await trio.lowlevel.checkpoint()
         async with self._write_lock:
-            if not self.is_open:  # the next start may have the directory by now
+            if not self.is_open:  # another instance may own the directory by now
                 raise StorageError("closed", self.path, "the storage is not open")
             node_file = self._file()
             if node_file.peers.get(record.node_id) == record:
@@ -349,8 +349,8 @@ class NodeDirectory:
             try:
                 await write_node_file(self.disk, self.base_dir, node_file)
             except OSError as error:
-                # The old file is still whole, and the next try writes a new one. So this write,
-                # unlike one of a log, can be repeated.
+                # The old file is intact, and a retry writes a fresh one. So unlike a log write,
+                # this can be retried.
                 kind = "full" if isinstance(error, NoSpaceError) else "io"
                 raise StorageError(
                     kind, self.path, f"could not be written: {error.strerror or error}"
@@ -358,11 +358,11 @@ class NodeDirectory:
             self._node_file = node_file
 
     async def record_log_ends(self, ends: Mapping[GroupId | None, LogEnd], disk: Disk) -> None:
-        """Note where logs end now, so that a later start notices if less is there.
+        """Record the current log ends, so that a later start detects lost data.
 
         Args:
-            ends: by the group of each log; None: the log of all groups. All of this is durable.
-            disk: that of the logs, which wait for this.
+            ends: durable log ends by group id, with None for the shared log.
+            disk: the log writer's disk, because the logs wait for this call.
         """
         ends = _noted(ends)
         self._log_ends.update(ends)
@@ -370,12 +370,12 @@ class NodeDirectory:
             async with self._write_lock:
                 node_file = self._file()
                 if ends.items() <= node_file.logs.items():
-                    return  # written together with the ends of other logs, or known before
+                    return  # already recorded, possibly by another log's call
                 node_file = attrs.evolve(node_file, logs={**node_file.logs, **self._log_ends})
                 await write_node_file(disk, self.base_dir, node_file)
                 self._node_file = node_file
         except BaseException:
-            # NB: a batch that could not be remembered is cut off again.
+            # NB: the caller truncates a batch whose position could not be recorded.
             for group_id in ends:
                 del self._log_ends[group_id]
             raise
@@ -387,5 +387,5 @@ class NodeDirectory:
 
 
 def _noted(ends: Mapping[GroupId | None, LogEnd]) -> dict[GroupId | None, LogEnd]:
-    """What ``node.toml`` has of the ends of logs."""
+    """Reduce log ends to the fields that ``node.toml`` stores."""
     return {group_id: LogEnd(end.sequence, end.number) for group_id, end in ends.items()}

@@ -1,33 +1,27 @@
-"""Reading a log at a start: one pass over all files, for all groups in it.
+"""Recovery: rebuilds the metadata index at startup, in one pass over all log files.
 
-The pass writes nothing. Its result, a `Recovery`, says what the log holds, and what must be cut off
-before the next batch is written.
+The pass modifies nothing. Its result, a `Recovery`, also specifies what must be truncated before
+the next write.
 
-Wherever bytes do not match their checksum, one question matters: may this batch have been
-confirmed?
+How a checksum mismatch is handled depends on whether the batch may have been confirmed:
 
-* *Torn*: it was not confirmed. Only the last batch of the newest file can be torn: the file ends
-  inside the batch, or more of its sectors read as zeros than were written as zeros. An interrupted
-  write leaves exactly that. A batch is confirmed after its sync, and the next batch is written only
-  after that sync, so no group was told that a torn batch is durable. A torn batch is dropped.
-* *Damaged*: everything else, anywhere in the log. The batch may have been confirmed, so dropping it
-  could lose acknowledged entries, or let a replica vote twice in one term. The groups that the
-  batch names fail, with file and offset. All groups fail if it is not known which groups the batch
-  held. Nothing is cut off, and the other groups go on.
+* *Torn*: the write was interrupted, so the file ends inside the batch, or more of its sectors are
+  zeros than were written as zeros. Only the last batch of the newest file can be torn, because a
+  batch is written only after the previous sync. It was never confirmed, and is dropped.
+* *Corrupt*: any other mismatch. The batch may have been confirmed, so dropping it could lose
+  acknowledged entries or let a replica vote twice in one term. The groups listed in the batch fail,
+  or all groups if the list is unreadable. Nothing is truncated, and other groups continue.
 
-The oldest file that is there says how to begin: file 1 begins with an empty table, any other file
-with its checkpoint. A checkpoint in a later file repeats what is already known, and must agree with
-it. An incomplete checkpoint does not count.
+If the oldest file is number 1, recovery starts with an empty index; otherwise it starts from that
+file's checkpoint. Later checkpoints must match the state rebuilt so far. Incomplete checkpoints are
+ignored.
 
-At the end each group must be whole: every entry of its log has a place, its snapshot reaches up to
-the beginning of its log, and its term is at least the term of its last entry. A group that is not
-whole is refused: a part of it was lost in a way that no checksum shows.
+Finally, each group is checked for losses that no checksum reveals: every entry must have a
+location, the snapshot must reach the start of the log, and the term must be at least that of the
+last entry.
 
-To heal a group that failed, remove its replica and add it again: the tombstone supersedes all that
-comes before it.
-
-The parts, in this order: `LogBytes` reads a file piece by piece, since it may be larger than the
-memory; `recover` and its reader; and `LogWalk` for inspections, which checks every byte of a file.
+To repair a failed group, remove the replica and add it again. The tombstone supersedes everything
+before it.
 """
 
 from __future__ import annotations
@@ -61,18 +55,16 @@ from ._log_file import (
 )
 from ._metadata_index import BatchBody, MetadataIndex
 
-# One Trio checkpoint after this many batches, so that a long start can be cancelled.
+# Yield to other tasks after this many batches, so that a long startup can be cancelled.
 BATCHES_PER_YIELD = 64
 
 PIECE_BYTES = 8 << 20
-"""So much of a log file is in memory at once, or a single larger batch. It is a multiple of
-`SECTOR`.
-"""
+"""How much of a log file is buffered, unless a single batch is larger. A multiple of `SECTOR`."""
 
 
 @attrs.define(eq=False)
 class LogFileBuffer:
-    """The bytes of a log file, of which `data` has a piece.
+    """A sliding window, `data`, over a log file that may not fit in memory.
 
     Args:
         settle: see `Disk.read_file`.
@@ -82,14 +74,14 @@ class LogFileBuffer:
     path: str
     _settle: bool = False
     start: int = 0
-    """Where in the file `data` begins."""
+    """The file offset of `data`."""
     data: bytes = b""
     _has_end: bool = False
-    """The file ends where `data` does."""
+    """`data` reaches the end of the file."""
 
     async def load(self, offset: int, size: int = SECTOR) -> int:
-        """Have `size` bytes from `offset` on in `data`, fewer only where the file ends. Return
-        where in `data` they begin.
+        """Ensure that `data` contains `size` bytes at `offset`, or fewer at the end of the file.
+        Return their position in `data`.
         """
         is_in = self._has_end or offset + size <= self.start + len(self.data)
         if offset < self.start or not is_in:
@@ -101,8 +93,8 @@ class LogFileBuffer:
         return offset - self.start
 
     async def find_batch(self, offset: int, identity: bytes, after: int) -> int | None:
-        """Return the first sector from `offset` on where a later batch of this file starts; None if
-        there is none.
+        """Return the offset of the next batch of this file with a sequence number above `after`, or
+        None.
         """
         while (position := await self.load(offset)) < len(self.data):
             found = next_batch(self.data, position, identity, after)
@@ -112,16 +104,14 @@ class LogFileBuffer:
         return None
 
     async def is_torn(self, offset: int, header: BatchHeader) -> bool:
-        """Return whether the write of the batch at `offset`, in the newest file, was interrupted by
-        a crash.
-        """
+        """Return whether a crash interrupted the batch at `offset` in the newest file."""
         position = await self.load(offset, header.size)
         end = position + header.size
         if end > len(self.data):
             return True
         if count_zero_sectors(self.data, position, end) <= header.zero_sectors:
             return False
-        # Anything behind the batch was written after the sync of the batch.
+        # Any data after the batch proves that the batch was synced.
         end += self.start
         while (position := await self.load(end)) < len(self.data):
             if any(self.data[position:]):
@@ -132,13 +122,13 @@ class LogFileBuffer:
 
 @attrs.frozen
 class Recovery:
-    """What the log says, and where it ends."""
+    """The result of reading a log."""
 
     metadata_index: MetadataIndex
     end: LogEnd
     cut: int | None
-    """Where to cut the newest file, which has a torn batch or an unfinished checkpoint behind
-    `end`. The cut must be made and synced before anything is appended. None: nothing has to be cut.
+    """The size to which the newest file must be durably truncated before the next append, to drop a
+    torn batch or an incomplete checkpoint. None if there is nothing to drop.
     """
 
 
@@ -155,12 +145,12 @@ async def recover(
     """Read the whole log.
 
     Args:
-        least: a file and a batch that are known to have been there. Neither may be missing.
-        only: the group that the log is for; None: any. If that group has been lost, its row says
-            so. If the log is of another group, this one is refused.
-        settle: sync the newest file before it is read, because new batches will build upon what is
-            found. False for an inspection, which changes nothing.
-        table: an empty table to fill, for a log in an earlier format.
+        least: a file and a batch that are known to have existed, and must still be present.
+        only: the group that owns the log, or None for a shared log. That group fails if its data
+            was lost, or if the log belongs to another group.
+        settle: sync the newest file before reading it, because new batches will depend on its
+            contents. False for a read-only inspection.
+        metadata_index: an empty index to fill, for a log in an earlier format.
 
     Raises:
         StorageError: ``format``: a later version wrote a file.
@@ -174,11 +164,11 @@ async def recover(
     numbers = sorted(number for name in names if (number := log_number(name)) is not None)
     oldest, newest = (numbers[0], numbers[-1]) if numbers else (FIRST_FILE, 0)
     reader.begin(oldest)
-    # Files are opened by number, not by listing, so that a missing file in the middle is noticed.
+    # Iterate over the numbers, not the listing, to detect a missing file in the middle.
     for number in range(oldest, newest + 1):
         path = posixpath.join(directory, log_name(number))
-        # The newest file may hold data that was never synced, or data that only the cache still has
-        # after a failed sync. Older files were synced.
+        # Only the newest file can contain unsynced data, or data that a failed sync left in the
+        # cache.
         log = LogFileBuffer(disk, path, settle and number == newest) if number in numbers else None
         await reader.read_file(number, path, log, is_newest=number == newest)
     reader.check_least(least)
@@ -188,7 +178,7 @@ async def recover(
 
 @attrs.define(eq=False)
 class _Reader:
-    """Reads the files one after the other into the table, and keeps track of where the log ends."""
+    """Applies the log files in order to the metadata index, and tracks the end of the log."""
 
     directory: str
     store_id: bytes
@@ -196,13 +186,13 @@ class _Reader:
     end: LogEnd = attrs.Factory(LogEnd)
     cut: int | None = None
     position_lost: bool = False
-    """Something was unreadable or is missing, so the next batch or file cannot be predicted. The
-    next header that can be read says which one it is.
+    """Data was unreadable or missing, so the next sequence number is unknown until a valid header
+    is read.
     """
 
     def begin(self, oldest: int) -> None:
-        # Older files are removed once a later file has a checkpoint. So a log that begins with a
-        # later file lacks nothing, provided that a checkpoint follows.
+        # Old files are removed once a later file has a checkpoint, so a log may validly start with
+        # any file that has one.
         self.position_lost = self.metadata_index.skips_unknown = oldest > FIRST_FILE
 
     # -- files -------------------------------------------------------------------------------------
@@ -214,16 +204,16 @@ class _Reader:
             self._fail_all(path, 0, MISSING)
         header = None if log is None else await self._file_header(number, log)
         if log is None or header is None:
-            # NB: `end.identity` stays that of the file before. The header of the next new file must
-            # name a predecessor.
+            # NB: keep the previous `end.identity`, because the header of the next new file needs a
+            # predecessor.
             self.position_lost = True
             self.metadata_index.add_file(number)
             self.end = self.end._replace(number=number, size=0, usable=False)
             return
         if header.first_sequence != self.end.sequence + 1 and not self.position_lost:
             text = (
-                f"the file begins with batch {header.first_sequence}, the one before ends with"
-                f" {self.end.sequence}: something is missing"
+                f"the file begins with batch {header.first_sequence}, but the previous file ends"
+                f" with {self.end.sequence}: something is missing"
             )
             self._fail_all(path, 0, text)
         self.position_lost = False
@@ -242,11 +232,10 @@ class _Reader:
             self._restart_checkpoint()
 
     def _restart_checkpoint(self) -> None:
-        """The newest file ends inside its checkpoint: cut the file back to its header, so that the
-        checkpoint is written anew.
+        """Handle a newest file with an incomplete checkpoint: truncate it to its header, so that
+        the checkpoint is written again.
 
-        Nothing else is written to a file before its checkpoint is complete. If the file is damaged
-        or holds anything else, it stays as it is, and nothing is appended to it.
+        If the file is corrupt or contains anything else, leave it unchanged and never append to it.
         """
         if self.end.usable and self.metadata_index.has_only_metadata:
             self.end = self.end._replace(sequence=self.end.first_sequence - 1, size=SECTOR)
@@ -255,9 +244,7 @@ class _Reader:
             self.end = self.end._replace(usable=False)
 
     async def _file_header(self, number: int, log: LogFileBuffer) -> FileHeader | None:
-        """The header of a file whose batches may be read; None if there is none, and all groups
-        have failed.
-        """
+        """Return the file's header. If it is invalid, fail all groups and return None."""
         path = log.path
         await log.load(0)
         try:
@@ -266,10 +253,10 @@ class _Reader:
             self.metadata_index.fail_all(error)
             return None
         if header.number != number:
-            self._fail_all(path, 0, f"the file was made as number {header.number}")
+            self._fail_all(path, 0, f"the file was created as number {header.number}")
             return None
         if header.previous != self.end.identity and not self.position_lost:
-            self._fail_all(path, 0, "the file does not follow the one before it")
+            self._fail_all(path, 0, "the file does not follow the previous file")
         return header
 
     async def _read_batches(self, log: LogFileBuffer, is_newest: bool) -> None:
@@ -313,8 +300,8 @@ class _Reader:
     async def _skip_unreadable(
         self, log: LogFileBuffer, offset: int, identity: bytes, is_newest: bool
     ) -> int | None:
-        """Handle a place where a batch header must be, and none can be read. Returns where the next
-        batch starts, None if there is none.
+        """Handle an unreadable batch header. Return the offset of the next batch, or None if there
+        is none.
         """
         may_be_torn = is_newest and is_unwritten(log.data, await log.load(offset))
         following = await log.find_batch(offset + SECTOR, identity, self.end.sequence)
@@ -329,7 +316,7 @@ class _Reader:
     async def _read_batch(
         self, log: LogFileBuffer, offset: int, header: BatchHeader, is_newest: bool
     ) -> bool:
-        """Read one batch whose header is good. Returns False if the batch is torn."""
+        """Read one batch with a valid header. Return False if it is torn."""
         position = await log.load(offset, header.size)
         group_ids = decode_group_ids(log.data, position, header)
         if group_ids is not None and body_matches(log.data, position, header):
@@ -369,22 +356,22 @@ class _Reader:
         return True
 
     def check_least(self, least: LogEnd) -> None:
-        """Check that the file and the batch that are known to have been there still are."""
+        """Check that the log reaches the file and the batch that are known to have existed."""
         if self.end.number < least.number:
             self._fail_all(posixpath.join(self.directory, log_name(least.number)), 0, MISSING)
             self.metadata_index.add_file(least.number)
         elif self.end.sequence < least.sequence and not self.position_lost:
             text = (
-                f"the log ends with batch {self.end.sequence}, and batch {least.sequence} was"
-                " confirmed: something was cut off, or an older copy was put here"
+                f"the log ends with batch {self.end.sequence}, but batch {least.sequence} was"
+                " confirmed: the log was truncated, or replaced by an older copy"
             )
             self._fail_all(
                 posixpath.join(self.directory, log_name(self.end.number)), self.end.size, text
             )
         else:
             return
-        # The next file and the next batch do not reuse the numbers of missing ones, so that the
-        # next start notices the loss again.
+        # Do not reuse the numbers of missing files and batches, so that the next start detects the
+        # loss too.
         number = max(self.end.number, least.number)
         sequence = max(self.end.sequence, least.sequence)
         self.end = self.end._replace(number=number, sequence=sequence, usable=False)
@@ -393,17 +380,17 @@ class _Reader:
     def _fail_all(self, path: str, offset: int, text: str) -> None:
         self.metadata_index.fail_all(CorruptLogError(path, offset, text))
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- final checks ------------------------------------------------------------------------------
 
     def check_groups(self, only: GroupId | None) -> None:
-        """After the last file: refuse each group that is not whole."""
+        """After the last file, fail each group that is incomplete."""
         metadata_index = self.metadata_index
         if metadata_index.skips_unknown:
-            # The missing part comes before everything that was read. So it does not concern a group
-            # whose tombstone was read, nor a replica that was made after that tombstone.
+            # The missing data precedes everything that was read, so it does not affect a group
+            # whose tombstone was read, or a replica created after that tombstone.
             missed = (
-                "the log does not begin with its first file, and no later one begins with a"
-                " checkpoint of all groups"
+                "the first log file is missing, and no later file starts with a checkpoint of all"
+                " groups"
             )
             metadata_index.corruption = metadata_index.corruption or CorruptLogError(
                 metadata_index.files.path_of(metadata_index.files.numbers[0]), 0, missed
@@ -427,13 +414,11 @@ class _Reader:
                 )
 
     def _check_only(self, group_id: GroupId) -> None:
-        """Refuse the group that the log is for, if the log is of another one, or if the group may
-        have been in a part that is lost.
-        """
+        """Fail the group that owns this log if the log contains another group or has lost data."""
         metadata_index = self.metadata_index
         others = metadata_index.drop_others(group_id)
         if others:
-            text = f"the log is of group {others[0]}, and was put here"
+            text = f"the log in this directory belongs to group {others[0]}"
             metadata_index.corruption = metadata_index.corruption or CorruptLogError(
                 metadata_index.files.path_of(metadata_index.files.numbers[0]), 0, text
             )

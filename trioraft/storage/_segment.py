@@ -1,15 +1,12 @@
-"""The segments of a batch. Each segment says what happened to one group. ``docs/disk.md`` specifies
-the same bytes for other languages.
+"""The encoding of segments. A batch consists of segments, each of which records one event of one
+group.
 
-Everything that happens to a group is a segment, in the order in which it happened. `Row` has the
-effect of each kind. There are three sorts:
+``docs/disk.md`` specifies the format, and `GroupMetadata` implements the effect of each kind.
+Segments have three sources:
 
-* what the group wrote itself (entries, votes, ...);
-* what the storage did with the group's entries (it moved them to another file);
-* what a checkpoint repeats of the group, so that older files need not be read: a *row*.
-
-The parts, in this order: the layouts and the kinds of segments; encoding what a group writes;
-encoding what the storage does; decoding; and last the content of a row.
+* a group writes entries, votes, compactions and so on;
+* the cleaner records that it has moved entries;
+* a checkpoint repeats each group's metadata, so that older files need not be read.
 """
 
 from __future__ import annotations
@@ -39,16 +36,16 @@ from ._group_metadata import ConfigurationCache, GroupMetadata, SegmentFileRange
 from ._log_file import BadBytesError
 
 _SEGMENT_HEADER: Final = struct.Struct("<B3xIQI")
-"""Kind, bytes of the content that follows, group id, incarnation."""
+"""Kind, content size, group id, incarnation."""
 SEGMENT_HEADER_SIZE: Final = _SEGMENT_HEADER.size
 
 SEGMENT_RECORDS_BYTES_MAX: Final = 1 << 18
-"""The most bytes of records in one segment, unless a single record is larger. This bounds what
-is read in vain to find one entry.
+"""The size limit for the records of one segment, except for a single larger record. It bounds how
+much must be read to find one entry.
 """
 WRITE_BYTES_MAX: Final = 1 << 31
-"""The most bytes in the segments of one write. This is far above what a window lets through, and
-below what the length field holds.
+"""The size limit for one write. It is far above what flow control allows, and fits the length
+field.
 """
 
 _ENTRIES: Final = struct.Struct("<QQQQQI")
@@ -57,9 +54,7 @@ last entry, flags.
 """
 ENTRIES_HEADER_SIZE: Final = _ENTRIES.size
 ENTRIES_SEGMENT: Final = struct.Struct(_SEGMENT_HEADER.format + _ENTRIES.format.removeprefix("<"))
-"""The header of a segment of entries, followed by the header of its content. Both are written and
-read at once, to be fast.
-"""
+"""The segment header and the entries header combined, so that one call packs or unpacks both."""
 _HAS_CONFIGURATIONS: Final = 1
 
 _VOTE: Final = struct.Struct("<QI")
@@ -68,58 +63,56 @@ _MEMBER: Final = struct.Struct("<IQQ")
 """Node id, replica number as term and index."""
 MEMBER_SIZE: Final = _MEMBER.size
 _GROUP: Final = struct.Struct("<IQQB")
-"""Member; flags. The class follows, if there is one, and then the configuration."""
+"""Member, flags. Followed by the optional class name and the configuration."""
 _GROUP_AWAITS_NUMBER: Final = 1
 _GROUP_HAS_CLASS: Final = 2
 _INSTALLED: Final = struct.Struct("<QQQ")
 """Snapshot as term and index, time. The configuration follows."""
 _NUMBER: Final = struct.Struct("<QQI")
-"""Replica number as term and index; the genesis of the group that gave it."""
+"""Replica number as term and index; the genesis of the group that assigned it."""
 _COMPACTED: Final = struct.Struct("<QQQQQ")
 """Snapshot as term and index, start as term and index, commit."""
 _SEGMENT_FILE: Final = struct.Struct("<QQQ")
-"""First and last index in the file, bytes of the file. Runs of terms follow."""
+"""First and last index, file size. Followed by the runs of terms."""
 _RUN: Final = struct.Struct("<QQ")
 """First index, term."""
 _END: Final = struct.Struct("<QI")
-"""Count of the rows; 1 if there is a row of every group, else 0."""
+"""Number of metadata segments; 1 if they cover every group, else 0."""
 
 
 class SegmentKind(IntEnum):
     """What a segment holds. There is no kind 0, so zeros are never a segment."""
 
     ENTRIES = 1
-    """Sealed records of one group, one after the other, as on the wire. The first entry replaces
-    everything at and above its index.
+    """Consecutive records of one group, in the wire encoding. They replace all entries at and above
+    the first one's index.
     """
     VOTE = 2
     """The term and the vote of a group."""
     GROUP = 3
-    """A replica was made: its `GroupRecord`."""
+    """The creation of a replica: its `GroupRecord`."""
     TOMBSTONE = 4
-    """The replica was removed. Nothing that comes before this segment of its group counts, and
-    some replica numbers are never used again.
+    """The removal of a replica. It supersedes the group's earlier segments, and bars replica
+    numbers from reuse.
     """
     COMPACTED = 5
-    """The log was cut at its beginning."""
+    """A prefix of the log was compacted."""
     INSTALLED = 6
-    """The log begins behind a snapshot that came from elsewhere."""
+    """The log now starts at an installed snapshot."""
     REWRITTEN = 7
-    """Records that were copied out of an older file. The segment says where entries are, never
-    that the log has them.
+    """Records copied from an older log file. This changes the location of existing entries, and
+    never adds any.
     """
     SEGMENT_FILE = 8
-    """Entries are in a file of the group's own directory. The segment says where entries are,
-    never that the log has them.
+    """Entries were moved to a segment file. This changes the location of existing entries, and
+    never adds any.
     """
     METADATA = 9
-    """Part of a checkpoint: all that the files before this one say of a group, except the
-    entries themselves.
-    """
+    """Part of a checkpoint: one group's metadata as of the end of the previous file."""
     END_OF_CHECKPOINT = 10
     """The checkpoint is complete. This segment belongs to no group."""
     NUMBER = 11
-    """The replica has a new number from here on."""
+    """The replica was assigned a new replica number."""
 
 
 _KIND_MAX: Final = int(max(SegmentKind))
@@ -128,16 +121,14 @@ NO_GROUP: Final = GroupKey(0, 0)
 
 
 class EntriesHeader(NamedTuple):
-    """The beginning of a segment of records. Most of the time it says enough, and the records
-    need not be opened.
-    """
+    """A summary of a segment's records, which usually makes decoding them unnecessary."""
 
     first: Index
     last: Index
     first_term: Term
     last_term: Term
     time: Millis
-    """That of the last entry."""
+    """The time of the last entry."""
     flags: int
 
     @property
@@ -146,7 +137,7 @@ class EntriesHeader(NamedTuple):
         return self.first_term == self.last_term and not self.flags
 
 
-# --- what a group writes --------------------------------------------------------------------------
+# --- segments written by groups -------------------------------------------------------------------
 
 
 def encode_write(
@@ -161,7 +152,7 @@ def encode_write(
     Raises:
         InvariantError: an entry is not sealed.
     """
-    # NB: this runs for each write of each group, and most of them have nothing but entries.
+    # NB: this runs for every write, and most writes contain only entries.
     if hard_state is None and install is None and me is None:
         return _encode_entries(_KIND_ENTRIES, key, entries) if entries else b""
     parts: list[bytes] = []
@@ -185,9 +176,7 @@ def encode_write(
 
 
 def encode_rewritten(key: GroupKey, entries: Sequence[Entry]) -> bytes:
-    """Build the segments that say that these entries are in this file now. Each segment has
-    records of one term only.
-    """
+    """Build the segments that rewrite these entries into the current file, one term per segment."""
     runs: list[list[Entry]] = []
     for entry in entries:
         if runs and runs[-1][-1].id == EntryId(entry.term, entry.index - 1):
@@ -205,7 +194,7 @@ _CONFIGURATION: Final = EntryKind.CONFIGURATION
 def _encode_entries(kind: int, key: GroupKey, entries: Sequence[Entry]) -> bytes:
     first, last = entries[0], entries[-1]
     if first is last and (record := first.record):
-        # The short cut: most writes have one entry.
+        # Fast path: most writes have one entry.
         flags = _HAS_CONFIGURATIONS if first.kind is _CONFIGURATION else 0
         size, index, term = ENTRIES_HEADER_SIZE + len(record), first.index, first.term
         return (
@@ -260,31 +249,31 @@ def encode_group(record: GroupRecord) -> bytes:
 
 
 def _encode_class(name: str) -> bytes:
-    """Encode the name of a machine's class. No name is no bytes."""
+    """Encode the name of a state machine class. An empty name takes no bytes."""
     data = name.encode()
     return bytes([len(data)]) + data if data else b""
 
 
 def encode_tombstone(key: GroupKey, barred: Member) -> bytes:
-    """Build the segment that says that a replica was removed.
+    """Build the segment that removes a replica.
 
     Args:
-        barred: this node, with the highest replica number that is never used again.
+        barred: this node, with the highest replica number that must not be reused.
     """
     return _segment(SegmentKind.TOMBSTONE, key, encode_member(barred))
 
 
-# --- what the storage does with a group -----------------------------------------------------------
+# --- segments written by the cleaner and by checkpoints -------------------------------------------
 
 
 def encode_segment_file(
     key: GroupKey, first: Index, last: Index, size: int, runs: Sequence[tuple[Index, Term]]
 ) -> bytes:
-    """Build the segment that says that these entries are in ``logs/{first}.log`` now.
+    """Build the segment that records a move of entries to ``logs/{first}.log``.
 
     Args:
-        size: the bytes of the file.
-        runs: first index and term of each run of entries of one term. The first run begins at
+        size: the size of that file in bytes.
+        runs: the first index and the term of each run of entries with one term, starting at
             `first`.
     """
     content = _SEGMENT_FILE.pack(first, last, size) + b"".join(_RUN.pack(*run) for run in runs)
@@ -299,7 +288,7 @@ def encode_end_of_checkpoint(count: int, *, is_whole: bool) -> bytes:
     """Build the segment that ends a checkpoint.
 
     Args:
-        is_whole: no group is refused, so the checkpoint has a row of every group.
+        is_whole: no group is corrupt, so the checkpoint covers every group.
     """
     return _segment(SegmentKind.END_OF_CHECKPOINT, NO_GROUP, _END.pack(count, is_whole))
 
@@ -312,63 +301,63 @@ def encode_member(member: Member) -> bytes:
     return _MEMBER.pack(member.node_id, *member.replica)
 
 
-# --- reading --------------------------------------------------------------------------------------
+# --- decoding -------------------------------------------------------------------------------------
 
 
 def decode_segment_header(
     data: bytes | bytearray, offset: int, end: int
 ) -> tuple[int, GroupKey, int, int]:
-    """Return the kind and the group of the segment at `offset`, and where its content starts and
-    ends. The body of the batch ends at `end`.
+    """Return the kind, the group, and the content's start and end for the segment at `offset`.
+    `end` is the end of the batch body.
 
     Raises:
-        BadBytesError: there is no segment.
+        BadBytesError: the segment header is invalid.
     """
     start = offset + SEGMENT_HEADER_SIZE
     if start > end:
-        raise BadBytesError("a segment header is cut off")
+        raise BadBytesError("a segment header is truncated")
     kind, size, group_id, incarnation = _SEGMENT_HEADER.unpack_from(data, offset)
     if size > end - start:
         raise BadBytesError("a segment is longer than its batch")
     if not 0 < kind <= _KIND_MAX:
-        raise BadBytesError(f"a segment of the unknown kind {kind}")
+        raise BadBytesError(f"a segment of unknown kind {kind}")
     return kind, GroupKey(group_id, incarnation), start, start + size
 
 
 def decode_entries_header(data: bytes | bytearray, start: int, end: int) -> EntriesHeader:
     if end - start < ENTRIES_HEADER_SIZE:
-        raise BadBytesError("a segment of entries is cut off")
+        raise BadBytesError("a segment of entries is truncated")
     header = EntriesHeader._make(_ENTRIES.unpack_from(data, start))
     if not (
         0 < header.first <= header.last
         and header.first_term <= header.last_term
         and header.flags <= _HAS_CONFIGURATIONS
     ):
-        raise BadBytesError("a segment of entries begins with what cannot be")
+        raise BadBytesError("a segment of entries has an invalid header")
     return header
 
 
 def decode_entries(
     data: bytes | bytearray, key: GroupKey, start: int, end: int, header: EntriesHeader
 ) -> tuple[Entry, ...]:
-    """Open the records of a segment.
+    """Decode the records of a segment.
 
     Raises:
-        BadBytesError: a record is damaged, or the records are not what `header` says.
+        BadBytesError: a record is corrupt, or the records do not match `header`.
     """
     records = bytes(data[start + ENTRIES_HEADER_SIZE : end])
     try:
         entries = open_records(records, 0, len(records), group=key, payload_bytes_max=len(records))
     except WireError as error:
         raise BadBytesError(str(error)) from None
-    # NB: `header.last` may be any number, so no list is made that is as long as it says.
+    # NB: `header.last` is untrusted, so it must not determine the size of a list.
     indexes = [*range(header.first, header.first + len(entries))]
     if indexes[-1:] != [header.last] or [entry.index for entry in entries] != indexes:
-        raise BadBytesError("a segment holds other entries than it says")
+        raise BadBytesError("the indexes in a segment do not match its header")
     if entries[0].term != header.first_term or entries[-1].term != header.last_term:
-        raise BadBytesError("a segment holds entries of other terms than it says")
+        raise BadBytesError("the terms in a segment do not match its header")
     if entries[-1].time != header.time:
-        raise BadBytesError("a segment ends at another time than it says")
+        raise BadBytesError("the time of the last entry in a segment does not match its header")
     return entries
 
 
@@ -393,7 +382,7 @@ def decode_group(key: GroupKey, content: bytes, configurations: ConfigurationCac
 
 
 def decode_number(content: bytes) -> tuple[EntryId, int]:
-    """Return the replica number, and the genesis of the group that gave it."""
+    """Return the replica number, and the genesis of the group that assigned it."""
     term, index, genesis = _unpack(_NUMBER, content, "a replica number")
     return EntryId(term, index), genesis
 
@@ -412,7 +401,7 @@ def decode_compacted(content: bytes) -> tuple[EntryId, EntryId, Index]:
 def decode_installed(content: bytes) -> tuple[EntryId, Millis, bytes]:
     """Return the last entry of the snapshot, its time, and the configuration as bytes."""
     if len(content) < _INSTALLED.size:
-        raise BadBytesError("an installed snapshot has another size")
+        raise BadBytesError("an installed snapshot has the wrong size")
     term, index, time = _INSTALLED.unpack_from(content)
     return EntryId(term, index), time, content[_INSTALLED.size :]
 
@@ -421,7 +410,7 @@ def decode_segment_file(content: bytes) -> tuple[Index, Index, int, list[tuple[I
     """Return the first and the last index, the size of the file, and the runs of terms."""
     rest = len(content) - _SEGMENT_FILE.size
     if rest <= 0 or rest % _RUN.size:
-        raise BadBytesError("a file at rest has another size")
+        raise BadBytesError("a reference to a segment file has the wrong size")
     first, last, size = _SEGMENT_FILE.unpack_from(content)
     runs = list(_RUN.iter_unpack(content[_SEGMENT_FILE.size :]))
     indexes, terms = [index for index, _ in runs], [term for _, term in runs]
@@ -431,55 +420,56 @@ def decode_segment_file(content: bytes) -> tuple[Index, Index, int, list[tuple[I
         or indexes != sorted(set(indexes))
         or terms != sorted(set(terms))
     ):
-        raise BadBytesError("a file at rest with terms that cannot be")
+        raise BadBytesError("a reference to a segment file has invalid terms")
     return first, last, size, runs
 
 
 def decode_end_of_checkpoint(content: bytes) -> tuple[int, bool]:
-    """Return the count of the rows, and whether there is a row of every group."""
+    """Return the number of metadata segments, and whether they cover every group."""
     count, is_whole = _unpack(_END, content, "the end of a checkpoint")
     return count, bool(is_whole)
 
 
 def _unpack(layout: struct.Struct, content: bytes, what: str) -> tuple[int, ...]:
     if len(content) != layout.size:
-        raise BadBytesError(f"{what} has another size")
+        raise BadBytesError(f"{what} has the wrong size")
     return layout.unpack(content)
 
 
-# The content of a row.
+# The content of a metadata segment.
 
 _LIVE_GROUP: Final = struct.Struct("<IQQ I QI Q QQ QQQQ IIII")
-"""Member; the genesis that it learned with its number; term and vote; commit; snapshot as term and
-index; start as term and index, last index, time of the last entry; bytes of the group's first
-configuration; counts of runs, of files at rest, of configurations."""
-_AWAITS_NUMBER: Final = 1  # in the place of the genesis, which is never 1
+"""Member; genesis; term and vote; commit; snapshot as term and index; start as term and index, last
+index, time of the last entry; size of the initial configuration; counts of runs, segment files and
+configurations.
+"""
+_AWAITS_NUMBER: Final = 1  # stored in the genesis field; a genesis is never 1
 _HAS_CLASS: Final = 1 << 31
-"""Added to the count of configurations if the name of the machine's class ends the row."""
+"""Added to the count of configurations if the content ends with a class name."""
 _METADATA_RUN: Final = struct.Struct("<QQ")
 _METADATA_SEGMENT_FILE: Final = struct.Struct("<QQQQ")
-"""Origin, first, last, bytes of the file."""
+"""Origin, first, last, file size."""
 _METADATA_CONFIGURATION: Final = struct.Struct("<QI")
-"""Index, bytes that follow."""
+"""Index, size of the configuration that follows."""
 
 EncodedConfigurations = dict[int, tuple[Configuration, bytes]]
-"""Configurations as bytes, by the identity of the object. The object is in the value too, which
-keeps it alive: so its identity is not used again.
+"""Encoded configurations by `id` of the object. The value keeps the object alive, so its id cannot
+be reused.
 """
 
 
 def encode_metadata_content(metadata: GroupMetadata, encoded: EncodedConfigurations) -> bytes:
-    """Encode a row that has no failure: what a checkpoint repeats of a group.
+    """Encode the metadata of a group that has not failed, for a checkpoint.
 
-    There is exactly one encoding of each row. So a row that is read can be compared as bytes with a
-    row that is known.
+    The encoding is canonical, so recovery can compare a checkpoint with the known state byte by
+    byte.
 
     Args:
-        encoded: the configurations that were encoded already. Many rows share few configurations.
+        encoded: a cache of encoded configurations, which many groups share.
     """
     record, outline = metadata.record, metadata.outline
     if metadata.me is None or metadata.key is None:
-        raise InvariantError(f"there is nothing to say of group {metadata.group_id}")
+        raise InvariantError(f"there is no metadata to encode for group {metadata.group_id}")
     if record is None:
         return encode_member(metadata.me)
     first = _encoded(record.configuration, encoded)
@@ -492,8 +482,7 @@ def encode_metadata_content(metadata: GroupMetadata, encoded: EncodedConfigurati
         len(metadata.segment_files),
         changes + _HAS_CLASS * bool(class_name),
     )
-    # NB: ten thousand of these are encoded one after the other. Most have one run, and nothing
-    # behind it.
+    # NB: this runs for thousands of groups in a row. Most have one run and nothing after it.
     content = (
         _LIVE_GROUP.pack(
             node_id,
@@ -531,10 +520,10 @@ def _encoded(configuration: Configuration, encoded: EncodedConfigurations) -> by
 def decode_metadata(
     key: GroupKey, content: bytes, configurations: ConfigurationCache
 ) -> GroupMetadata:
-    """Read what `encode_row_content` wrote.
+    """Decode the result of `encode_metadata_content`.
 
     Raises:
-        BadBytesError: `encode_row_content` never wrote these bytes.
+        BadBytesError: the content is invalid.
     """
     if len(content) == MEMBER_SIZE:
         node_id, barred, _ = decode_member(content)
@@ -568,7 +557,7 @@ def decode_metadata(
     except InvariantError as error:
         raise BadBytesError(str(error)) from None
     if reader.offset != len(content) or not _is_possible(metadata):
-        raise BadBytesError(f"a row of {key} makes no sense")
+        raise BadBytesError(f"the metadata of {key} is invalid")
     return metadata
 
 
@@ -584,9 +573,7 @@ def _is_possible(metadata: GroupMetadata) -> bool:
 
 
 class _Reader:
-    """Takes one field after the other. A count or a length that is too large is noticed at the
-    end of the bytes.
-    """
+    """Reads fields sequentially, with bounds checks."""
 
     def __init__(self, content: bytes) -> None:
         self.content, self.offset = content, 0
@@ -597,15 +584,15 @@ class _Reader:
     def take_bytes(self, size: int) -> bytes:
         taken = self.content[self.offset : self.offset + size]
         if len(taken) != size:
-            raise BadBytesError("a record is cut off")
+            raise BadBytesError("a record is truncated")
         self.offset += size
         return taken
 
     def take_class(self) -> str:
-        """Take the name of a machine's class.
+        """Read the name of a state machine class.
 
         Raises:
-            BadBytesError: `_encode_class` never wrote these bytes.
+            BadBytesError: the name is empty or is not valid UTF-8.
         """
         name = self.take_bytes(self.take_bytes(1)[0])
         try:
@@ -613,4 +600,4 @@ class _Reader:
                 return name.decode()
         except UnicodeDecodeError:
             pass
-        raise BadBytesError("the class of a group has no name")
+        raise BadBytesError("a group has an invalid class name")

@@ -1,4 +1,17 @@
-"""Per-group segment files."""
+"""Segment files: a group's entries that the cleaner has moved out of the shared log.
+
+A segment file, ``group-{id}/logs/{first_index}.log``, holds consecutive entries of one group, so
+that a slowly compacting group does not keep old log files alive. It is unrelated to the segments of
+a batch (`_segment`). It has three parts:
+
+* *header*: 128 bytes, written last.
+* *records*: encoded entries, with the same bytes as in the log and on the wire.
+* *offset table*: the index and offset of one record per 32 KiB or so, for seeking.
+
+A segment file is immutable, so it may contain entries that have since been compacted or replaced.
+The log alone determines which of them are live. A name can be reused once no entry in the old file
+is live.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +43,9 @@ SEGMENT_FILE_VERSION = 1
 SEGMENT_FILE_MAGIC = b"TRIOREST"
 
 _HEADER: Final = struct.Struct("<8sII16sQI4xQQQQQQQII")
-"""Magic, checksum of what follows, version, store id, group, incarnation, first entry (index,
-term), last entry (index, term), log position, bytes of the records, bytes of the table, checksum of
-the table, 0.
+"""Magic, checksum of the rest, version, store id, group id, incarnation, first entry (index, term),
+last entry (index, term), log position, size of the records, size and checksum of the offset table,
+0.
 """
 _CHECKED_FROM: Final = 12
 HEADER_SIZE: Final = 128
@@ -52,30 +65,28 @@ def segment_file_name(first: Index) -> str:
 
 
 def segment_file_first(name: str) -> Index | None:
-    """The first index in the name of a file of entries at rest; None for any other name."""
+    """Parse the name of a segment file into its first index. Return None for any other name."""
     match = _NAME.match(name)
     return int(match[1]) if match is not None else None
 
 
 @attrs.frozen
 class SegmentFileHeader:
-    """What a file of entries at rest says of itself."""
+    """The header of a segment file."""
 
     store_id: bytes
     key: GroupKey
     first: EntryId
     last: EntryId
     log_position: int
-    """The sequence of a batch of the log. The file takes into account everything that the log says
-    up to this batch.
-    """
+    """The sequence number of the last log batch that the file reflects."""
     records_bytes: int
     table_bytes: int
     table_checksum: int
 
     @property
     def size(self) -> int:
-        """Bytes of the whole file."""
+        """The size of the whole file in bytes."""
         return HEADER_SIZE + self.records_bytes + self.table_bytes
 
 
@@ -101,10 +112,10 @@ def encode_segment_file_header(header: SegmentFileHeader) -> bytes:
 
 
 def decode_segment_file_header(data: bytes, path: str) -> SegmentFileHeader:
-    """Read the header from the first bytes of a file.
+    """Decode the header at the start of `data`.
 
     Raises:
-        CorruptLogError: this is not a file of entries at rest, or its header is damaged.
+        CorruptLogError: this is not a segment file, or its header is corrupt.
         StorageError: ``format``: a later version wrote the file.
     """
     if len(data) < HEADER_SIZE:
@@ -113,13 +124,13 @@ def decode_segment_file_header(data: bytes, path: str) -> SegmentFileHeader:
         data
     )
     if magic != SEGMENT_FILE_MAGIC:
-        raise CorruptLogError(path, 0, "not a file of entries at rest")
+        raise CorruptLogError(path, 0, "not a segment file")
     if zlib.crc32(data[_CHECKED_FROM:HEADER_SIZE]) != checksum:
         raise CorruptLogError(path, 0, "the header does not match its checksum")
     if version > SEGMENT_FILE_VERSION:
         text = (
-            f"written by a later version (format {version}, this one knows {SEGMENT_FILE_VERSION});"
-            " nothing was touched"
+            f"written by a later version (format {version}, this version supports"
+            f" {SEGMENT_FILE_VERSION}); nothing was modified"
         )
         raise StorageError("format", path, text)
     (
@@ -147,7 +158,7 @@ def decode_segment_file_header(data: bytes, path: str) -> SegmentFileHeader:
 
 @attrs.define(eq=False)
 class SegmentFileWriter:
-    """Writes one file, piece by piece. One call at a time."""
+    """Writes one segment file incrementally. Calls must not overlap."""
 
     _file: NewFile
     _store_id: bytes
@@ -158,17 +169,17 @@ class SegmentFileWriter:
     """First index and term of each run of entries of one term."""
     _offsets: bytearray = attrs.Factory(bytearray)
     _next_point: int = HEADER_SIZE
-    """The first record at or beyond this offset gets a row in the table."""
+    """The first record at or after this offset is added to the offset table."""
 
     @property
     def size(self) -> int:
         return max(self._file.size, HEADER_SIZE)
 
     async def append(self, entries: Sequence[Entry]) -> None:
-        """Write entries that follow those before.
+        """Append the next consecutive entries.
 
         Raises:
-            StorageError: ``full``, ``io``, ``removed``. The file must be discarded then.
+            StorageError: ``full``, ``io``, ``removed``. The caller must discard the file.
         """
         offset = self.size
         records = []
@@ -176,7 +187,7 @@ class SegmentFileWriter:
             if self._last is not None and (
                 entry.index != self._last.index + 1 or entry.term < self._last.term
             ):
-                raise InvariantError(f"entry {entry} of {self._key} cannot lie behind {self._last}")
+                raise InvariantError(f"entry {entry} of {self._key} cannot follow {self._last}")
             if offset >= self._next_point:
                 self._offsets += _INDEX_POINT.pack(entry.index, offset)
                 self._next_point = offset + INDEX_STRIDE
@@ -189,13 +200,13 @@ class SegmentFileWriter:
         await self._file.write_at(self.size, b"".join(records))
 
     async def commit(self, log_position: int) -> SegmentFileHeader:
-        """Make the file durable under its name. Returns its header.
+        """Make the file durable under its final name, and return its header.
 
         Raises:
-            StorageError: ``full``, ``io``, ``removed``. The file must be discarded then.
+            StorageError: ``full``, ``io``, ``removed``. The caller must discard the file.
         """
         if self._first is None or self._last is None:
-            raise InvariantError(f"a file without entries of {self._key}")
+            raise InvariantError(f"an empty segment file for {self._key}")
         offset_table = bytes(self._offsets)
         header = SegmentFileHeader(
             store_id=self._store_id,
@@ -218,7 +229,7 @@ class SegmentFileWriter:
 
 @attrs.define(eq=False)
 class SegmentFiles:
-    """A group's entries at rest."""
+    """The segment files of one group."""
 
     folder: Folder
     store_id: bytes
@@ -229,8 +240,8 @@ class SegmentFiles:
         return self.folder.path_of(segment_file_name(first))
 
     async def create(self, first: Index) -> SegmentFileWriter:
-        """Begin the file whose first entry is `first`. The file replaces one of the same name, in
-        which no entry may count.
+        """Create the file that starts at index `first`. It replaces any file of that name, which
+        must have no live entries.
 
         Raises:
             StorageError: ``full``, ``io``, ``removed``.
@@ -240,14 +251,14 @@ class SegmentFiles:
         )
 
     async def prune(self, keep: Container[str]) -> None:
-        """Remove the files in which no entry counts.
+        """Remove the files that have no live entries.
 
         Args:
-            keep: the names of all files in which an entry counts, or did count as far as the disk
-                knows. No other file may begin to count during the call.
+            keep: the names of all files with entries that are live, in memory or according to the
+                durable log. No other file may become live during the call.
 
         Raises:
-            StorageError: ``io``, ``removed``: some files may be left; the next call removes them.
+            StorageError: ``io``, ``removed``: some files may remain until the next call.
         """
         for name in await self.folder.names():
             if segment_file_first(name) is not None and name not in keep:
@@ -256,15 +267,14 @@ class SegmentFiles:
     async def read(
         self, location: SegmentFileRange, first: Index, last: Index, bytes_max: int
     ) -> tuple[Entry, ...]:
-        """Read entries from `first` up to `last`: as many as fit `bytes_max` bytes of records, and
-        at least one.
+        """Read the entries from `first` to `last`: as many as fit in `bytes_max`, and at least one.
 
         Args:
-            place: what the row says of the file; `first` and `last` are within it.
+            location: the file's live range, which includes `first` and `last`.
 
         Raises:
-            CorruptLogError: the file is missing, foreign or damaged. NB: if the log has given up
-                the entries during the read, that is no damage.
+            CorruptLogError: the file is missing, foreign or corrupt. NB: this is not real
+                corruption if the entries were removed from the log during the read.
             StorageError: ``io``, ``format``, ``removed``.
         """
         path = self.path(location.origin)
@@ -275,8 +285,8 @@ class SegmentFiles:
                 raise CorruptLogError(
                     path,
                     0,
-                    f"the file is missing, with entries of group {self.key.group_id}: put it back,"
-                    f" or {REPLACE_REPLICA}",
+                    f"the file is missing; it held entries of group {self.key.group_id}: put it"
+                    f" back, or {REPLACE_REPLICA}",
                 ) from None
             raise
         try:
@@ -306,14 +316,12 @@ class SegmentFiles:
     async def _check(
         self, file: DiskFile, header: SegmentFileHeader, location: SegmentFileRange
     ) -> None:
-        """Check that the file is this group's, that the log speaks of this file, and that the file
-        has its full length.
-        """
+        """Check that the file belongs to this group, matches the metadata, and is complete."""
         if header.store_id != self.store_id:
             raise CorruptLogError(file.path, 0, "the file is from another store")
         if header.key != self.key:
             raise CorruptLogError(
-                file.path, 0, f"the file is of group {header.key}, not of {self.key}"
+                file.path, 0, f"the file belongs to group {header.key}, not to {self.key}"
             )
         if (
             header.size != location.size
@@ -321,8 +329,8 @@ class SegmentFiles:
             or header.last.index < location.last
         ):
             text = (
-                f"the file holds {header.first} to {header.last} in {header.size} bytes; the log"
-                f" counts on {location}"
+                f"the file holds {header.first} to {header.last} in {header.size} bytes, but the"
+                f" log expects {location}"
             )
             raise CorruptLogError(file.path, 0, text)
         with translated(file.path):
@@ -331,42 +339,44 @@ class SegmentFiles:
             raise CorruptLogError(
                 file.path,
                 min(size, header.size),
-                f"the file has {size} bytes, its header says {header.size}",
+                f"the file has {size} bytes, but its header specifies {header.size}",
             )
 
     async def _find_offset(
         self, file: DiskFile, header: SegmentFileHeader, first: Index
     ) -> tuple[Index, int]:
-        """The index and offset of the last record that has a row and does not lie behind entry
+        """Return the index and offset of the last record in the offset table at or before entry
         `first`.
         """
         start, end = HEADER_SIZE + header.records_bytes, header.size
         if not 0 < header.table_bytes <= TABLE_BYTES_MAX or header.table_bytes % _INDEX_POINT.size:
-            raise CorruptLogError(file.path, start, f"a table of {header.table_bytes} bytes")
+            raise CorruptLogError(
+                file.path, start, f"invalid size of the offset table: {header.table_bytes} bytes"
+            )
         offset_table = await self.folder.read(file, start, header.table_bytes)
         if zlib.crc32(offset_table) != header.table_checksum:
-            raise CorruptLogError(file.path, start, "the table does not match its checksum")
+            raise CorruptLogError(file.path, start, "the offset table does not match its checksum")
         points = list(_INDEX_POINT.iter_unpack(offset_table))
         point = bisect_right(points, first, key=lambda point: point[0]) - 1
         if point < 0 or not HEADER_SIZE <= points[point][1] < start < end:
-            raise CorruptLogError(file.path, start, "the table names no record of the file")
+            raise CorruptLogError(file.path, start, "the offset table does not point to a record")
         index, offset = points[point]
         return index, offset
 
 
 @attrs.define(eq=False)
 class _RecordReader:
-    """Takes one record after the other, and reads ahead in pieces."""
+    """Reads records sequentially, with read-ahead."""
 
     files: SegmentFiles
     file: DiskFile
     offset: int
-    """Where in the file `data` begins."""
+    """The file offset of `data`."""
     end: int
-    """Where in the file the records end."""
+    """The file offset at which the records end."""
     data: bytes = b""
     position: int = 0
-    """Where in `data` the next record begins."""
+    """The position of the next record in `data`."""
 
     async def take(self, index: Index) -> Entry:
         await self._need(RECORD_HEADER_SIZE)
@@ -383,18 +393,17 @@ class _RecordReader:
             raise CorruptLogError(
                 self.file.path,
                 at,
-                f"entry {entry} of {key} stands where {index} of {self.files.key} belongs",
+                f"found entry {entry} of {key}, expected {index} of {self.files.key}",
             )
         return entry
 
     async def _need(self, size: int) -> None:
-        """Make sure that `data` has `size` bytes from `place` on."""
+        """Ensure that `data` has `size` bytes from `position` on."""
         have = len(self.data) - self.position
         if have >= size:
             return
         at = self.offset + self.position
-        # NB: a length from the file is checked against the end of the records before any memory is
-        # allocated or any byte is read for it.
+        # NB: validate a length from the file before allocating or reading anything for it.
         if at + size > self.end:
             raise CorruptLogError(self.file.path, at, "the file ends inside a record")
         more = await self.files.folder.read(
@@ -402,4 +411,4 @@ class _RecordReader:
         )
         self.data, self.offset, self.position = self.data[self.position :] + more, at, 0
         if len(self.data) < size:
-            raise CorruptLogError(self.file.path, at, "the file is shorter than it was")
+            raise CorruptLogError(self.file.path, at, "the file was truncated during the read")

@@ -13,8 +13,8 @@ from ._folder import Folder, NewFile, translated
 
 SNAPSHOT_DIRECTORY = "snapshots"
 DIVERGENCE_NOTE_NAME = "differs.txt"
-"""A note that replicas of the group were found to differ. It lies beside the snapshots, and stays
-until the operator removes it.
+"""A note that the group's replicas have diverged. It stays in the snapshot directory until the
+operator removes it.
 """
 
 _SNAPSHOT_NAME = re.compile(r"([1-9][0-9]{0,19})-([1-9][0-9]{0,19})\.snap\Z")
@@ -25,13 +25,13 @@ def snapshot_name(at: EntryId) -> str:
 
 
 def snapshot_id(name: str) -> EntryId | None:
-    """The entry in the name of a snapshot; None for any other name."""
+    """Parse the name of a snapshot file. Return None for any other name."""
     match = _SNAPSHOT_NAME.match(name)
     return EntryId(int(match[2]), int(match[1])) if match is not None else None
 
 
 def is_in_snapshots(name: str) -> bool:
-    """Whether a file with that name in the directory of snapshots is the library's."""
+    """Return whether a file in the snapshot directory belongs to this library."""
     return (
         snapshot_id(name) is not None
         or name == DIVERGENCE_NOTE_NAME
@@ -43,9 +43,9 @@ def is_in_snapshots(name: str) -> bool:
 class SnapshotFiles(SnapshotStorage):
     """The snapshots of one group: ``snapshots/{index}-{term}.snap``.
 
-    A snapshot exists when its file has this name. It counts when the log refers to it. Newer
-    snapshots that the log does not know are left alone, because an install may be about to refer to
-    them. Older ones are pruned once the log durably refers to a newer one.
+    A snapshot takes effect only when the log refers to it. Newer files are kept, because an
+    installation may be about to refer to them. Older files are pruned once the log durably refers
+    to a newer one.
     """
 
     folder: Folder
@@ -75,10 +75,10 @@ class SnapshotFiles(SnapshotStorage):
             await file.discard()  # noqa: ASYNC102  # `discard` also works when cancelled
 
     async def prune(self, keep: EntryId) -> None:
-        """Remove the snapshots older than `keep`, to which the log durably refers.
+        """Remove the snapshots older than `keep`. The log must durably refer to `keep`.
 
         Raises:
-            StorageError: ``io``, ``removed``: some files may be left; the next call removes them.
+            StorageError: ``io``, ``removed``: some files may remain until the next call.
         """
         for name in await self.folder.names():
             at = snapshot_id(name)
@@ -129,7 +129,7 @@ class SnapshotFileReader(SnapshotReader):
         self._close_if_idle()
 
     def _close_if_idle(self) -> None:
-        # NB: never close a file while a thread reads it. The system may give its descriptor number
-        # to another file at once.
+        # NB: never close a file while a thread reads it, because its descriptor number could be
+        # reused immediately.
         if self._is_closed and not self._reads:
             self._folder.disk.close(self._file)

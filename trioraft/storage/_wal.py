@@ -1,16 +1,14 @@
-"""`WriteAheadLog`, a log from its opening to its end, and `WalStorage`, which has one log for all
-groups of a node.
+"""`WalStorage`, which has one log for all groups, and the parts that it shares with `FileStorage`.
 
-`WriteAheadLog` joins the parts of a log and does little by itself. `FileStorage` has one for each
-group.
+`WriteAheadLog` connects the components of one log. `DirectoryStorage` manages a node's directory
+with one or more such logs.
 
-* `recover` reads a log and changes nothing. So what is foreign, damaged or written by a later
-  version stays as it is. Then `prepare` changes the directory, in an order that a crash may
-  interrupt at any point.
-* A log has two tasks: the committer, which writes what the groups queue, and the cleaner.
-* A group is made by one segment in the log, and removed by another. While a removal is on its way
-  to the log, the group already counts as removed.
-* After a write that hung, the file and the lock stay until the process ends, because a thread may
+* `recover` reads a log without modifying it, so foreign, corrupt or newer data stays intact.
+  `WriteAheadLog.prepare` then modifies the directory in crash-safe steps.
+* A log has two tasks: the committer and the cleaner.
+* A group is created by one segment in the log, and removed by another. It counts as removed as soon
+  as its tombstone is queued.
+* After a hung write, the file and the lock are kept until the process exits, because a thread may
   still be writing.
 """
 
@@ -61,14 +59,15 @@ from ._segment import encode_group, encode_tombstone
 
 
 class WriteAheadLog:
-    """One log of groups, with the directories of these groups.
+    """One log, together with the directories of its groups.
 
     Args:
-        common: what the log shares with the other logs of its storage.
-        disk: for all but the log files, which `writer` is for.
-        recovery: what the log says so far.
-        remember: see `LogFile`.
-        only: the group that the log is for; None: any.
+        shared: the state shared with the storage's other logs.
+        disk: used for everything except writing log files.
+        writer: used for writing log files.
+        recovery: the result of reading the log.
+        record_end: see `LogFile`.
+        only: the group that owns the log, or None for a shared log.
     """
 
     def __init__(
@@ -98,7 +97,7 @@ class WriteAheadLog:
         )
         self.reader = LogReader(disk.unbounded, self.metadata_index)
         if only is not None:
-            # With a log for each group, these would be too many files for the process.
+            # With one log per group, caching open files would exhaust the descriptors.
             self.reader.files_open_max = 0
         self.directories = GroupDirectories(disk, config.base_dir, store_id)
         self.committer = Committer(self.file, self.metadata_index, config, shared)
@@ -115,13 +114,13 @@ class WriteAheadLog:
             self.metadata_index, self._pending_changes
         )
 
-    # -- from the opening to the end ---------------------------------------------------------------
+    # -- startup and shutdown ----------------------------------------------------------------------
 
     async def prepare(self, names: Iterable[str]) -> None:
-        """Make the directory, which exists, ready for the next batch.
+        """Prepare the existing log directory for the next batch.
 
         Args:
-            names: those beside it among which directories of removed groups may be.
+            names: the entries of the node's directory to search for leftovers of removed groups.
         """
         directory = self.file.directory
         await remove_leftovers(self._disk, directory)
@@ -131,8 +130,8 @@ class WriteAheadLog:
                 await self._disk.truncate(file, self._cut)
             finally:
                 self._disk.close(file)
-        # The name of the newest file may not be durable: the process that made the file may have
-        # been killed before it synced the directory.
+        # The newest file's name may not be durable yet: the process that created it may have been
+        # killed before it synced the directory.
         await self._disk.sync_directory(directory)
         removed = {
             group_id: metadata.failure is None and metadata.record is None
@@ -143,7 +142,7 @@ class WriteAheadLog:
             self._restart_log(self._only)
 
     def _has_history(self) -> bool:
-        """Return whether there is more in the log than a tombstone and how its group began."""
+        """Return whether the log contains more than a group's creation and its tombstone."""
         numbers = self.metadata_index.files.numbers
         return (
             len(numbers) > 1
@@ -157,13 +156,11 @@ class WriteAheadLog:
         nursery.start_soon(self._disk.bound, self.cleaner.serve)
 
     async def settle(self, ends: dict[GroupId | None, LogEnd]) -> None:
-        """Make everything durable, and note in `ends` where the log ends. Without `sync_on_write`,
-        an orderly end is still worth a sync.
-        """
+        """Sync the log, even without `sync_on_write`, and record its end in `ends`."""
         try:
             await self.file.trim_and_sync()
         except OSError:
-            return  # nothing was promised
+            return  # no confirmed write depends on this sync
         if self.file.end.number > 0:
             ends[self._only] = self.file.end
 
@@ -182,15 +179,13 @@ class WriteAheadLog:
                 return
             if is_empty and group_id not in self.directories.leftovers:
                 break
-            # Files that an earlier replica left must not be taken for files of this one.
+            # The new replica must not inherit files from an earlier one.
             await self.directories.remove(group_id)
             is_empty = True
         await self._pending_changes.write(self.committer, record, encode_group(record))
 
     def _exists(self, record: GroupRecord) -> bool:
-        """Return whether exactly this group exists already. Raise an error if anything stands in
-        its way.
-        """
+        """Return whether an identical group exists. Raise if the group cannot be created."""
         if (
             not self.metadata_index.may_create(record.key.group_id)
             and self.metadata_index.corruption is not None
@@ -218,26 +213,26 @@ class WriteAheadLog:
         try:
             await self.directories.remove(group_id)
         except StorageError:
-            pass  # the cleaner tries again later; the group is gone all the same
+            pass  # the group is removed; the cleaner retries deleting its files
 
     def _leave(self, group_id: GroupId) -> None:
-        """The tombstone of a group is durable."""
+        """Clean up after a group's tombstone has become durable."""
         self.directories.leave(group_id)
         if self._only is not None:
             self._restart_log(group_id)
 
     def _restart_log(self, group_id: GroupId) -> None:
-        """Begin a new log file after the removal of the only group, and close it: nothing more may
-        ever come. Nothing before the tombstone matters now, damage included, so the cleaner can
-        remove all older files.
+        """Start a new file after the log's only group was removed, and close it, since it may never
+        be written again. Everything before the tombstone is now irrelevant, including corruption,
+        so the cleaner can remove all older files.
         """
         self.metadata_index.corruption = None
         self.file.is_finished = True
         self.committer.submit(group_id, b"", sync_point=SyncPoint(self.file.close))
 
     def _unknown(self, group_id: GroupId) -> GroupMetadata:
-        """Return a row for a group of which nothing is known. The group never was here, unless it
-        was in a part of the log that cannot be read: then the row has that damage as its failure.
+        """Return metadata for an unknown group. If part of the log is unreadable, the group may
+        have been there, so it is marked as corrupt.
         """
         metadata = GroupMetadata(group_id)
         if self.metadata_index.corruption is not None:
@@ -245,8 +240,8 @@ class WriteAheadLog:
         return metadata
 
     def _seen(self, metadata: GroupMetadata) -> Tombstone:
-        """Return the highest incarnation and replica number of a group that anything names, in the
-        log or in a write that is still on its way to the log.
+        """Return the highest incarnation and replica number of a group, in the log or in a pending
+        write.
         """
         seen, log = self.metadata_index.seen(metadata.group_id), self.logs.get(metadata.group_id)
         return (
@@ -283,9 +278,7 @@ def group_not_found_error(group_id: GroupId) -> GroupNotFoundError:
 
 
 class _Recovered(Mapping[GroupId, RecoveredGroup]):
-    """The table as `MultiRaftStorage.recovered` shows it. Each `RecoveredGroup` is built when it is
-    looked up.
-    """
+    """A view of the metadata index for `MultiRaftStorage.recovered`. Values are built on lookup."""
 
     def __init__(self, metadata_index: MetadataIndex, sync_points: PendingGroupChanges) -> None:
         self._by_group, self._pending_changes = metadata_index.by_group, sync_points
@@ -309,15 +302,16 @@ class _Recovered(Mapping[GroupId, RecoveredGroup]):
 
 
 MACHINE_DIRECTORY: Final = "databases"
-"""Has a directory for each group whose state machine keeps files in the node's directory."""
+"""Contains a subdirectory for each group whose state machine keeps files in the node's directory.
+"""
 
 
 class DirectoryStorage(MultiRaftStorage):
-    """A storage in one directory, which has one lock and one ``node.toml``.
+    """The base class for storages in one directory, with a lock and a ``node.toml``.
 
     Args:
-        disk: all file operations go through this object. Tests pass a simulated disk.
-        random_bytes: makes the store id and the identities of files.
+        disk: performs all file operations. Tests can pass a simulated disk.
+        random_bytes: generates the store id and the identities of log files.
     """
 
     def __init__(
@@ -332,18 +326,18 @@ class DirectoryStorage(MultiRaftStorage):
         self._disk: Disk = RealDisk() if disk is None else disk
         self._random_bytes = random_bytes
         self.finishes = False
-        """Whether a directory may be opened in which a recovery or a restore is not finished: it is
-        opened to finish that.
+        """Allow opening a directory with an interrupted forced recovery or restore, in order to
+        finish it.
         """
         self._node_directory = NodeDirectory(self._disk, self.config.base_dir)
         self._sequence = 0
         self._shared_state: SharedLogState | None = None
-        # Each log by the group that it is for; None: the log of all groups.
+        # The logs by group id. The key None is the shared log.
         self._logs: dict[GroupId | None, WriteAheadLog] = {}
         self._nursery: trio.Nursery | None = None
 
     def machine_directory(self, group_id: GroupId) -> str | None:
-        # Machines write to the real disk, also if the log is on another one.
+        # State machines always use the real file system, so offer no directory on a simulated disk.
         if not isinstance(self._disk, RealDisk):
             return None
         return posixpath.join(self.config.base_dir, MACHINE_DIRECTORY, str(group_id))
@@ -353,7 +347,7 @@ class DirectoryStorage(MultiRaftStorage):
             configured = self.config
             try:
                 if isinstance(self._disk, RealDisk):
-                    # From the first successful start on, `os.chdir` no longer affects the storage.
+                    # After the first successful open, `os.chdir` no longer affects the storage.
                     self._configure(attrs.evolve(configured, base_dir=locate(configured.base_dir)))
                 return await self._open(node_id, cluster_id)
             except BaseException:
@@ -366,19 +360,20 @@ class DirectoryStorage(MultiRaftStorage):
 
     @abstractmethod
     async def _open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:
-        """Everything that only reads comes first: what is foreign, damaged or written by a later
-        version stays as it is.
+        """Open the storage. Do all reads before any write, so that foreign, corrupt or newer data
+        stays intact.
         """
 
     async def _take(
         self, node_id: NodeId, cluster_id: str, *, has_shared_log: bool
     ) -> tuple[NodeFile | None, list[str]]:
         """Lock the directory, and migrate it if this kind of storage wrote it in an earlier format.
-        Return the content of ``node.toml``, None if there is none, and the names in the directory.
+
+        Return the contents of ``node.toml`` (None if it is missing) and the directory listing.
 
         Raises:
-            StorageError: there is data, and no ``node.toml`` that says whose it is; or a recovery
-                or a restore is not finished.
+            StorageError: there is data without a ``node.toml``, or a forced recovery or restore is
+                unfinished.
         """
         base_dir = self.config.base_dir
         found = await self._node_directory.take(node_id, cluster_id)
@@ -401,8 +396,8 @@ class DirectoryStorage(MultiRaftStorage):
         if found is None and data:
             text = (
                 f"data without its {NODE_FILE_NAME}: put it back, or move the whole directory away"
-                " and add this node's replicas anew. Keep it until they have caught up: it may be"
-                " the last copy"
+                " and add this node's replicas again. Keep it until they have caught up: it may"
+                " be the last copy"
             )
             raise StorageError("foreign", posixpath.join(base_dir, data[0]), text)
         return found, names
@@ -418,7 +413,7 @@ class DirectoryStorage(MultiRaftStorage):
     def _init_logs(
         self, node: NodeRecord, writer: Disk, write_slots: trio.Semaphore | None = None
     ) -> None:
-        """Set what all logs of this start have in common."""
+        """Set up the state that all logs share until the storage is closed."""
         shutdown = Shutdown(self.config.shutdown_write_timeout)
         self._shared_state, self._writer = SharedLogState(shutdown, write_slots), writer
         self._logs.clear()
@@ -454,14 +449,13 @@ class DirectoryStorage(MultiRaftStorage):
                 await shared.shutdown.wait()
         finally:
             self._nursery = None
-            # The listeners are not told: their groups stop together with the node, or have stopped
-            # before.
-            text = "the log was closed before this was written; it may come back"
+            # Listeners are not notified: their groups have stopped, or are stopping with the node.
+            text = "the log was closed before this write was confirmed; it may still take effect"
             shared.drop(StorageError("closed", self.config.base_dir, text))
 
     async def aclose(self) -> None:
-        """Give back everything, unless a write hangs: then a thread may still be writing.
-        Otherwise the storage may be opened again.
+        """Release the files and the lock, so that the storage can be reopened. After a hung write
+        they are kept, because a thread may still be writing.
         """
         shared = self._shared_state
         if shared is not None and self._node_directory.is_open:
@@ -477,21 +471,21 @@ class DirectoryStorage(MultiRaftStorage):
         await trio.lowlevel.checkpoint()
 
     async def _seal(self, shared: SharedLogState) -> None:
-        """Write down where the logs end, so that the next start misses even the last batch. What is
-        being written about peers ends before that.
+        """Record the log ends in ``node.toml``, so that the next start detects the loss of even the
+        last batch. This waits for pending writes of peer records.
         """
         ends: dict[GroupId | None, LogEnd] = {}
         shared.shutdown.begin()
         try:
             with shared.shutdown.bound():
-                # After a failed sync there is no second one.
+                # Never sync again after a failed sync.
                 if shared.failure is not None and shared.failure.kind == "closed":
                     async with trio.open_nursery() as nursery:
                         for log in self._logs.values():
                             nursery.start_soon(log.settle, ends)
                 await self._node_directory.record_log_ends(ends, self._writer)
         except OSError:
-            pass  # what was written down before still holds
+            pass  # the previously recorded ends remain valid
 
     def _close_logs(self) -> None:
         for log in self._logs.values():
@@ -545,11 +539,11 @@ class DirectoryStorage(MultiRaftStorage):
 
 
 class WalStorage(DirectoryStorage):
-    """The durable state of a node in one directory, with one log that all groups share.
+    """The default storage: one directory, with one write-ahead log that all groups share.
 
     Args:
-        disk: all file operations go through this object. Tests pass a simulated disk.
-        random_bytes: makes the store id and the identities of files.
+        disk: performs all file operations. Tests can pass a simulated disk.
+        random_bytes: generates the store id and the identities of log files.
     """
 
     async def _open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:
@@ -557,19 +551,18 @@ class WalStorage(DirectoryStorage):
         directory = posixpath.join(base_dir, LOG_DIRECTORY)
         found, _ = await self._take(node_id, cluster_id, has_shared_log=True)
         if found is not None and found.record.incarnation > 0 and None not in found.logs:
-            # A directory of `WalStorage` has a shared log from the first start on. If a missing log
-            # were opened as an empty one, the votes of all groups would be forgotten.
+            # `WalStorage` creates its log at the first start. Treating a missing log as empty would
+            # forget the votes of all groups.
             text = "the directory has been in use without a shared log: open it with FileStorage"
             raise StorageError("foreign", self._node_directory.path, text)
         node_file = found or self._new_node_file(node_id, cluster_id)
         least = node_file.logs.get(None, LogEnd())
         store_id = bytes.fromhex(node_file.record.store_id)
         recovery = await recover(self._disk, directory, store_id, least=least)
-        # From here on the directory is changed, in an order that a crash may interrupt at any
-        # point.
+        # Only now do we modify the directory. A crash at any of these steps is safe.
         await remove_leftovers(self._disk, base_dir)
         if found is None:
-            # The node file is written before the log: a log without a node file is refused above.
+            # Write the node file first, because a log without one is rejected.
             await write_node_file(self._disk, base_dir, node_file)
         await self._disk.make_directory(directory)
         self._init_logs(node_file.record, await self._open_writer())

@@ -1,10 +1,10 @@
 """Recognizes a directory of b8069af, and reads it without changing it.
 
 Log files and batches are framed as they are today, so the current recovery code decides what is
-torn and what is corrupt. Only the segments need translation on their way into the table.
+torn and what is corrupt. Only the segments need translating before they are applied.
 
-The `FileStorage` of b8069af had no checkpoints. It kept a group's row in ``logs/vote.dat``, and the
-batches written since then in ``logs/entries-{number}.log``.
+The `FileStorage` of b8069af had no checkpoints. It kept a group's metadata in ``logs/vote.dat``,
+and the batches written since then in ``logs/entries-{number}.log``.
 """
 
 from __future__ import annotations
@@ -72,10 +72,10 @@ async def names_in(disk: Disk, directory: str) -> list[str]:
 async def find_legacy(
     disk: Disk, base_dir: str, node_file: NodeFile, names: Sequence[str]
 ) -> LegacyDirectory | None:
-    """Return the logs that b8069af wrote in a directory; None if there are none.
+    """Return the logs that b8069af wrote in a directory, or None if there are none.
 
     Args:
-        names: those in the directory.
+        names: the contents of the directory.
     """
     logs: list[GroupId | None] = []
     end = node_file.legacy_end
@@ -104,7 +104,7 @@ class LegacyDirectory:
     base_dir: str
     node_file: NodeFile
     logs: Sequence[GroupId | None]
-    """The old logs, each by its group. None: the shared log of `WalStorage`."""
+    """The group id of each old log, or None for the shared log of `WalStorage`."""
 
     @property
     def has_shared_log(self) -> bool:
@@ -118,7 +118,7 @@ class LegacyDirectory:
         return posixpath.join(self.base_dir, group_directory_name(group_id), *names)
 
     async def recover(self, only: GroupId | None, *, settle: bool) -> Recovery:
-        """Read one of `logs`, as `_recovery.recover` does. Corrupt groups have a `Row.failure`."""
+        """Read one of `logs`, like `_recovery.recover`. Corrupt groups have a `failure`."""
         if only is None:
             directory = posixpath.join(self.base_dir, LOG_DIRECTORY)
             least, metadata_index = self.node_file.legacy_end or LogEnd(), _LegacyIndex(directory)
@@ -172,7 +172,7 @@ class LegacyDirectory:
             await scan.read_file(number, path, log, is_newest=is_newest)
 
     def _decode_vote(self, data: bytes, path: str, group_id: GroupId) -> tuple[GroupMetadata, int]:
-        """Return the group's row, and the first log file that the row does not cover."""
+        """Return the group's metadata, and the first log file that it does not cover."""
         try:
             magic, checksum, _, store_id, its_id, incarnation, first, _ = _VOTE.unpack_from(data)
             if magic != b"TRIORVOT" or checksum != zlib.crc32(data[12:]):
@@ -191,7 +191,7 @@ class LegacyDirectory:
         take: Callable[[GroupKey, list[Entry]], Awaitable[None]],
         metadata: GroupMetadata,
     ) -> None:
-        """Pass all entries of a living group to `take`, in order.
+        """Pass all entries of a live group to `take`, in order.
 
         Raises:
             CorruptLogError: an entry is corrupt or missing.
@@ -278,7 +278,7 @@ def _key_of(metadata: GroupMetadata) -> GroupKey:
 def _entries_at(
     data: bytes, metadata: GroupMetadata, location: Extent | SegmentFileRange
 ) -> list[Entry]:
-    """Return the entries of a place. Other bytes may follow its last record in `data`."""
+    """Return the entries at a location. Other bytes may follow its last record in `data`."""
     entries: list[Entry] = []
     for entry in translate_records(data, _key_of(metadata)):
         if entry.index >= location.first:
@@ -299,10 +299,10 @@ class _GroupLogFiles(LogFiles):
 
 
 class _LegacyIndex(MetadataIndex):
-    """A table that translates each segment. Its extents point at the old records."""
+    """A metadata index that translates each segment. Its extents point at the old records."""
 
     first_file = 0
-    """The row in ``vote.dat`` covers the files before this one, except where their entries are."""
+    """``vote.dat`` covers the files before this one, except for the locations of their entries."""
 
     def apply(self, body: BatchBody) -> list[GroupId]:
         failed, offset = list[GroupId](), body.start

@@ -27,8 +27,8 @@ _RECORD: Final = struct.Struct("<IIQIQQB")
 """Checksum, payload size, group id, incarnation, index, term, kind."""
 _SEGMENT: Final = struct.Struct("<B3xIQI")
 _METADATA: Final = struct.Struct("<84sIIII")
-"""Fields up to the last index; size of the first configuration; counts of runs, of files at rest
-and of configurations.
+"""Fields up to the last index; size of the first configuration; counts of runs, segment files and
+configurations.
 """
 _METADATA_CONFIGURATION: Final = struct.Struct("<QI")
 _SECTION: Final = struct.Struct("<III")
@@ -56,7 +56,7 @@ def translate_records(data: bytes, key: GroupKey, offset: int = 0) -> Iterator[E
     while offset < len(data):
         start = offset + _RECORD.size
         if start > len(data):
-            raise BadBytesError("a record is cut off")
+            raise BadBytesError("a record is truncated")
         checksum, size, group_id, incarnation, index, term, kind = _RECORD.unpack_from(data, offset)
         payload = data[start : start + size]
         if crc32(payload, crc32(data[offset + 4 : start])) != checksum:
@@ -72,9 +72,10 @@ def translate_records(data: bytes, key: GroupKey, offset: int = 0) -> Iterator[E
 
 
 def translate_segment(kind: int, key: GroupKey, content: bytes) -> bytes:
-    """Return the whole segment, with its header.
+    """Return the translated segment, including its header.
 
-    Records are translated only if `Table` opens them. Otherwise it just notes where they are.
+    Records are translated only if `MetadataIndex` decodes them. Otherwise it needs only their
+    location.
 
     Raises:
         BadBytesError: the content is malformed.
@@ -97,15 +98,15 @@ def translate_segment(kind: int, key: GroupKey, content: bytes) -> bytes:
             case SegmentKind.METADATA:
                 content = translate_metadata(content)
     except struct.error:
-        raise BadBytesError("a segment is cut off") from None
+        raise BadBytesError("a segment is truncated") from None
     return _SEGMENT.pack(kind, len(content), *key) + content
 
 
 def translate_metadata(content: bytes) -> bytes:
-    """Translate the content of a row.
+    """Translate the content of a metadata segment.
 
     Raises:
-        struct.error: it is cut off.
+        struct.error: it is truncated.
     """
     if len(content) == MEMBER_SIZE:
         return content  # a tombstone
@@ -129,7 +130,7 @@ def translate_snapshot_end(tail: bytes, size: int) -> tuple[int, bytes]:
 
     Args:
         tail: the end of the file, which includes the manifest.
-        size: that of the whole file.
+        size: the size of the whole file.
 
     Raises:
         BadBytesError: the manifest is corrupt.

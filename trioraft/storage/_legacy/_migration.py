@@ -1,14 +1,14 @@
 """Rewrites a directory of b8069af in the current format, in four steps:
 
-1. *Stage.* Each log and snapshot is converted into a temporary file next to its final place. The
-   old files are only read, so after a crash or an error b8069af can still use the directory.
+1. *Stage.* Each log and snapshot is converted into a temporary file next to its final path. The old
+   files are only read, so after a crash or an error b8069af can still use the directory.
 2. *Commit.* ``node.toml`` is replaced atomically by one with a journal: the files to rename and to
-   remove. It has a format number that earlier releases reject without touching anything.
+   remove. It has a format number that earlier releases reject without modifying anything.
 3. *Apply* the journal. This is idempotent, and the next start repeats it after a crash.
 4. ``node.toml`` is written without the journal.
 
-A converted log is a single file: a checkpoint with the old rows, then all their entries as
-*carried* segments. The cleaner can produce the same state, so recovery needs no special case.
+A converted log is a single file: a checkpoint with the old metadata, then all entries as
+*rewritten* segments. The cleaner can produce the same state, so recovery needs no special case.
 """
 
 from __future__ import annotations
@@ -248,7 +248,7 @@ class _Staging:
             output.close()
 
     async def _plan_removals(self, group_id: GroupId, metadata: GroupMetadata | None) -> None:
-        """List the old files of a group. `row` is None if its creation was interrupted."""
+        """List the old files of a group. `metadata` is None if its creation was interrupted."""
         disk, logs = self.old.disk, self.old.group_path(group_id, LOGS_DIRECTORY)
         self.removals += [
             posixpath.join(logs, name)

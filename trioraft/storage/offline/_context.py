@@ -23,9 +23,7 @@ from ._reports import (
 
 @attrs.define(eq=False)
 class InspectionContext:
-    """One inspection of a directory: what its parts share, which are the disk, the report, and the
-    methods that add to the report.
-    """
+    """The disk and the report of one inspection, with methods that add findings and notes."""
 
     report: DirectoryReport
     disk: ReadOnlyDisk
@@ -35,7 +33,7 @@ class InspectionContext:
     log_paths: list[str] = attrs.Factory(list)
     """The log files that were read."""
     legacy: dict[GroupId | None, MetadataIndex] = attrs.Factory(dict)
-    """The logs in an earlier format, each by its group. None: the shared log."""
+    """The logs in an earlier format, by group id. The key None is the shared log."""
 
     def is_deep(self, group_id: GroupId | None) -> bool:
         """Whether to check every byte of a group's files in the current format."""
@@ -47,18 +45,18 @@ class InspectionContext:
     def find(
         self, path: str, offset: int | None, text: str, group_id: GroupId | None = None
     ) -> None:
-        """Report something that is wrong."""
+        """Report an error."""
         self.report.findings.append(Finding(path, offset, text, group_id))
 
     def add(self, error: StorageError, group_id: GroupId | None = None) -> None:
-        """Report an error as a finding."""
+        """Report an exception as an error."""
         path, offset = location_of(error)
-        prefix = f"{path}: " if offset is None else f"{path}: damaged at offset {offset}: "
-        self.find(path, offset, str(error).removeprefix(prefix), group_id)
+        prefix = f"{path}: " if offset is None else f" at offset {offset}: "
+        self.find(path, offset, str(error).split(prefix, 1)[-1], group_id)
 
     def miss(self, path: str, text: str, group_id: GroupId) -> None:
-        """Report that a file is missing. This is only a note if a node uses the directory, because
-        a running node removes files.
+        """Report a missing file: as a note if a node is running, because it removes files;
+        otherwise as an error.
         """
         if self.report.user is not None:
             self.note(path, text, None, group_id)
@@ -69,7 +67,7 @@ class InspectionContext:
     def note(
         self, path: str, text: str, offset: int | None = None, group_id: GroupId | None = None
     ) -> None:
-        """Report something that is worth a note, but no damage."""
+        """Report an observation that is not an error."""
         self.report.notes.append(Finding(path, offset, text, group_id))
 
     def note_leftovers(self, directory: str, names: Sequence[str]) -> None:
@@ -77,7 +75,8 @@ class InspectionContext:
             if name.endswith(TEMPORARY_SUFFIX):
                 self.note(
                     posixpath.join(directory, name),
-                    "left of what was interrupted: it does not count, and goes at a start",
+                    "left over from an interrupted write: it is ignored, and removed after the"
+                    " next start",
                 )
 
     async def note_changes(self) -> None:
@@ -85,8 +84,8 @@ class InspectionContext:
             if await self.disk.has_changed(path):
                 self.note(
                     path,
-                    "the file has changed since it was read: a node is running here, and this is"
-                    " how it was before",
+                    "the file has changed since it was read: a node is running here, and this"
+                    " report shows the earlier state",
                 )
 
     async def names(self, directory: str) -> list[str]:
@@ -96,7 +95,7 @@ class InspectionContext:
             return []
 
     async def size(self, path: str) -> int | None:
-        """The size of a file; None if the file has vanished."""
+        """Return the size of a file, or None if it no longer exists."""
         try:
             file = await self.disk.open(path)
         except FileNotFoundError:

@@ -1,4 +1,10 @@
-"""Copies a group from a storage into the backup format, and creates a group from such a copy."""
+"""Copies a group from a storage into the backup format, and re-creates a group from such a copy.
+
+A re-created group gets a new, random incarnation above the old one, so it cannot exchange messages
+with the old group or with another group re-created from the same copy. Its index and term continue
+from the copy. Its initial voters are its only members: configuration entries of the old log become
+no-ops.
+"""
 
 from __future__ import annotations
 
@@ -33,20 +39,19 @@ from .._contract import GroupRecord, MultiRaftStorage, RecoveredGroup
 PIECE_BYTES: Final = 256 << 10
 """How much of a copy is read at once."""
 ENTRIES_MAX: Final = 4096
-"""How many entries are read at once. Entries may be small."""
+"""The maximum number of entries per read, which matters if they are small."""
 SMALL_BYTES: Final = 64 << 10
-"""A group whose copy is smaller is begun together with others."""
+"""Groups with a smaller copy are re-created concurrently."""
 SMALL_GROUPS_MAX: Final = 64
 
 
 async def copy_group(  # noqa: ASYNC900  # all callers close it
     storage: MultiRaftStorage, group_id: GroupId, writer: BackupWriter
 ) -> AsyncGenerator[bytes]:
-    """Yield the copy of a group that is on the disk: its newest snapshot, and all entries behind
-    it.
+    """Yield a stored group in the backup format: its newest snapshot, and all later entries.
 
     Raises:
-        StorageError: a part of the group cannot be read.
+        StorageError: part of the group cannot be read.
     """
     found = storage.recovered[group_id]
     if found.record is None or found.failure is not None:
@@ -94,12 +99,12 @@ async def read_backup(  # noqa: ASYNC900  # all callers close it
     """Yield the parts of a backup.
 
     Args:
-        read: returns so many bytes at an offset.
-        size: that of the whole file.
-        path: for messages.
+        read: called with an offset and a size; returns those bytes.
+        size: the size of the backup in bytes.
+        path: used in error messages.
 
     Raises:
-        StorageError: ``backup``: it was cut short, or is damaged.
+        StorageError: ``backup``: the backup is truncated or corrupt.
     """
     reader = BackupReader()
     try:
@@ -108,15 +113,15 @@ async def read_backup(  # noqa: ASYNC900  # all callers close it
                 yield part
         reader.finish()
     except WireError as error:
-        text = f"{error}, behind offset {reader.offset}: nothing of it is used"
+        text = f"{error}, after offset {reader.offset}: the backup is not used"
         raise StorageError("backup", os.fspath(path), text) from None
 
 
 async def verify(parts: AsyncIterator[BackupPart]) -> list[GroupCopy]:
-    """Read all parts of a backup, and check the snapshots in it. Returns what it has of each group.
+    """Read a whole backup and verify its snapshots. Return the description of each group in it.
 
     Raises:
-        StorageError: something in it is damaged.
+        StorageError: the backup is corrupt.
     """
     copies = list[GroupCopy]()
     renewal: SnapshotRenewal | None = None
@@ -133,7 +138,7 @@ async def verify(parts: AsyncIterator[BackupPart]) -> list[GroupCopy]:
             except SnapshotBytesError as error:
                 raise _corrupt_snapshot(copies[-1], error) from None
         elif isinstance(part, GroupCopied) and renewal is not None and renewal.renewed is None:
-            raise _corrupt_snapshot(part.copy, SnapshotBytesError(0, "it is cut short"))
+            raise _corrupt_snapshot(part.copy, SnapshotBytesError(0, "it is truncated"))
     return copies
 
 
@@ -145,8 +150,8 @@ async def take_groups(
     parts: AsyncIterator[BackupPart],
     begin: Callable[[GroupCopy, AsyncIterator[BackupPart]], Awaitable[None]],
 ) -> None:
-    """Call `begin` for each group of a backup, with the parts that follow. Small groups are begun
-    at the same time, so that they share syncs.
+    """Call `begin` for each group in a backup, with an iterator over the group's parts. Small
+    groups are handled concurrently, so that they share syncs.
     """
     small: list[tuple[GroupCopy, list[BackupPart]]] = []
 
@@ -176,7 +181,7 @@ async def take_groups(
 
 
 class _Chain(AsyncIterator[BackupPart]):
-    """Parts that were read already, and then the others."""
+    """Yields buffered parts, and then the remaining ones."""
 
     def __init__(
         self, taken: Iterable[BackupPart], rest: AsyncIterator[BackupPart] | None = None
@@ -210,7 +215,7 @@ class _GroupWriter:
         self._wakeup.set()
 
     def space_changed(self, available: bool) -> None:
-        pass  # `at_work` looks at the space
+        pass  # `at_work` handles a full disk
 
     async def write(
         self,
@@ -233,18 +238,18 @@ async def fill_group(
     copy: GroupCopy,
     parts: AsyncIterator[BackupPart],
 ) -> None:
-    """Begin a group with the state of a copy.
+    """Create a group with the state of a copy.
 
     Args:
-        record: that of the new group, whose configuration has its founders.
-        parts: those that follow `copy`. They are taken up to the end of the group.
+        record: the new group's record, whose configuration lists the initial voters.
+        parts: the parts after `copy`. They are consumed up to the end of the group.
 
     Raises:
-        StorageError: the copy is damaged, or nothing can be written.
+        StorageError: the copy is corrupt, or a write failed.
     """
     await storage.create_group(record)
     writes = _GroupWriter(storage, record.key.group_id)
-    # This is a term of its own, without a leader: nothing is known of the votes in earlier ones.
+    # Start in a new term, because the votes of earlier terms are unknown.
     state, install = HardState(max(copy.term, copy.last.term) + 1), None
     if copy.snapshot != NOTHING:
         install = await _renew_snapshot(writes, record, copy, parts)
@@ -265,7 +270,7 @@ async def _renew_snapshot(
         while renewal.renewed is None:
             part = await anext(parts)
             if not isinstance(part, bytes):
-                raise CorruptSnapshotError(str(copy.key), 0, "its snapshot is cut short")
+                raise CorruptSnapshotError(str(copy.key), 0, "its snapshot is truncated")
             for data in renewal.feed(part):
                 await file.append(data)
         await file.commit()
@@ -280,7 +285,7 @@ async def _renew_snapshot(
 
 
 def _renewed(entry: Entry, key: GroupKey) -> Entry:
-    """Return an entry of the old group as one of the new group."""
+    """Re-encode an entry for the new group. A configuration change becomes a no-op."""
     is_change = entry.kind is EntryKind.CONFIGURATION
     kind, payload = (EntryKind.NOOP, b"") if is_change else (entry.kind, entry.payload)
     renewed = Entry(entry.index, entry.term, kind, payload, entry.time)

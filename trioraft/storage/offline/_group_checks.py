@@ -49,28 +49,28 @@ _INDEX_POINT: Final = struct.Struct("<QQ")
 def verify_segment_file(
     path: str, data: bytes, store_id: bytes, key: GroupKey | None, on_entry: Callable[[Entry], None]
 ) -> SegmentFileHeader:
-    """Check a file of entries at rest from the first byte to the last.
+    """Verify every byte of a segment file.
 
     Args:
-        key: the group that the file should be of; None if it is not known.
+        key: the group that the file should belong to, if known.
         on_entry: called with each entry, in order.
 
     Raises:
-        CorruptLogError: the first error in the file. The entries before it have been handed over.
+        CorruptLogError: the first error in the file. Earlier entries were passed to `on_entry`.
         StorageError: ``format``: a later version wrote the file.
     """
     header = decode_segment_file_header(data, path)
     if header.store_id != store_id:
         raise CorruptLogError(path, 0, "the file is from another store")
     if key is not None and header.key != key:
-        raise CorruptLogError(path, 0, f"the file is of group {header.key}, not of {key}")
+        raise CorruptLogError(path, 0, f"the file belongs to group {header.key}, not to {key}")
     if header.size != len(data):
-        text = f"the file has {len(data)} bytes, its header says {header.size}"
+        text = f"the file has {len(data)} bytes, but its header specifies {header.size}"
         raise CorruptLogError(path, min(header.size, len(data)), text)
     end = HEADER_SIZE + header.records_bytes
     offset_table = data[end:]
     if zlib.crc32(offset_table) != header.table_checksum or len(offset_table) % _INDEX_POINT.size:
-        raise CorruptLogError(path, end, "the table does not match its checksum")
+        raise CorruptLogError(path, end, "the offset table does not match its checksum")
     offsets = dict(_INDEX_POINT.iter_unpack(offset_table))
     offset, index, records = HEADER_SIZE, header.first.index, data[:end]
     last = None
@@ -78,24 +78,22 @@ def verify_segment_file(
         try:
             its_key, entry, following = open_record(records, offset, payload_bytes_max=end)
         except WireError as error:
-            raise CorruptLogError(
-                path, offset, f"{error}; it should be that of entry {index}"
-            ) from None
+            raise CorruptLogError(path, offset, f"{error}; expected entry {index}") from None
         if its_key != header.key or entry.index != index:
             raise CorruptLogError(
                 path,
                 offset,
-                f"entry {entry} of {its_key} stands where {index} of {header.key} belongs",
+                f"found entry {entry} of {its_key}, expected {index} of {header.key}",
             )
         if offsets.pop(index, offset) != offset:
             raise CorruptLogError(
-                path, end, f"the table has another place for entry {index} than offset {offset}"
+                path, end, f"the offset table does not point to entry {index} at offset {offset}"
             )
         on_entry(entry)
         offset, index, last = following, index + 1, entry.id
     if last != header.last or offsets:
         raise CorruptLogError(
-            path, end, f"the records end with {last}, the header says {header.last}"
+            path, end, f"the records end with {last}, but the header specifies {header.last}"
         )
     return header
 
@@ -103,12 +101,12 @@ def verify_segment_file(
 async def verify_snapshot(
     disk: Disk, path: str, key: GroupKey | None, at: EntryId
 ) -> SnapshotManifest:
-    """Decode a snapshot from the first byte to the last.
+    """Verify a snapshot by decoding all of it.
 
     Raises:
-        CorruptSnapshotError: the snapshot is not as it was written, or not what its name says; or
-            its compression is not installed here.
-        OSError: the file is not there, or cannot be read.
+        CorruptSnapshotError: it is corrupt, does not match its name, or needs a compression library
+            that is not installed.
+        OSError: the file is missing or unreadable.
     """
     file = await disk.open(path)
     try:
@@ -125,18 +123,18 @@ async def verify_snapshot(
         disk.close(file)
     if manifest.at != at:
         raise CorruptSnapshotError(
-            path, 0, f"the snapshot reaches up to {manifest.at}, its name says {at}"
+            path, 0, f"the snapshot ends at {manifest.at}, but its name specifies {at}"
         )
     if key is not None and manifest.group != key:
         raise CorruptSnapshotError(
-            path, 0, f"the snapshot is of group {manifest.group}, not of {key}"
+            path, 0, f"the snapshot belongs to group {manifest.group}, not to {key}"
         )
     return manifest
 
 
 @attrs.define(eq=False)
 class GroupDirectoryChecker:
-    """Inspects the groups' own directories: entries at rest, and snapshots."""
+    """Checks the segment files and snapshots in the groups' directories."""
 
     context: InspectionContext
 
@@ -151,7 +149,7 @@ class GroupDirectoryChecker:
                 if set(await self.context.names(path)) != {LOG_DIRECTORY}:
                     self.context.note(
                         path,
-                        "left of a group that was removed: it goes before long, or at the next"
+                        "left over from a removed group: it will be removed soon, or at the next"
                         " start",
                         None,
                         group_id,
@@ -179,13 +177,13 @@ class GroupDirectoryChecker:
         if self.context.report.user is not None:
             self.context.note(
                 path,
-                "the directory of a group that is newer than what was read of the log",
+                "the directory of a group that was created after the log was read",
                 None,
                 group_id,
             )
         else:
             text = (
-                "the directory of a group that the log knows nothing of: no crash leaves one, so a"
+                "the directory of a group that is not in the log: a crash cannot cause this, so"
                 " part of the log may be lost"
             )
             self.context.find(path, None, text, group_id)
@@ -209,7 +207,7 @@ class GroupDirectoryChecker:
             if not wanted and metadata.failure is None:
                 self.context.note(
                     path,
-                    "nothing in the file counts now: it is removed before long",
+                    "the file has no live entries: it will be removed soon",
                     None,
                     metadata.group_id,
                 )
@@ -228,7 +226,7 @@ class GroupDirectoryChecker:
 
     async def _check_segment_file(self, metadata: GroupMetadata, path: str, name: str) -> None:
         group, start = self.context.report.groups[metadata.group_id], metadata.outline.start.index
-        # What the log says of a refused group need not be true, so it is not compared.
+        # The metadata of a corrupt group is unreliable, so do not compare against it.
         wanted = [each for each in metadata.segment_files if each.name == name and metadata.is_live]
 
         def take(entry: Entry) -> None:
@@ -237,7 +235,8 @@ class GroupDirectoryChecker:
                     raise CorruptLogError(
                         path,
                         0,
-                        f"entry {entry} is where {entry.index}@{metadata.outline.at(entry.index)} was",
+                        f"found entry {entry}, expected"
+                        f" {entry.index}@{metadata.outline.at(entry.index)}",
                     )
                 group.digests[entry.index - start - 1] = digest_of(entry)
 
@@ -254,14 +253,14 @@ class GroupDirectoryChecker:
                 raise CorruptLogError(
                     path,
                     0,
-                    f"the log counts on a file of {wanted[0].size} bytes from"
-                    f" {wanted[0].origin} on",
+                    f"the log expects a file of {wanted[0].size} bytes that starts at index"
+                    f" {wanted[0].origin}",
                 )
         except StorageError as error:
             group.is_damaged = group.is_damaged or bool(wanted)
             self.context.add(error, metadata.group_id)
         except FileNotFoundError:
-            self.context.miss(path, "the file has vanished", metadata.group_id)
+            self.context.miss(path, "the file has disappeared", metadata.group_id)
 
     async def _read_snapshots(self, metadata: GroupMetadata, directory: str) -> None:
         names = await self.context.names(directory)
@@ -277,14 +276,15 @@ class GroupDirectoryChecker:
             if metadata.is_live and at.index < metadata.snapshot.index:
                 self.context.note(
                     path,
-                    f"an older snapshot than the log's, {metadata.snapshot}: it is removed before long",
+                    f"an older snapshot than the log's, {metadata.snapshot}: it will be removed"
+                    " soon",
                     None,
                     metadata.group_id,
                 )
             if metadata.is_live and at.index > metadata.snapshot.index:
                 self.context.note(
                     path,
-                    f"a newer snapshot than the log's, {metadata.snapshot}: it does not count yet",
+                    f"a newer snapshot than the log's, {metadata.snapshot}: it is not in use yet",
                     None,
                     metadata.group_id,
                 )
@@ -302,7 +302,7 @@ class GroupDirectoryChecker:
         if metadata.is_live and metadata.snapshot != NOTHING and metadata.snapshot not in found:
             path = posixpath.join(directory, snapshot_name(metadata.snapshot))
             self.context.miss(
-                path, "the file is missing; the log begins behind this snapshot", metadata.group_id
+                path, "the file is missing; the log starts after this snapshot", metadata.group_id
             )
 
     async def _read_divergence_note(self, path: str, group_id: GroupId) -> None:
@@ -313,8 +313,8 @@ class GroupDirectoryChecker:
         self.context.find(
             path,
             None,
-            f"while this node ran, replicas differed: {text}. Remove this file when the cause is"
-            " mended",
+            f"replicas diverged while this node was running: {text}. Remove this file once the"
+            " cause is fixed",
             group_id,
         )
 
@@ -340,7 +340,7 @@ class GroupDirectoryChecker:
             group.is_damaged = group.is_damaged or at == metadata.snapshot
             self.context.add(error, metadata.group_id)
         except FileNotFoundError:
-            self.context.miss(path, "the file has vanished", metadata.group_id)
+            self.context.miss(path, "the file has disappeared", metadata.group_id)
         else:
             return manifest
         return None

@@ -1,17 +1,11 @@
-"""Inspection of a node's directory without any change to it, for the offline tools. It also works
-while a node uses the directory.
+"""`inspect_directory`: a read-only inspection of a node's directory, which may be in use.
 
-* An inspection finds the content of the logs with the code that a start uses, on a disk that can
-  only read. It settles, syncs, cuts and removes nothing, and takes no lock.
-* A *deep* inspection also checks every byte that is kept. It takes a digest of each entry, by which
+* The logs are read by the same recovery code as at startup, on a read-only disk. Nothing is locked,
+  synced, truncated or removed.
+* A *deep* inspection also verifies every stored byte, and computes a digest of each entry so that
   the logs of several nodes can be compared.
-* Beside a running node, files may change or vanish during the inspection. A file that vanishes is a
-  note and no finding then, or the inspection begins again.
-
-`inspect_directory`, near the end, is the entry point. The parts before it, in this order: the
-reports; `ReadOnlyDisk`; `Look`, which all parts of an inspection share; the checks of files at rest
-and snapshots; `EntrySearch` for the entries in log files; and `GroupDirectoriesLook` for the
-groups' own directories.
+* If a node is running, files may change or disappear. A missing file is then reported as a note
+  instead of an error, or the inspection restarts.
 """
 
 from __future__ import annotations
@@ -54,8 +48,8 @@ from ._log_checks import EntryChecker, LogFileChecker, digest_of
 from ._read_only_disk import ReadOnlyDisk
 from ._reports import DirectoryReport, Finding, GroupReport, LogFileReport
 
-# A running node may remove a file after the inspection has listed it and before it is read. The
-# inspection then begins again, up to this many times in all.
+# The number of attempts. A running node may remove a file between listing and reading, which
+# restarts the inspection.
 TRIES_MAX = 3
 
 
@@ -65,17 +59,16 @@ async def inspect_directory(
     deep: bool = False,
     progress: Callable[[str, int], None] = lambda path, size: None,
 ) -> DirectoryReport:
-    """Inspect a node's directory. Changes nothing in it.
+    """Inspect a node's directory without modifying it.
 
     Args:
-        deep: read and check every byte.
-        progress: called with each file that is about to be read, and the bytes read so far.
+        deep: read and verify every byte.
+        progress: called before each file is read, with its path and the total bytes read so far.
 
     Raises:
         StorageError: ``foreign``: this is not a node's directory; ``format``: a later version wrote
-            it; ``unfinished``: its migration was interrupted;
-            ``unreadable``: a file or directory cannot be read; ``changing``: a node that uses
-            the directory removes files faster than they are read.
+            it; ``unfinished``: its migration was interrupted; ``unreadable``: a file or directory
+            cannot be read; ``changing``: a running node removes files faster than they are read.
     """
     path, base_dir = None, os.fspath(base_dir)
     if base_dir.startswith("~"):
@@ -95,13 +88,13 @@ async def inspect_directory(
     raise StorageError(
         "changing",
         path or base_dir,
-        "the file vanishes while it is read: stop the node first, or copy the directory",
+        "files keep disappearing during the inspection: stop the node first, or copy the directory",
     )
 
 
 @attrs.define(eq=False)
 class _Inspector:
-    """One try to inspect a directory."""
+    """One attempt to inspect a directory."""
 
     base_dir: str
     deep: bool
@@ -166,7 +159,7 @@ class _Inspector:
         except NotADirectoryError:
             raise StorageError("unreadable", self.base_dir, "not a directory") from None
 
-    # -- who it is ---------------------------------------------------------------------------------
+    # -- identity ----------------------------------------------------------------------------------
 
     async def _read_node_file(self) -> NodeFile | None:
         report, path = self.context.report, posixpath.join(self.base_dir, NODE_FILE_NAME)
@@ -179,7 +172,8 @@ class _Inspector:
             self.context.find(
                 path,
                 None,
-                "the file is missing: it says whose log this is, so a node refuses to start here",
+                "the file is missing: it identifies the owner of the log, so no node can start"
+                " here",
             )
             return None
         if node_file.journal is not None:
@@ -215,7 +209,7 @@ class _Inspector:
     async def _read_log(
         self, directory: str, store_id: bytes, least: LogEnd, only: GroupId | None = None
     ) -> None:
-        """Read the log of all groups, or that of one group."""
+        """Read the shared log, or the log of the group `only`."""
         self.context.progress(directory)
         recovery = await recover(
             self.disk, directory, store_id, least=least, only=only, settle=False
@@ -228,7 +222,7 @@ class _Inspector:
             self._add_group(metadata)
         self.context.note_leftovers(directory, await self.context.names(directory))
         if only is not None and not metadata_index.by_group:
-            text = "a group that was being made, and is not there yet: it counts for nothing"
+            text = "the creation of this group is incomplete, so it is ignored"
             self.context.note(directory, text, None, only)
         locations: set[tuple[str, int | None]] = set()
         for number in metadata_index.files.numbers:
@@ -257,7 +251,7 @@ class _Inspector:
         recovery: Recovery,
         group_id: GroupId | None,
     ) -> set[tuple[str, int | None]]:
-        """Go through one log file. Returns the places where something is wrong in it."""
+        """Check one log file. Return the path and offset of each error."""
         files = recovery.metadata_index.files
         path, is_newest = files.path_of(number), number == files.numbers[-1]
         cut = recovery.cut if is_newest else None
@@ -295,8 +289,8 @@ class _Inspector:
         if cut is not None:
             self.context.note(
                 path,
-                f"the last {size - cut} bytes are torn, or zeros that were written ahead: they were"
-                " never confirmed, and the next start cuts them off",
+                f"the last {size - cut} bytes are torn, or preallocated zeros: they were never"
+                " confirmed, and the next start truncates them",
                 cut,
             )
         return {(path, offset) for offset, _ in walk.findings}
@@ -313,7 +307,9 @@ class _Inspector:
             await self._take_log(recovery, only)
 
     async def _verify_legacy(self, old: LegacyDirectory) -> None:
-        """Read all that the migration will read. Digests are those of the migrated entries."""
+        """Read everything that the migration will read. Digests are computed from the migrated
+        entries.
+        """
         groups = self.context.report.groups
 
         async def take(key: GroupKey, entries: list[Entry]) -> None:
@@ -344,7 +340,7 @@ class _Inspector:
         self.context.by_group[metadata.group_id] = metadata
         found = metadata.recovered()
         group = self.context.report.groups[metadata.group_id] = GroupReport(
-            # NB: made once. Those who read the report ask for it again for each entry.
+            # NB: compute `durable` once, because users of the report access it for every entry.
             attrs.evolve(found, durable=found.durable),
             metadata.key,
             is_damaged=metadata.failure is not None,
@@ -366,7 +362,7 @@ class _Inspector:
         node = self.context.report.node
         if node is not None and metadata.me is not None and metadata.me.node_id != node.node_id:
             text = (
-                f"group {metadata.key} says that it is a replica of node {metadata.me.node_id}, and this is"
+                f"group {metadata.key} is a replica of node {metadata.me.node_id}, but this is"
                 f" node {node.node_id}"
             )
             self.context.find(self.base_dir, None, text, metadata.group_id)

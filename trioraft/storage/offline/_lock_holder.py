@@ -13,12 +13,11 @@ _SYSTEM_LOCKS = "/proc/locks"
 
 
 async def find_lock_holder(base_dir: str) -> str | None:
-    """The process that uses a directory, as text; None if none is seen.
+    """Describe the process that has locked a directory, or return None if none is visible.
 
-    The lock is not tried, because a node that starts at that moment must not be refused. The
-    system's list of locks says whether the directory is locked. The file ``lock`` names a process,
-    and stays when that process ends, so its content alone is believed only where the system has no
-    such list.
+    We do not try to take the lock, because that could make a starting node fail. Instead we read
+    the system's list of locks. The file ``lock`` outlives its process, so it is relied on only
+    where there is no such list.
     """
     holder = await trio.to_thread.run_sync(read_holder, base_dir)
     name = f"process {holder}" if holder else "a process"
@@ -36,8 +35,8 @@ async def find_lock_holder(base_dir: str) -> str | None:
 
 
 def _is_listed(listed: str, status: os.stat_result, holder: str) -> bool:
-    # Each line: number, FLOCK, ADVISORY, WRITE, process, major:minor:inode, ... Some file systems
-    # have another device number there than in `status`, so the process id counts as well.
+    # Each line is: number, FLOCK, ADVISORY, WRITE, pid, major:minor:inode, ... Some file systems
+    # report a different device here than in `status`, so a matching pid is accepted too.
     device = (os.major(status.st_dev), os.minor(status.st_dev))
     for fields in map(str.split, listed.splitlines()):
         if len(fields) > 5 and fields[1] == "FLOCK" and fields[5].count(":") == 2:

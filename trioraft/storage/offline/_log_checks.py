@@ -29,7 +29,7 @@ from .._segment import ENTRIES_HEADER_SIZE, SegmentKind, decode_segment_header
 from ._context import InspectionContext
 
 _FIELDS_END = 80
-"""Where the fields of a file header end. Zeros follow, up to the end of the sector."""
+"""The end of the fields in a file header. The rest of the sector is zeros."""
 
 _WITH_RECORDS = frozenset({SegmentKind.ENTRIES, SegmentKind.REWRITTEN})
 
@@ -39,17 +39,16 @@ OnRecords = Callable[[GroupKey, int, Sequence[Entry]], None]
 
 @attrs.define(eq=False)
 class LogFileChecker:
-    """Goes through the bytes of one log file, and finds everything that is not as it was written.
+    """Checks every byte of one log file.
 
-    Recovery asks what the log says, and stops believing a group at the first error. This walk asks
-    about the bytes. It also checks records that no group needs now, the padding between batches,
-    and what stands behind the first damage.
+    Recovery only determines the state of each group, and stops at a group's first error. This class
+    also checks dead records, the padding between batches, and the data after an error.
 
     Args:
-        cut: where the torn end of the file begins; None: its end is not torn.
-        on_records: check the bodies of batches too, and call this with all entries. None: only
-            count the batches.
-        is_newest: whether the file is the newest one, whose last padding may be cut short.
+        cut: the offset of the file's torn tail, if it has one.
+        on_records: called with all entries. If None, batches are only counted, and their bodies are
+            not checked.
+        is_newest: whether this is the newest file, whose final padding may be incomplete.
     """
 
     log: LogFileBuffer
@@ -58,7 +57,7 @@ class LogFileChecker:
     is_newest: bool
     batches: int = 0
     findings: list[tuple[int, str]] = attrs.Factory(list)
-    """What is wrong, each with its offset."""
+    """The offset and description of each problem."""
 
     async def walk(self) -> None:
         log, offset, sequence = self.log, SECTOR, 0
@@ -88,7 +87,7 @@ class LogFileChecker:
             offset += header.size
 
     def _check_batch(self, position: int, header: BatchHeader, on_records: OnRecords) -> None:
-        """Check the batch at a place in the piece that is loaded."""
+        """Check the batch at `position` in the buffer."""
         data, name, offset = self.log.data, f"batch {header.sequence}", self.log.start + position
         groups = decode_group_ids(data, position, header)
         held = "" if groups is None else f"; it held records of {_shown(groups)}"
@@ -102,14 +101,13 @@ class LogFileChecker:
             self.findings.append((offset, f"the file ends inside {name}{held}"))
             return
         padding_end = position + header.size
-        self._check_zeros(end, min(padding_end, len(data)), f"the padding behind {name}")
-        # In the newest file, an interrupted write may leave this of a batch that is otherwise
-        # whole.
+        self._check_zeros(end, min(padding_end, len(data)), f"the padding after {name}")
+        # In the newest file, an interrupted write may leave a complete batch with partial padding.
         if padding_end > len(data) and not self.is_newest:
             self.findings.append(
                 (
                     self.log.start + len(data),
-                    f"the file ends inside the padding behind {name}: something was cut off",
+                    f"the file ends inside the padding after {name}: it was truncated",
                 )
             )
         if not body_matches(data, position, header):
@@ -143,7 +141,7 @@ class LogFileChecker:
             self.findings.append(
                 (
                     self.log.start + start + position,
-                    f"{what} is not zeros; nothing is lost, but something has written there",
+                    f"{what} is not all zeros; no data is lost, but something has overwritten it",
                 )
             )
 
@@ -162,7 +160,9 @@ def digest_of(entry: Entry) -> int:
 
 
 class EntryChecker:
-    """Checks that the entries of one log file are where the log says, and takes their digests."""
+    """Checks that a log file contains the entries that the metadata expects, and computes their
+    digests.
+    """
 
     def __init__(
         self, context: InspectionContext, path: str, number: int, groups: Sequence[GroupMetadata]
@@ -175,7 +175,7 @@ class EntryChecker:
                 self._wanted.setdefault(extent.offset, []).append((metadata, extent))
 
     def take(self, key: GroupKey, offset: int, entries: Sequence[Entry]) -> None:
-        """Compare the entries at an offset with the rows that need them."""
+        """Compare the entries at an offset with the extents that refer to them."""
         for metadata, extent in self._wanted.pop(offset, ()):
             first = entries[0].index if entries else 0
             counting = entries[extent.first - first : extent.last - first + 1]
@@ -198,7 +198,8 @@ class EntryChecker:
 
     def _miss(self, metadata: GroupMetadata, extent: Extent, offset: int) -> None:
         text = (
-            f"entries {extent.first} to {extent.last} of {metadata.key} should be here, and are not"
+            f"entries {extent.first} to {extent.last} of {metadata.key} are missing from this"
+            " offset"
         )
         self._context.report.groups[metadata.group_id].is_damaged = True
         self._context.find(self._path, offset, text, metadata.group_id)

@@ -1,4 +1,10 @@
-"""Creates the directories of new nodes, all or nothing."""
+"""Creates the directories of new nodes, all or nothing, for a restore or for nodes that will join.
+
+Each directory has a marker file, ``unfinished/new-directory``, which prevents a node from starting.
+It reads ``begun`` while any directory is being filled. When all are complete, each marker is
+changed to ``filled``, and then the markers are removed. So after an interruption, the next call
+either restarts or finishes the work, consistently for all directories.
+"""
 
 from __future__ import annotations
 
@@ -25,24 +31,23 @@ MARKER: Final = "new-directory"
 _BEGUN: Final = "begun: "
 _FILLED: Final = "filled: "
 _FOREIGN_NAMES: Final = frozenset({"lock", "lost+found", UNFINISHED})
-"""Names that an empty directory may have."""
+"""Names that may be present in a directory that counts as empty."""
 
 
 async def make_directories(
     disk: Disk, purpose: str, base_dirs: Sequence[PathT], fill: Callable[[PathT], Awaitable[None]]
 ) -> None:
-    """Make directories of nodes that never started. Either no node can start in any of them, or all
-    are complete.
+    """Create the directories of new nodes. No node can start in any of them until all are complete.
 
     Args:
-        purpose: what they are made for, in one line. A call that was interrupted is finished by a
-            call with the same purpose.
-        fill: makes everything in one directory. It is not called if an interrupted call had filled
-            all of them.
+        purpose: a one-line description. An interrupted call is finished by a call with the same
+            purpose.
+        fill: populates one of `base_dirs`. It is not called if an interrupted call had already
+            filled all of them.
 
     Raises:
         StorageError: ``foreign``: a directory is in use or not empty, and nothing was changed;
-            ``locked``, ``full``, ``unwritable``; or what `fill` raised.
+            ``locked``, ``full``, ``unwritable``; or an error from `fill`.
     """
     filled = f"{_FILLED}{purpose}"
     given: Sequence[StrPath] = base_dirs
@@ -62,7 +67,7 @@ async def make_directories(
 
 
 async def _read_marker(disk: Disk, base_dir: str) -> str:
-    """Return what the mark in a directory says; "" if there is none."""
+    """Return the contents of a directory's marker, or "" if it has none."""
     try:
         data = await disk.read_file(posixpath.join(base_dir, UNFINISHED, MARKER))
     except (FileNotFoundError, NotADirectoryError):
@@ -76,24 +81,26 @@ async def _check_new(disk: Disk, base_dir: str, marker: str) -> None:
     except FileNotFoundError:
         return
     except NotADirectoryError:
-        raise StorageError("foreign", base_dir, "this is a file: name a new directory") from None
+        raise StorageError("foreign", base_dir, "this is a file: specify a new directory") from None
     if marker.startswith(_FILLED):
-        what = f"it is complete, and was made for something else ({marker.removeprefix(_FILLED)})"
+        what = (
+            f"it is complete, and was created for another purpose ({marker.removeprefix(_FILLED)})"
+        )
     elif marker or _FOREIGN_NAMES.issuperset(names):
         return
     else:
         what = "this is the directory of a node" if NODE_FILE_NAME in names else "it is not empty"
-    text = f"{what}: name a new directory, or move this one away first; nothing was changed"
+    text = f"{what}: specify a new directory, or move this one away first; nothing was changed"
     raise StorageError("foreign", base_dir, text)
 
 
 async def _begin(disk: Disk, base_dir: str, marker: str) -> None:
-    """Mark a directory, and remove what an interrupted call has left in it."""
+    """Write a directory's marker, and remove what an interrupted call left in it."""
     lock = await lock_directory(disk, base_dir)
     try:
         await _check_new(
             disk, base_dir, await _read_marker(disk, base_dir)
-        )  # no node started since
+        )  # recheck under the lock
         await _write_marker(disk, base_dir, marker)
         for name in await disk.list_directory(base_dir):
             if name not in _FOREIGN_NAMES:

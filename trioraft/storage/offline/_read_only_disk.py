@@ -18,7 +18,7 @@ from .._log_file import (
 
 
 def _measure(path: str) -> tuple[int, int]:
-    """Return the size of a file, and where the zeros begin that were written ahead of a log."""
+    """Return a file's size, and the offset at which its trailing preallocated zeros start."""
     with Path(path).open("rb") as file:
         size = os.fstat(file.fileno()).st_size
         start = max(size - AHEAD_BYTES_MAX, 0)
@@ -27,21 +27,19 @@ def _measure(path: str) -> tuple[int, int]:
 
 
 class ReadOnlyDisk(RealDisk):
-    """The file system, for an inspection: it opens no file for writing, and syncs, makes, renames
-    and removes nothing.
+    """A view of the file system that rejects every modification.
 
-    If a file grows during the inspection, `read_file` returns it at the length that it had at the
-    first read, and with the zeros at its end that it had then. So two reads of a file return the
-    same.
+    `read_file` returns a file as of its first read: with the same length and the same trailing
+    zeros. So repeated reads agree even while a node appends to the file.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.bytes_read = 0
         self.sizes: dict[str, int] = {}
-        """The length that each file had at the first read."""
+        """The size of each file at its first read."""
         self._zeros_from: dict[str, int] = {}
-        """Where the zeros at the end of each file began at the first read."""
+        """The offset of each file's trailing zeros at its first read."""
 
     async def read_file(
         self, path: StrPath, *, offset: int = 0, size: int | None = None, settle: bool = False
@@ -61,7 +59,7 @@ class ReadOnlyDisk(RealDisk):
         return data[: max(self._zeros_from[path] - offset, 0)].ljust(len(data), b"\0")
 
     async def has_changed(self, path: str) -> bool:
-        """Return whether a file has changed at its end, or vanished, since it was first read."""
+        """Return whether a file was appended to, truncated or removed since its first read."""
         try:
             return await self._run(_measure, path) != (self.sizes[path], self._zeros_from[path])
         except FileNotFoundError:

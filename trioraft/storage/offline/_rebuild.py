@@ -1,30 +1,15 @@
-"""Begins groups anew from copies of their state: where a majority is lost for good, and from a
-backup.
+"""Forced recovery: re-creates groups that have permanently lost their quorum, with this node as the
+only member.
 
-A group that is begun anew has another *incarnation*, drawn at random above the old one. So it has
-nothing in common with the old group, and neither have two groups that were begun anew from one
-state. Index and term go on where the copy ends. The founders are new, and they are the only
-members: configurations in the log of the old group become entries without effect.
+Groups are replaced in batches, and the procedure is safe to interrupt at any point:
 
-**Recovery** in the directory of a node replaces groups one after the other, and can be interrupted
-at any point:
-
-1. The copies of some groups are written to one file, ``unfinished/copies``. Until this file has its
-   name, nothing else was changed.
-2. Each of these groups is removed, and begun anew from its copy.
+1. Copies of some groups are written to ``unfinished/copies``. Nothing else changes until that file
+   is committed.
+2. Each of these groups is removed, and re-created from its copy (see `_copies`).
 3. The file is removed.
 
-While the file is there, no node starts in the directory (`check_finished`). The next recovery goes
-on with step 2, from the beginning: what was begun anew and not finished is removed as well, and
-another incarnation is drawn.
-
-**New directories** are made for nodes, from a backup or for nodes that are to join. Each has a
-mark, ``unfinished/new-directory``, which says ``begun`` while any of them is filled. When all are
-full, each mark is changed to ``filled``, and then the marks are removed. So an interrupted call is
-either begun again or finished, for all directories alike.
-
-The parts, in this order: `at_work`, which opens a storage for this; `copy_group` and `fill_group`,
-from a storage to a copy and back; `Renewal`, the recovery; `make_directories`.
+While the file exists, no node starts in the directory (`check_finished`). The next recovery repeats
+step 2 from the start: it also removes partly re-created groups, and draws new incarnations.
 """
 
 from __future__ import annotations
@@ -69,8 +54,8 @@ from ._copies import (
 
 COPIES: Final = "copies"
 COPIES_BYTES_MAX: Final = 64 << 20
-"""Groups are copied together until their copies have this size. So small groups share syncs, and
-only the largest group needs its own size once more on the disk.
+"""Groups are copied into one file until it reaches this size. So small groups share syncs, and the
+extra disk space is bounded by about the size of the largest group.
 """
 _SPACE_SECONDS: Final = 0.2
 
@@ -79,10 +64,10 @@ _SPACE_SECONDS: Final = 0.2
 async def at_work(
     storage: DirectoryStorage, node_id: NodeId, cluster_id: str
 ) -> AsyncIterator[None]:
-    """Open a storage and let it write while the block runs. No group runs.
+    """Open a storage and serve its writes for the duration of the block, without running any group.
 
     Raises:
-        StorageError: as `MultiRaftStorage.open`; or ``full``: the disk has no space.
+        StorageError: as for `MultiRaftStorage.open`; or ``full``: the disk is full.
     """
     storage.finishes = True
     problem: BaseException | None = None
@@ -91,7 +76,7 @@ async def at_work(
         nonlocal problem
         while not storage.is_full:  # noqa: ASYNC110  # the storage has no event for this
             await trio.sleep(_SPACE_SECONDS)
-        text = "no space: free some, and run the same command again, which finishes it"
+        text = "no space: free some, and run the same command again to finish it"
         problem = StorageError("full", storage.config.base_dir, text)
         nursery.cancel_scope.cancel()
 
@@ -117,11 +102,11 @@ async def at_work(
 def draw_incarnation(newest: int, randbelow: Callable[[int], int]) -> int:
     """Return a random incarnation above `newest`.
 
-    It is drawn from a small part of all that are left, so that a group can be begun anew often. Two
-    draws are equal once in millions.
+    It is drawn from a small fraction of the remaining range, so that a group can be re-created many
+    times. The chance that two draws collide is one in millions.
 
     Raises:
-        StorageError: ``spent``: there is no higher one.
+        StorageError: ``spent``: there is no higher incarnation.
     """
     least = max(newest + 1, DRAWN_INCARNATION_MIN)
     left = (1 << 32) - least
@@ -136,12 +121,13 @@ def draw_incarnation(newest: int, randbelow: Callable[[int], int]) -> int:
 
 @attrs.define(eq=False)
 class Renewal:
-    """Makes a node the only member of groups whose majority is lost.
+    """A forced recovery, which makes one node the only member of groups that have lost their
+    quorum.
 
     Args:
-        storage: that of the node, open (`at_work`).
-        randbelow: returns a random number from 0 on, below its argument.
-        progress: called with each group that is begun anew.
+        storage: the node's storage, opened with `at_work`.
+        randbelow: like `secrets.randbelow`.
+        progress: called with the key of each re-created group.
     """
 
     storage: DirectoryStorage
@@ -151,20 +137,20 @@ class Renewal:
     randbelow: Callable[[int], int]
     progress: Callable[[GroupKey], None] = lambda key: None
     renewed: dict[GroupId, GroupKey] = attrs.Factory(dict)
-    """The groups that were begun anew."""
+    """The new keys of the re-created groups."""
 
     async def finish(self) -> None:
-        """Finish what an earlier recovery has begun in this directory."""
+        """Finish an interrupted recovery in this directory, if there is one."""
         folder = self._folder()
         if COPIES in await folder.names():
             await self._apply(folder)
         await clear_unfinished(self.disk, self.storage.config.base_dir)
 
     async def recover(self, sources: Mapping[GroupId, MultiRaftStorage]) -> None:
-        """Replace groups, each by the state that its source has. The sources are open; one of them
-        may be the storage of this node.
+        """Replace each group with the state in its source. The sources must be open, and may
+        include this node's storage.
 
-        *Cancellation:* as after a crash, `finish` goes on.
+        *Cancellation:* like a crash; `finish` resumes the work.
         """
         await self.finish()
         waiting = sorted(sources.items(), key=lambda each: each[0], reverse=True)
@@ -174,7 +160,8 @@ class Renewal:
             try:
                 writer = BackupWriter()
                 head = BackupHead(self.cluster_id, self.node_id, int(time.time() * 1000))
-                # NB: copies of small groups are written together: a write costs as much as they do.
+                # NB: buffer the copies of small groups, because a write costs as much as making
+                # one.
                 data = writer.begin(head)
                 while waiting and file.size < COPIES_BYTES_MAX:
                     group_id, source = waiting.pop()
@@ -202,8 +189,7 @@ class Renewal:
             async def read(offset: int, count: int) -> bytes:
                 return await folder.read(file, offset, count)
 
-            # NB: this may be the last copy once the groups are removed. So all of it is verified
-            # before that.
+            # NB: once the groups are removed, this may be the last copy. So verify all of it first.
             async with aclosing(read_backup(read, size, file.path)) as parts:
                 await verify(parts)
             async with aclosing(read_backup(read, size, file.path)) as parts:
@@ -231,13 +217,13 @@ class Renewal:
         self.progress(key)
 
     async def forget_stores(self) -> list[NodeId]:
-        """Forget which disks belonged to the nodes that are in no group of this node now. So they
-        may come back with new disks. Returns these nodes.
+        """Forget the store ids of peers that are no longer in any of this node's groups, so that
+        they can rejoin with new disks. Return their node ids.
         """
         needed = {self.node_id}
         for found in self.storage.recovered.values():
             if found.failure is not None:
-                return []  # its members are not known
+                return []  # the members of a corrupt group are unknown
             if found.record is not None:
                 needed.update(members_of(found).members())
         forgotten = []
@@ -249,14 +235,12 @@ class Renewal:
 
 
 def has_copies(base_dir: StrPath) -> bool:
-    """Return whether a recovery was interrupted in a directory, so that `Renewal.finish` has work
-    to do.
-    """
+    """Return whether a directory has an interrupted recovery for `Renewal.finish` to complete."""
     return Path(base_dir, UNFINISHED, COPIES).exists()
 
 
 def members_of(found: RecoveredGroup) -> Configuration:
-    """Return the newest configuration of a replica that can be read."""
+    """Return the latest readable configuration of a replica."""
     history = found.durable.outline.configurations
     if history:
         return history[-1][1]
@@ -264,7 +248,7 @@ def members_of(found: RecoveredGroup) -> Configuration:
 
 
 async def clear_unfinished(disk: Disk, base_dir: str) -> None:
-    """Remove the directory of unfinished work, durably. Nothing in it counts now."""
+    """Durably remove the ``unfinished`` directory and its contents."""
     path = posixpath.join(base_dir, UNFINISHED)
     try:
         names = await disk.list_directory(path)

@@ -15,7 +15,7 @@ from .._contract import NodeRecord, PeerRecord, RecoveredGroup
 
 @attrs.frozen
 class Finding:
-    """Something that is wrong, or that is worth a note."""
+    """An error or a note about a file."""
 
     path: str
     offset: int | None
@@ -29,43 +29,43 @@ class Finding:
 
 @attrs.frozen
 class LogFileReport:
-    """One log file: of all groups, or only of `group_id`."""
+    """One log file. `group_id` is None for a file of the shared log."""
 
     path: str
     size: int
     batches: int
     has_checkpoint: bool
-    """Whether the file begins with everything that the files before it say. This is always true for
-    the first file, because there is nothing before it.
+    """Whether the file starts with a checkpoint of all groups. Always true for the first file,
+    which needs none.
     """
     torn_from: int | None
-    """The offset at which the next start cuts off the end of the file. That part was never
-    confirmed: it was being written when the process ended, or is zeros that were written ahead.
-    None: the file ends with a whole batch.
+    """The offset at which the next start will truncate the file, or None. The data after it was
+    never confirmed: it is a torn write or preallocated zeros.
     """
     group_id: GroupId | None = None
 
 
 @attrs.frozen
 class SnapshotReport:
-    """The file of a snapshot."""
+    """A snapshot file."""
 
     at: EntryId
     path: str
     size: int
     manifest: SnapshotManifest | None
-    """The manifest, if the snapshot was read and is whole."""
+    """The manifest, if the snapshot was verified and is intact."""
 
 
 @attrs.frozen
 class AtRestReport:
-    """A file of entries at rest."""
+    """A segment file: entries that were moved from the log into their group's directory."""
 
     path: str
     size: int
     first: Index
     last: Index
-    """`first` and `last` are the entries in the file that count; both are 0 if none does."""
+    """`first` and `last` are the range of live entries in the file. Both are 0 if there are none.
+    """
 
 
 @attrs.define(eq=False)
@@ -73,37 +73,35 @@ class GroupReport:
     """One group, or the tombstone of one."""
 
     found: RecoveredGroup
-    """The group as a start would find it."""
+    """The group as recovery would find it."""
     key: GroupKey | None
     log_bytes: int = 0
-    """Bytes of the entries that count, as far as they are in log files."""
+    """The size in bytes of the group's live entries in log files, excluding segment files."""
     at_rest: list[AtRestReport] = attrs.Factory(list)
     snapshots: list[SnapshotReport] = attrs.Factory(list)
     digests: array[int] = attrs.Factory(lambda: array("Q"))
-    """After a deep inspection: a digest of each entry behind ``terms.start``; 0 if the entry could
-    not be read.
+    """After a deep inspection: the digest of each entry after the start of the log, or 0 for an
+    unreadable entry.
     """
     is_damaged: bool = False
-    """A start refuses the group, or something that it needs is damaged."""
+    """The group would fail at startup, or a file that it needs is corrupt or missing."""
 
     @property
     def configurations(self) -> Sequence[tuple[Index, Configuration]]:
-        """The configuration in force where the log begins, and those behind it, each with its
-        index.
-        """
+        """The configuration at the start of the log and all later ones, each with its index."""
         record = self.found.record
         return self.found.durable.outline.configurations or (
             () if record is None else ((0, record.configuration),)
         )
 
     def configuration_at(self, index: Index) -> Configuration | None:
-        """The configuration in force at an index; None if the log does not go back that far."""
+        """Return the configuration at an index, or None if that index was compacted."""
         before = [configuration for first, configuration in self.configurations if first <= index]
         return before[-1] if before and index >= self.found.durable.outline.start.index else None
 
     @property
     def runs(self) -> Sequence[tuple[Index, Term]]:
-        """The first index and the term of each run of entries that are in the log."""
+        """The first index and the term of each run of entries with one term."""
         terms = self.found.durable.outline
         first = terms.start.index + 1
         if first > terms.last_index or (terms.runs and terms.runs[0][0] == first):
@@ -127,13 +125,13 @@ class DirectoryReport:
     peers: dict[NodeId, PeerRecord] = attrs.Factory(dict)
     store_id: str | None = None
     user: str | None = None
-    """The process that uses the directory, as far as the system shows it."""
+    """A description of the process that has locked the directory, if one is visible."""
     bytes_read: int = 0
     log_files: list[LogFileReport] = attrs.Factory(list)
     groups: dict[GroupId, GroupReport] = attrs.Factory(dict)
     findings: list[Finding] = attrs.Factory(list)
-    """What is wrong."""
+    """Errors."""
     notes: list[Finding] = attrs.Factory(list)
-    """What is worth a note, but no damage."""
+    """Observations that are not errors."""
     legacy_release: str | None = None
     """The release that wrote the directory, if the next start has to migrate it."""
