@@ -177,7 +177,7 @@ class Log:
         }
 
     @property
-    def damage(self) -> StorageError | None:
+    def corruption(self) -> StorageError | None:
         return self.recovery.metadata_index.corruption
 
     @property

@@ -106,8 +106,8 @@ async def test_a_start_may_begin_with_any_file_that_has_a_checkpoint(disk: Simul
     assert {number for number in before if before[number] == after[number]} == {1, 2, 3}
     for number in (4, 5, 6, 7):
         assert after[number].failure == (
-            f"{SECOND}: corrupt at offset 0: entries 1 to 3 of group {number} are in no file: put"
-            f" the missing one back, or {REPLACE_REPLICA}"
+            f"{SECOND}: corrupt at offset 0: entries 1 to 3 of group {number} are not in any"
+            f" file: put the missing file back, or {REPLACE_REPLICA}"
         )
     storage = wal(disk.mount())
     async with serving(storage):

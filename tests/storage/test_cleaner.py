@@ -526,7 +526,7 @@ async def test_rot_in_what_is_to_be_moved_is_left_where_it_is(
         following = await fill_and_forget(two, following, files=1)
         trouble = cleaning(storage).last_error
         assert trouble is not None
-        assert trouble.startswith(f"{first}: damaged at offset")
+        assert trouble.startswith(f"{first}: corrupt at offset")
         assert cleaning(storage).bytes_rewritten > 0, "the others' entries are moved all the same"
         await fill_and_forget(two, following, files=2)
         await trio.sleep(2 * RETRY_SECONDS_MAX)
@@ -607,7 +607,8 @@ async def test_moving_waits_while_the_log_is_full(
         await trio.sleep(100)
         assert storage.is_full
         assert (
-            str(cleaning(storage).last_error) == f"{LOG}: entries cannot be moved while the disk is full"
+            str(cleaning(storage).last_error)
+            == f"{LOG}: entries cannot be moved while the disk is full"
         )
         assert files_of(disk, 1) == []
         disk.hook = None
@@ -1015,7 +1016,7 @@ async def test_truncated_entries_that_come_back_would_be_noticed(
     if not is_planted:
         await check(await replaced_while_carried(), "all")
         return
-    monkeypatch.setattr(GroupMetadata, "carry", carry)
+    monkeypatch.setattr(GroupMetadata, "relocate", carry)
     # NB: it shows only if the cleaner's turn comes before that of the writer, and Trio draws the
     # order of tasks at random. Two times of three it does.
     for _ in range(20):

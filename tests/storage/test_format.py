@@ -102,18 +102,18 @@ def test_the_tables_of_the_page_are_the_layouts_of_the_code() -> None:
     assert [int(row[0]) for row in rows("Log files")][:-1] == offsets(batch_module._FILE_HEADER)
     assert [int(row[0]) for row in rows("Batches")[:-2]] == offsets(batch_module._BATCH_HEADER)
     assert batch_module.BATCH_HEADER_SIZE == 64
-    header = rows_behind("The header of *entries*")
-    living = rows_behind("That of a living group is")
+    header = rows_behind("### Entries header")
+    living = rows_behind("## Checkpoints")
     assert [int(row[0]) for row in header] == offsets(segment_module._ENTRIES)
     assert segment_module.ENTRIES_HEADER_SIZE == 44
     numbers = [int(row[0]) for row in living if row[0].isdecimal()]
     assert set(numbers[:-1]) <= set(offsets(row_bytes_module._LIVE_GROUP))
     assert numbers[-1] == row_bytes_module._LIVE_GROUP.size
-    kinds = [row[0].split(" ", 1) for row in rows_behind("The **body**", 1)]
+    kinds = [row[0].split(" ", 1) for row in rows_behind("### Segments", 1)]
     assert [(int(number), name.strip("*")) for number, name in kinds] == [
         (kind, named(kind)) for kind in SegmentKind
     ]
-    at_rest = [int(row[0]) for row in rows("Files at rest")]
+    at_rest = [int(row[0]) for row in rows("Segment files")]
     assert at_rest == [offset for offset in offsets(at_rest_module._HEADER) if offset != 44], (
         "but for the padding"
     )

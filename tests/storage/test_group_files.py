@@ -265,7 +265,7 @@ async def test_a_file_of_somebody_else(metal: SimulatedDisk) -> None:
         files_on(metal.mount(), store_id=bytes(16)),
         files_on(metal.mount(), key=GroupKey(7, 1)),
     ):
-        with pytest.raises(CorruptLogError, match="another store|is of group g7.2, not of g7"):
+        with pytest.raises(CorruptLogError, match="another store|belongs to group g7.2, not to g7"):
             await other.read(place, 150, 155, 100)
 
 

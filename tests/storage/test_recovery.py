@@ -467,8 +467,8 @@ async def test_ST_11_a_missing_file_is_missed(disk: SimulatedDisk, missing: str)
             if missing == FIRST:
                 # The next file has a checkpoint, which is all there is to know but for the entries.
                 assert (
-                    f"entries 1 to {2 if group_id == 2 else 3} of group {group_id} are not in any file"
-                    in group.failure
+                    f"entries 1 to {2 if group_id == 2 else 3} of group {group_id} are not in any"
+                    " file" in group.failure
                 )
                 assert SECOND in group.failure
             else:
