@@ -33,10 +33,10 @@ from trioraft.core import Configuration, Entry, EntryKind, HardState, encode_con
 from trioraft.storage import (
     GroupRecord,
     SimulatedDisk,
-    _group_files as at_rest_module,
     _log_file as batch_module,
     _segment as row_bytes_module,
     _segment as segment_module,
+    _segment_files as at_rest_module,
 )
 from trioraft.storage._group_metadata import ConfigurationCache, GroupMetadata, SegmentFileRange
 from trioraft.storage._log_file import (
