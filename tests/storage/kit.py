@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 import attrs
+import pytest
 import trio
 
 from trioraft._errors import StorageError
@@ -263,3 +264,8 @@ async def three_batches(
         )
         disk.kill()
     return disk.contents(FIRST)
+
+
+def slow(*values: object) -> list[Any]:
+    """Parameters that run only with ``-m slow``."""
+    return [pytest.param(value, marks=pytest.mark.slow) for value in values]

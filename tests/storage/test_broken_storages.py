@@ -496,6 +496,7 @@ def reads_what_replaced_it(patch: Patch) -> None:
 @pytest.mark.parametrize(
     "defect, test", [(name, test) for name, (_, tests) in DEFECTS.items() for test in tests]
 )
+@pytest.mark.usefixtures("autojump_clock")
 async def test_the_suite_finds(defect: str, test: str, monkeypatch: pytest.MonkeyPatch) -> None:
     DEFECTS[defect][0](monkeypatch)
     Broken.seeds = range(1, 12)

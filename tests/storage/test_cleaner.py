@@ -38,6 +38,7 @@ from tests.storage.kit import (
     patched,
     read_all,
     serving,
+    slow,
     start_group,
 )
 from trioraft._errors import CorruptLogError, StorageError
@@ -743,6 +744,7 @@ async def test_a_group_that_fails_under_a_move_stops_no_other(
     assert (await found_on(disk))[3].entries == entries(G3, 1, 4)
 
 
+@pytest.mark.usefixtures("autojump_clock")
 async def test_an_unsynced_install_does_not_take_synced_entries_away(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=1 << 16, sync_on_write=False)
     log = entries(G1, 1, 41, payload=bytes(1000))
@@ -943,7 +945,7 @@ async def test_cancelled_at_every_step() -> None:
 # -- power cuts ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *slow(1, 2)])
 async def test_a_power_cut_at_every_step(seed: int) -> None:
     history = History(random.Random(seed), max_log_file_size=4096)
     async with serving(history.storage):
@@ -957,7 +959,7 @@ async def test_a_power_cut_at_every_step(seed: int) -> None:
     print(f"{len(history.moments)} steps, {sum(counts.values())} power cuts: {dict(counts)}")
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, *slow(1)])
 async def test_power_cuts_without_sync_on_write(seed: int) -> None:
     """What was not synced may be lost, but what is removed is never what the rest then needs."""
     history = History(random.Random(seed), max_log_file_size=4096, sync_on_write=False)

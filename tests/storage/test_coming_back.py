@@ -26,6 +26,7 @@ from tests.storage.kit import (
     read_all,
     record,
     serving,
+    slow,
     start_group,
 )
 from trioraft._errors import CorruptLogError, GroupExistsError, StorageError
@@ -77,7 +78,7 @@ async def payloads(storage: MultiRaftStorage, number: int) -> set[bytes]:
 # -- power cuts ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [2, *slow(0, 1)])
 async def test_a_power_cut_at_every_step(seed: int) -> None:
     """Of a removal, of the return, and of its first writes; with files at rest and
     snapshots of both lives.

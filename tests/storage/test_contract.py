@@ -41,6 +41,8 @@ def wal_on(disk: Disk) -> WalStorage:
 class TestWalOnASimulatedDisk(StorageSuite):
     """Each restart is a power cut that keeps nothing but what was synced."""
 
+    seeds = range(1, 2)
+
     def storage_on(self, disk: Disk) -> MultiRaftStorage:
         return wal_on(disk)
 
@@ -61,6 +63,7 @@ class TestWalOnRealFiles(StorageSuite):
 
     kind: type[WalStorage | FileStorage] = WalStorage
     io_uring = True
+    seeds = range(1, 2)
 
     @pytest.fixture(autouse=True)
     def _directory(self, tmp_path: Path) -> None:
@@ -95,6 +98,8 @@ def files_on(disk: Disk) -> FileStorage:
 class TestFilesOnASimulatedDisk(StorageSuite):
     """Each restart is a power cut that keeps nothing but what was synced."""
 
+    seeds = range(1, 2)
+
     def storage_on(self, disk: Disk) -> MultiRaftStorage:
         return files_on(disk)
 
@@ -112,3 +117,28 @@ class TestFilesOnASimulatedDisk(StorageSuite):
 
 class TestFilesOnRealFiles(TestWalOnRealFiles):
     kind = FileStorage
+
+
+@pytest.mark.slow
+class TestWalOnASimulatedDiskWithMoreSeeds(TestWalOnASimulatedDisk):
+    seeds = range(2, 4)
+
+
+@pytest.mark.slow
+class TestFilesOnASimulatedDiskWithMoreSeeds(TestFilesOnASimulatedDisk):
+    seeds = range(2, 4)
+
+
+@pytest.mark.slow
+class TestWalOnRealFilesWithMoreSeeds(TestWalOnRealFiles):
+    seeds = range(2, 4)
+
+
+@pytest.mark.slow
+class TestWalByAThreadWithMoreSeeds(TestWalByAThread):
+    seeds = range(2, 4)
+
+
+@pytest.mark.slow
+class TestFilesOnRealFilesWithMoreSeeds(TestFilesOnRealFiles):
+    seeds = range(2, 4)

@@ -13,7 +13,17 @@ import random
 import attrs
 import pytest
 
-from tests.storage.kit import Found, Group, entries, found_on, serving, start_group, state_of, wal
+from tests.storage.kit import (
+    Found,
+    Group,
+    entries,
+    found_on,
+    serving,
+    slow,
+    start_group,
+    state_of,
+    wal,
+)
 from trioraft._types import GroupKey
 from trioraft.core import Entry, HardState
 from trioraft.storage import DiskCall, SimulatedDisk, WalStorage
@@ -115,7 +125,7 @@ def outline(found: Found) -> State:
     return found.hard_state, tuple(f"{each} {each.payload.hex()}" for each in found.entries)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 2, *slow(1, 3)])
 async def test_a_power_cut_at_every_step(seed: int) -> None:
     rng = random.Random(seed)
     moments: list[Moment] = []

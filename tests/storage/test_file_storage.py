@@ -15,6 +15,7 @@ import pytest
 import trio
 import trio.testing
 
+from tests.storage.kit import slow
 from trioraft._errors import (
     ConfigError,
     CorruptLogError,
@@ -350,7 +351,7 @@ async def test_the_same_in_an_older_batch_is_damage(disk: SimulatedDisk) -> None
         assert twin.contents(FIRST) == damaged, "nothing was cut"
 
 
-@pytest.mark.parametrize("path", [FIRST, SECOND], ids=["oldest", "newest"])
+@pytest.mark.parametrize("path", [*slow(FIRST), SECOND], ids=["oldest", "newest"])
 async def test_every_byte_flipped(disk: SimulatedDisk, path: str) -> None:
     """All of the data, or a refusal that names path and offset."""
     await three_writes(disk)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import attrs
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import given, settings, strategies as st
 
 from tests.storage.kit import (
     FIRST,
@@ -398,8 +398,19 @@ def rows_of_groups(draw: st.DrawFn) -> GroupMetadata:
     return row
 
 
+@settings(max_examples=20)
 @given(rows_of_groups())
 def test_any_row_comes_back(row: GroupMetadata) -> None:
+    check_round_trip(row)
+
+
+@pytest.mark.slow
+@given(rows_of_groups())
+def test_many_rows_come_back(row: GroupMetadata) -> None:
+    check_round_trip(row)
+
+
+def check_round_trip(row: GroupMetadata) -> None:
     content = encode_metadata_content(row, {})
     again = decode_metadata(G1, content, ConfigurationCache())
     assert encode_metadata_content(again, {}) == content

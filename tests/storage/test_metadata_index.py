@@ -18,6 +18,7 @@ from tests.storage.kit import (
     installing,
     record,
     serving,
+    slow,
     start_group,
     state_of,
     wal,
@@ -416,7 +417,7 @@ def assert_kept_rows_are_true(table: MetadataIndex) -> None:
         )
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [0, 1, 2, *slow(3, 4, 5, 6, 7)])
 async def test_the_table_of_a_running_node_is_what_a_start_would_read(seed: int) -> None:
     """Random writes, truncations, votes, installs, cuts, moves, removals and
     roll-overs; compared after each.

@@ -31,6 +31,7 @@ from tests.storage.kit import (
     read,
     record,
     serving,
+    slow,
     start_group,
     state_of,
     three_batches,
@@ -197,7 +198,7 @@ async def test_the_end_of_an_older_file_is_never_torn(disk: SimulatedDisk) -> No
 # -- damaged ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("flip", [0x01, 0xFF])
+@pytest.mark.parametrize("flip", [0x01, *slow(0xFF)])
 async def test_every_byte_of_every_batch_flipped(disk: SimulatedDisk, flip: int) -> None:
     """All the data, or a refusal with file and offset. Never something shorter."""
     data = await three_batches(disk)

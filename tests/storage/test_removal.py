@@ -23,6 +23,7 @@ from tests.storage.kit import (
     patched,
     record,
     serving,
+    slow,
     start_group,
 )
 from trioraft._errors import CorruptLogError, GroupExistsError, GroupNotFoundError, StorageError
@@ -382,7 +383,7 @@ async def test_nothing_is_removed_in_the_background_while_a_group_is_damaged(
 # -- power cuts ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [2, *slow(0, 1)])
 async def test_a_power_cut_at_every_step(seed: int) -> None:
     """A group is whole or gone; and when it is made anew, nothing of the old one is there."""
     history = History(random.Random(seed), groups=2, max_log_file_size=4096)
