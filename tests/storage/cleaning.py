@@ -1,5 +1,5 @@
-"""Random histories of groups whose log is cleaned meanwhile, power cuts at every step of them, and
-what may be found afterwards.
+"""Random group histories with the cleaner running, a power failure at every step, and the states
+that recovery may find.
 """
 
 from __future__ import annotations

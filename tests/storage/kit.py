@@ -1,6 +1,4 @@
-"""What the tests of the storage share: what those of any storage are made of, and a node's
-storage on a simulated disk.
-"""
+"""Shared helpers for the storage tests, including a storage on a simulated disk."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A storage without a disk, so plain that it can be broken in one place at a time.
+"""A minimal in-memory storage into which single bugs are easy to inject.
 
-It is here for `test_broken_storages`: the conformance suite must find each defect. `restart()` is
-the power cut, and returns the storage that the next process finds.
+`test_broken_storages` uses it to check that the contract tests find each bug. `restart()` simulates
+a power failure, and returns the storage for the next process.
 """
 
 from __future__ import annotations

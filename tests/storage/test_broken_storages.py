@@ -1,6 +1,4 @@
-"""The conformance suite can fail: storages that are broken on purpose, each in one way,
-and the test that finds it.
-"""
+"""The contract tests can fail: each injected bug is paired with the test that finds it."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""A new log file begins with a checkpoint. Under all faults of the checkpoint, nothing is lost and
-nothing comes back.
-"""
+"""Checkpoints: no fault during one loses data or restores removed data."""
 
 from __future__ import annotations
 

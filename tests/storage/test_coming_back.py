@@ -1,6 +1,4 @@
-"""A replica that comes back to a group which was removed from its node: two lives under one key, in
-one log and one directory.
-"""
+"""A removed replica rejoins its group: two successive replicas share one key, log and directory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One task, one sync for all; and what it says when the disk fails, fills or hangs."""
+"""Group commit, and its behavior when the disk fails, fills up or hangs."""
 
 from __future__ import annotations
 

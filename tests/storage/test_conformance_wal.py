@@ -1,7 +1,7 @@
-"""The tables about damaged files and about log stores, against the log on a simulated disk.
+"""The conformance tables for corrupt files and log stores, run against the log on a simulated disk.
 
-The rule of this log on torn and damaged batches (see `docs/disk.md`) is stricter than some rows:
-where they differ, the rule wins, and the row is marked.
+This log's rule for torn and corrupt batches (see `docs/disk.md`) is stricter than some rows. Those
+rows are marked, and our rule applies.
 """
 
 from __future__ import annotations

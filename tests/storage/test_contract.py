@@ -1,4 +1,4 @@
-"""One suite, and each storage that there is."""
+"""Runs the contract tests against every built-in storage."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""A power cut at every single step of the disk, over random histories of several groups.
+"""A power failure at every disk operation, over random histories of several groups.
 
-One run notes, at each step, a copy of the disk and what had been confirmed by then; each copy is
-then cut off, once with nothing that was unsynced, once with all of it, and with random sectors of
-it. What recovery finds must contain everything that was confirmed and nothing that was never
-written; recovering again must find the same; and the log must go on from there.
+One run records, at each step, a copy of the disk and the writes confirmed so far. Each copy is then
+crashed with none, all, and random sectors of its unsynced data. Recovery must find every confirmed
+write and nothing that was never written, a second recovery must agree, and the log must accept new
+writes.
 """
 
 from __future__ import annotations

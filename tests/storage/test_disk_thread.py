@@ -1,6 +1,4 @@
-"""The thread of the writer: it does one job after the other, is given up only on purpose, and ends
-when it is not needed.
-"""
+"""`DiskThread`: sequential jobs, abandoning a job, and exiting when idle."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The two disks: the real one does what the file system does, the simulated one
-misbehaves as announced.
-"""
+"""The real and the simulated disk behave alike, and the simulated faults work as documented."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Most rows of a checkpoint are ready before it is due; and each of them says
-what its group says by then.
-"""
+"""`CheckpointCache`: most metadata is encoded ahead of a checkpoint, and is never stale."""
 
 from __future__ import annotations
 

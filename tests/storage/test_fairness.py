@@ -1,6 +1,6 @@
-"""Which writes make up a batch when more waits than fits into one: the groups take turns.
+"""Groups are served round-robin when the queue exceeds one batch.
 
-The log is a fake here: it takes any number of bytes for nothing, and notes what each batch holds.
+The log is a fake that accepts any amount of data and records the contents of each batch.
 """
 
 from __future__ import annotations

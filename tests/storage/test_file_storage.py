@@ -1,4 +1,4 @@
-"""`FileStorage` beyond the contract: its layout, and what it refuses."""
+"""`FileStorage` beyond the contract: its layout, and the directories that it rejects."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""A reader written from `docs/disk.md` alone finds everything; and the page's
-tables are those of the code.
-"""
+"""`docs/disk.md` matches the code, and is sufficient to write a reader."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Entries at rest: what is written is read back, from anywhere in the file, or it is
-said where it is damaged.
-"""
+"""Segment files: reading from any position, and locating corruption."""
 
 from __future__ import annotations
 

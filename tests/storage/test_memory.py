@@ -1,4 +1,4 @@
-"""`MemoryStorage` beyond the contract: what tests do to it."""
+"""`MemoryStorage` beyond the contract: its fault injection methods."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a running node knows of its groups is always what the next start would read."""
+"""The metadata index of a running node always equals what recovery would rebuild."""
 
 from __future__ import annotations
 

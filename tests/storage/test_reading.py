@@ -1,6 +1,4 @@
-"""What was written is read back: from any file, within limits, while the log goes on; and what is
-not there as it was is refused.
-"""
+"""Reading entries from any file, within limits and during writes, and detecting corruption."""
 
 from __future__ import annotations
 

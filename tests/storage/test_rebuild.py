@@ -1,4 +1,4 @@
-"""Groups that are begun anew from copies: a power cut at any step loses nothing, no node starts in
+"""Forced recovery and restore: a power failure at any step loses nothing, no node starts in
 between, and the next call finishes the work.
 """
 

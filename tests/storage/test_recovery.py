@@ -1,4 +1,4 @@
-"""What is torn is dropped, what is damaged is refused, and nothing else is touched."""
+"""Recovery drops torn batches, fails corrupt groups, and modifies nothing else."""
 
 from __future__ import annotations
 

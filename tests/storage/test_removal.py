@@ -1,4 +1,4 @@
-"""Groups that go leave nothing behind, and groups that come find nothing."""
+"""A removed group leaves no files behind, and a new group inherits none."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writes and syncs without a thread. A full pipe without a reader at work is a disk that hangs."""
+"""Writes and syncs through io_uring. A full pipe that nobody reads simulates a hung disk."""
 
 from __future__ import annotations
 

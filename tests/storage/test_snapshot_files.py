@@ -1,4 +1,4 @@
-"""Snapshots of a group as files: whole or not there, after any fault at any step."""
+"""Snapshot files are complete or absent, after any fault at any step."""
 
 from __future__ import annotations
 

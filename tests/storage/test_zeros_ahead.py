@@ -1,4 +1,4 @@
-"""Zeros that are written ahead of small batches: they never count, and never stay."""
+"""Preallocated zeros are never read as data, and are always truncated eventually."""
 
 from __future__ import annotations
 
