@@ -198,7 +198,7 @@ async def test_removing_a_group_of_which_damage_hides_who_it_was(
             with pytest.raises(trioraft.ConfigError, match="incarnation"):
                 await manager.remove_group(7, force=True)
             for wrong in (0, 1 << 32, True):
-                with pytest.raises(trioraft.ConfigError, match="whole number"):
+                with pytest.raises(trioraft.ConfigError, match="must be an integer"):
                     await manager.remove_group(7, force=True, incarnation=wrong)
             await manager.remove_group(7, force=True, incarnation=4)
             with pytest.raises(trioraft.GroupExistsError, match="incarnation=5"):

@@ -234,7 +234,7 @@ async def test_add_group_without_a_machine_returns_what_runs_already(
             assert await manager.add_group(7, members={1}) is group
             with pytest.raises(trioraft.GroupExistsError, match="created with members"):
                 await manager.add_group(7, members={1, 2})
-            with pytest.raises(trioraft.GroupExistsError, match="is open"):
+            with pytest.raises(trioraft.GroupExistsError, match="is already open"):
                 await manager.add_group(7, Journal(), members={1})
             await group.wait_leader()
             with pytest.raises(trioraft.EntryTooLargeError):

@@ -292,8 +292,8 @@ async def test_an_address_that_only_its_own_machine_can_dial_is_not_told(
     async with town_of(addresses=addresses) as town:
         await trio.sleep(5)
         assert "no other machine can dial it" in caplog.text
-        assert town.up[2]._storage.peers[1].address is None
-        assert town.up[1]._storage.peers[2].address == addresses[2]
+        assert town.up[2]._parts.storage.peers[1].address is None
+        assert town.up[1]._parts.storage.peers[2].address == addresses[2]
 
 
 # --- members --------------------------------------------------------------------------------------
@@ -343,7 +343,7 @@ async def test_a_leader_that_never_heard_of_a_member_lets_it_say_where_it_is(
         await town.all_hear_each_other()
         first = await town.group(1).wait_leader()
         others = {1, 2, 3} - {first}
-        monkeypatch.setattr(town.up[first]._book, "_say", lambda peer, node_ids: None)
+        monkeypatch.setattr(town.up[first]._parts.book, "_say", lambda peer, node_ids: None)
         await town.start(4, addresses=everywhere)
         await town.group(first).change_membership(
             voters={1, 2, 3}, learners={4}, addresses={4: everywhere[4]}
@@ -462,7 +462,7 @@ async def test_pulses_keep_to_the_interval_of_a_forgotten_node_that_comes_back(
         town.configs[3] = MultiRaftConfig(heartbeat_interval=0.02)
         await town.start(1, 2, 3, addresses=old)
         await town.all_hear_each_other()
-        peers = town.up[1]._peers
+        peers = town.up[1]._parts.peers
         assert peers.interval == 20
         await town.stop(3)
         await town.up[1].forget_node(3)
@@ -506,7 +506,7 @@ async def test_only_a_peer_can_be_forgotten(
     autojump_clock: trio.testing.MockClock, node_id: int
 ) -> None:
     async with town_of(addresses=at(1, 2)) as town:
-        with pytest.raises(trioraft.ConfigError, match="no peer"):
+        with pytest.raises(trioraft.ConfigError, match="not a peer"):
             await town.up[1].forget_node(node_id)
 
 

@@ -172,7 +172,7 @@ async def test_a_change_that_waits(autojump_clock: trio.testing.MockClock) -> No
         async with trio.open_nursery() as nursery:
             change = leader.group().change_membership
             nursery.start_soon(lambda: change(voters={1, 2, 3, 4}))  # node 4 has not joined
-            await is_named(leader, "Group 1 answers", "A change of members waits|group 1: a change")
+            await is_named(leader, "Group 1 is degraded", "A change of members waits|group 1: a change")
             await cluster.join(4)
         await is_well(leader)
 
@@ -197,7 +197,7 @@ async def test_a_group_that_was_begun_twice(autojump_clock: trio.testing.MockClo
         await first.up.add_group(7, Journal(), members={1})
         for node in (second, third):
             await node.up.add_group(7, Journal(), members={1, 2, 3})
-        await is_named(first, "Group 7 answers", "another group of the same name")
+        await is_named(first, "Group 7 is degraded", "another group of the same name")
 
 
 class Unsaved(Journal):
@@ -211,7 +211,7 @@ async def test_a_snapshot_that_fails(autojump_clock: trio.testing.MockClock) -> 
         leader = await cluster.leader()
         for _ in range(10):
             await leader.group().propose("x")
-        await is_named(leader, "Group 1 answers", "A snapshot failed, and the log grows: .*today")
+        await is_named(leader, "Group 1 is degraded", "A snapshot failed, and the log grows: .*today")
 
 
 async def test_a_machine_that_is_too_slow(autojump_clock: trio.testing.MockClock) -> None:

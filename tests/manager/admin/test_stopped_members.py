@@ -51,11 +51,8 @@ async def test_the_leader_reports_a_follower_that_stopped_because_its_code_is_ol
             await group.machine.upgrade(force=True)
             await eventually(lambda: cluster.nodes[3].group().failure is not None)
             await group.machine.order()
-            for text in (
-                str(group.explain()),
-                group_report(cluster.nodes[1].up, 1)["trouble"]["text"],
-            ):
-                assert "the code on node 3 lacks the version" in text
-                assert "disk" not in text
+            text = group_report(cluster.nodes[1].up, 1)["trouble"]["text"]
+            assert "the code on node 3 lacks the version" in text
+            assert "disk" not in text
             await deploy(cluster, classes, 3, shop(2))
-            await eventually(lambda: group.explain() is None)
+            await eventually(lambda: group_report(cluster.nodes[1].up, 1)["trouble"] is None)

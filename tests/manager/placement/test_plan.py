@@ -92,7 +92,7 @@ def test_a_silent_node_is_only_replaced_when_it_is_gone() -> None:
     assert driven.plan([1, 2, 4], is_balancing=False) == []
     moves = driven.plan([1, 2, 4], gone=[3], is_balancing=False)
     assert [(move.out, move.into) for move in moves] == [(3, 4)] * 4
-    assert moves[0].reason == "node 3 leaves: it has been silent for too long"
+    assert moves[0].reason == "node 3 leaves: it has been unreachable for too long"
 
 
 def test_a_group_never_shrinks_by_itself() -> None:
@@ -122,7 +122,7 @@ def test_a_member_without_the_class_is_replaced_on_request() -> None:
     assert driven.plan([1, 2, 3, 4], is_balancing=False) == []
     moves = driven.plan([1, 2, 3, 4])
     assert [(move.out, move.into) for move in moves] == [(2, 4)] * 4
-    assert "does not name Jobs in its `objects`" in moves[0].reason
+    assert "does not list Jobs in its `objects`" in moves[0].reason
 
 
 def test_a_full_node_takes_nothing() -> None:

@@ -563,7 +563,7 @@ class Placement:
     def _choose_members(
         self, group: RaftGroup, live: Collection[NodeId], unfit: Collection[NodeId]
     ) -> bool:
-        """Make every node a voter or learner of the directory. Return whether that is already so."""
+        """Make every node a voter or learner of the directory. Return whether all already are."""
         status, nodes = group.status(), self._directory.nodes
         former = {  # have a new replica: remove first, re-add later
             node_id
