@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import attrs
+import pytest
 import trio
 
 import trioraft
@@ -311,3 +312,11 @@ async def propose_until_done(propose: Callable[[], Awaitable[Any]], seconds: flo
                 return await propose()
             except (trioraft.NotLeaderError, trioraft.BusyError, trioraft.ProposalDroppedError):
                 await trio.sleep(0.05)
+
+
+def slow(*cases: Any) -> list[Any]:
+    """Mark cases of a parametrized test as slow. A tuple holds the arguments of one case."""
+    return [
+        pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=pytest.mark.slow)
+        for case in cases
+    ]

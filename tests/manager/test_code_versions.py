@@ -22,7 +22,7 @@ from trioraft.objects import Call, calls_of
 from trioraft.replicated._methods import UPGRADE
 
 from ..client.kit import connect
-from .cluster import eventually, running_cluster
+from .cluster import eventually, running_cluster, slow
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 
@@ -152,7 +152,7 @@ async def test_errors_mention_a_missing_upgrade():
 
 
 @pytest.mark.parametrize(
-    ("versions", "expected"), [((3, 3, 3, 3), 3), ((3, 3, 3, 2), 2), ((3, 3, 3, None), 3)]
+    ("versions", "expected"), [((3, 3, 3, 2), 2), *slow(((3, 3, 3, 3), 3), ((3, 3, 3, None), 3))]
 )
 async def test_a_new_group_starts_at_the_version_that_all_hosts_of_its_class_have(
     versions, expected

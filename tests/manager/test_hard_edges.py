@@ -23,7 +23,7 @@ from trioraft.manager._peers import PulseLink
 from trioraft.storage import DiskCall
 from trioraft.wire import Envelope, PulseKind, PulseLine, RequestKind
 
-from .cluster import Cluster, Journal, SimNode, eventually, running_cluster
+from .cluster import Cluster, Journal, SimNode, eventually, running_cluster, slow
 from .test_node_heartbeats import TIMING
 
 
@@ -278,11 +278,13 @@ async def test_a_full_disk_at_first_contact_only_delays_it(
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("seeds", [range(2), *slow(range(2, 8))], ids=str)
 async def test_a_follower_that_was_called_back_counts_for_its_leader(
     autojump_clock: trio.testing.MockClock,
+    seeds: range,
 ) -> None:
     """Its detach was still waiting for the next pulse when the leader's attach reached it."""
-    for seed in range(8):
+    for seed in seeds:
         async with running_cluster(seed=seed) as cluster:
             with trio.fail_after(100):
                 leader = await cluster.leader()
@@ -386,9 +388,10 @@ async def test_a_cancelled_wait_for_an_index_leaves_nothing_behind(
             assert group._applier.waiting == 0
 
 
-def test_MG_11_lines_of_unknown_groups_are_not_remembered() -> None:
+@pytest.mark.parametrize("count", [200, *slow(1000)])
+def test_MG_11_lines_of_unknown_groups_are_not_remembered(count: int) -> None:
     here, there = PulseLink(1, TIMING), PulseLink(1, TIMING)
-    for number in range(1000):
+    for number in range(count):
         there.put(PulseLine(PulseKind.DETACH, GroupKey(number), 1))
         there.put(PulseLine(PulseKind.ATTACH, GroupKey(10_000 + number), 1))
         for line in here.receive(there.next_pulse(number, 0), number):

@@ -26,7 +26,7 @@ from trioraft.storage._committer import Mark
 from trioraft.storage._group_metadata import Row
 from trioraft.wire import Envelope
 
-from .cluster import Cluster, SimNode, eventually, propose_until_done, running_cluster
+from .cluster import Cluster, SimNode, eventually, propose_until_done, running_cluster, slow
 
 E = 1.0
 """The election timeout of these clusters, in seconds."""
@@ -70,6 +70,7 @@ async def wait_for_all_leaders(cluster: Cluster) -> None:
         await cluster.leader(group_id)
 
 
+@pytest.mark.slow
 async def test_MG_14_a_dead_node_wakes_all_its_groups_without_a_cascade(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,7 +203,7 @@ async def test_MG_2_in_one_batch_the_stale_group_alone_is_answered_with_a_higher
             assert terms_of(hearer) == before
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, *slow(1, 2, 3)])
 async def test_P5_after_faults_every_group_has_a_leader_within_ten_timeouts(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
@@ -316,6 +317,7 @@ async def test_groups_at_rest_have_no_tasks(autojump_clock: trio.testing.MockClo
             assert trio.lowlevel.current_statistics().tasks_living < 100
 
 
+@pytest.mark.slow
 async def test_a_group_at_rest_is_a_few_objects(autojump_clock: trio.testing.MockClock) -> None:
     """The event loop stands still while the garbage collector looks at each of them."""
 

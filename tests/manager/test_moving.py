@@ -155,6 +155,7 @@ async def town_of(*members: int, addresses: dict[int, str] | None = None) -> Asy
 # --- moves ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_five_nodes_move_under_load_with_one_rolling_restart_two_of_them_swapped(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

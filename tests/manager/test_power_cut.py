@@ -18,7 +18,7 @@ import trioraft
 from trioraft import RaftGroup
 from trioraft.storage import WriteListener, _committer as committer_module
 
-from .cluster import Cluster, running_cluster
+from .cluster import Cluster, running_cluster, slow
 
 SEEDS = 10
 
@@ -90,7 +90,7 @@ def check(cluster: Cluster, group_id: int, applied: list[Any], acknowledged: lis
     assert cluster
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", [0, 1, *slow(*range(2, SEEDS))])
 async def test_ST_20_acknowledged_writes_survive_power_cuts(
     seed: int, autojump_clock: trio.testing.MockClock
 ) -> None:

@@ -14,7 +14,7 @@ import trio.testing
 import trioraft
 from trioraft import GroupConfig, MultiRaftConfig, SettingDiffers, TcpTransportConfig
 
-from .cluster import Cluster, eventually, propose_until_done, running_cluster
+from .cluster import Cluster, eventually, propose_until_done, running_cluster, slow
 from .test_reads import Shelf
 
 LEASES = GroupConfig(lease_reads=True)
@@ -54,13 +54,15 @@ class Clients:
 @pytest.mark.parametrize(
     ("low", "high"),
     [
-        ({"heartbeat_interval": 0.02}, {"heartbeat_interval": 0.2}),
         ({"election_timeout": 0.5}, {"election_timeout": 4}),
-        ({"lease_reads": False}, {"lease_reads": True}),
-        ({"lease_drift_percent": 5}, {"lease_drift_percent": 50}),
-        ({"entry_bytes_max": 1000}, {"entry_bytes_max": MIB}),
-        ({"append_bytes_max": 10}, {"append_bytes_max": MIB}),
-        ({"frame_bytes_max": 9 * MIB}, {"frame_bytes_max": 32 * MIB}),
+        *slow(
+            ({"heartbeat_interval": 0.02}, {"heartbeat_interval": 0.2}),
+            ({"lease_reads": False}, {"lease_reads": True}),
+            ({"lease_drift_percent": 5}, {"lease_drift_percent": 50}),
+            ({"entry_bytes_max": 1000}, {"entry_bytes_max": MIB}),
+            ({"append_bytes_max": 10}, {"append_bytes_max": MIB}),
+            ({"frame_bytes_max": 9 * MIB}, {"frame_bytes_max": 32 * MIB}),
+        ),
     ],
     ids=lambda change: next(iter(change)),
 )

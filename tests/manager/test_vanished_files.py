@@ -15,7 +15,7 @@ from trioraft import GroupConfig
 from trioraft.storage import SimulatedDisk
 from trioraft.testing.storage_suite._disk_tests import files_of
 
-from .cluster import BASE, Cluster
+from .cluster import BASE, Cluster, slow
 
 
 async def shown(cluster: Cluster) -> list[object]:
@@ -37,7 +37,7 @@ async def shown(cluster: Cluster) -> list[object]:
 
 
 @pytest.mark.parametrize(
-    ("is_orderly", "snapshot_entries"), [(True, 10), (False, 10), (False, 1000)]
+    ("is_orderly", "snapshot_entries"), [(False, 10), *slow((True, 10), (False, 1000))]
 )
 async def test_what_vanishes_from_one_disk_of_three(
     is_orderly: bool, snapshot_entries: int, autojump_clock: trio.testing.MockClock

@@ -18,6 +18,7 @@ from tests.manager.cluster import (
     eventually,
     propose_until_done,
     running_cluster,
+    slow,
 )
 from trioraft.manager import node_report, why_not_ready
 from trioraft.manager.admin._startup import STALL_TIMEOUTS
@@ -58,7 +59,7 @@ async def is_ever_ready(node: SimNode, seconds: float = STALL_TIMEOUTS + 2) -> b
     return False
 
 
-@pytest.mark.parametrize("lazy", [False, True])
+@pytest.mark.parametrize("lazy", [*slow(False), True])
 @pytest.mark.parametrize("missed", [False, True])
 async def test_a_bad_release_is_never_ready_and_a_good_one_has_applied_all(
     autojump_clock: trio.testing.MockClock, lazy: bool, missed: bool

@@ -14,7 +14,7 @@ from trio.testing import MockClock
 
 import trioraft
 from tests.client.kit import connect
-from tests.manager.cluster import Cluster, SimNode, eventually
+from tests.manager.cluster import Cluster, SimNode, eventually, slow
 from trioraft import MultiRaftConfig, PlacedGroup, PlacementConfig, Replicated, Rights, command
 from trioraft.manager.admin._service import NodeService
 from trioraft.manager.placement._directory import DIRECTORY, Directory
@@ -372,6 +372,7 @@ async def test_a_deleted_group_is_gone_everywhere_and_its_name_is_free(
 # --- moving ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_a_plan_shows_what_is_moved_to_new_nodes(autojump_clock: MockClock) -> None:
     async with placing(started=(1, 2, 3)) as cluster:
         for number in range(10):
@@ -479,6 +480,7 @@ async def test_a_dead_member_is_replaced_after_the_stated_time(autojump_clock: M
         assert cluster.nodes[3].up.group_ids == [DIRECTORY], "its old replica is gone"
 
 
+@pytest.mark.slow
 async def test_a_node_that_dies_while_it_replaces_another_one_is_replaced(
     autojump_clock: MockClock,
 ) -> None:
@@ -568,7 +570,8 @@ async def crash_at(cluster: Cluster, index: int, *, is_leader: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("step", "is_leader"), [*((step, True) for step in range(8)), (1, False), (4, False)]
+    ("step", "is_leader"),
+    [(2, True), (4, False), *slow(*((step, True) for step in (0, 1, 3, 4, 5, 6, 7)), (1, False))],
 )
 async def test_a_creation_survives_a_crash_at_each_step(
     autojump_clock: MockClock, step: int, is_leader: bool
@@ -594,7 +597,8 @@ async def test_a_creation_survives_a_crash_at_each_step(
 
 
 @pytest.mark.parametrize(
-    ("step", "is_leader"), [*((step, True) for step in range(6)), (0, False), (3, False)]
+    ("step", "is_leader"),
+    [(2, True), (3, False), *slow(*((step, True) for step in (0, 1, 3, 4, 5)), (0, False))],
 )
 async def test_a_move_survives_a_crash_at_each_step(
     autojump_clock: MockClock, step: int, is_leader: bool
