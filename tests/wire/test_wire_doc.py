@@ -1,5 +1,5 @@
-"""docs/wire.md against the code: the examples are made anew and must stand there, the tables
-must name what there is.
+"""Check docs/wire.md against the code: its hex dumps must match the encoders' output, and its
+tables must list every kind and code.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ DOC = Path(__file__).parents[2] / "docs" / "wire.md"
 
 
 def annotated(data: bytes, parts: list[tuple[int, str]]) -> str:
-    """A listing of `data`, cut into parts of so many bytes with a comment each."""
+    """Return a hex dump of `data`, split into (size, comment) parts."""
     listing, offset = [], 0
     for size, comment in parts:
         for start in range(offset, offset + size, 16):
@@ -81,13 +81,13 @@ def hello_listing() -> str:
             (5, 'cluster id "demo"'),
             (1, "sender: node 1"),
             (1, "receiver: node 2"),
-            (34, "store id of the sender, a text of 32"),
+            (34, "sender's store id, 32 characters"),
             (1, "process incarnation 3"),
-            (7, 'lane "append"'),
+            (7, 'connection type "append"'),
             (1, "settings: array of 8"),
-            (2, "a pulse every 100 ms"),
+            (2, "heartbeat interval 100 ms"),
             (3, "election timeout 1000 ms"),
-            (1, "leases; clocks may run apart by 10 %"),
+            (1, "leases enabled, with 10% clock drift"),
             (5, "commands of up to 8 MiB"),
             (5, "frames of up to 64 MiB"),
             (1, "feature level 1"),
@@ -108,7 +108,7 @@ def append_entries_listing() -> str:
             (4, "CRC-32 of the body"),
             (1, "body kind 1: messages"),
             (1, "kind 5: AppendEntries"),
-            (4, "size of everything behind the genesis: 126"),
+            (4, "size of everything after the genesis: 126"),
             (8, "group 7"),
             (4, "incarnation 1"),
             (4, "genesis 0"),
@@ -116,7 +116,7 @@ def append_entries_listing() -> str:
             (8, "previous entry 4@2: term 2"),
             (8, "index 4"),
             (8, "commit index 4"),
-            (4, "first record: CRC-32 of the 41 bytes behind"),
+            (4, "first record: CRC-32 of the next 41 bytes"),
             (4, "no payload"),
             (8, "group 7"),
             (4, "incarnation 1"),
@@ -124,7 +124,7 @@ def append_entries_listing() -> str:
             (8, "term 3"),
             (8, "time: 1,700,000,000 s"),
             (1, "kind 0: NOOP"),
-            (4, "second record: CRC-32 of the 45 bytes behind"),
+            (4, "second record: CRC-32 of the next 45 bytes"),
             (4, "payload of 4 bytes"),
             (8, "group 7"),
             (4, "incarnation 1"),
@@ -149,7 +149,7 @@ def piece_listing() -> str:
         [
             (4, "length of the body: 57"),
             (4, "CRC-32 of the body"),
-            (1, "body kind 5: piece"),
+            (1, "body kind 5: snapshot chunk"),
             (1, "length of the header: 52"),
             (1, "array of 13"),
             (2, "group 7, incarnation 1"),
@@ -184,27 +184,27 @@ def file_listing() -> str:
             (8, "index 9"),
             (1, "no compression"),
             (4, "CRC-32 of these 29 bytes"),
-            (4, "a block, stored in 5 bytes"),
-            (4, "of 5 bytes, so stored as it is"),
+            (4, "block: stored size 5"),
+            (4, "raw size 5, so not compressed"),
             (4, "CRC-32 of the two sizes and of the block"),
             (4, '{"x": 1}'),
             (1, "null"),
-            (4, "a section of 111 bytes"),
-            (4, "that is no block: the manifest"),
+            (4, "manifest: stored size 111"),
+            (4, "raw size 0 marks the manifest"),
             (4, "CRC-32 of the two sizes and of the manifest"),
             (1, "array of 13"),
             (4, "group 7, incarnation 1, term 3, index 9"),
             (2, "configuration, 46 bytes"),
-            (8, "not put in force by an entry"),
+            (8, "index 0: the initial configuration"),
             (6, "one voter: node 1"),
-            (6, "no outgoing half, no learners, nobody becomes one"),
-            (6, "begun by node 1"),
+            (6, "no outgoing voters, learners or future learners"),
+            (6, "one initial voter: node 1"),
             (20, "node 1 has the replica number 0@0"),
             (9, "time: 1,700,000,000 s"),
             (5, '"cbor"'),
             (5, '"none"'),
             (1, "2 records"),
-            (1, "of 5 bytes"),
+            (1, "raw size 5"),
             (2, "the manifest begins at offset 66"),
             (34, "SHA-256 of the first 66 bytes"),
             (1, "no digests"),
@@ -217,7 +217,7 @@ def file_listing() -> str:
 
 
 def request_listing() -> str:
-    """A request and its answer, in one listing."""
+    """Return the hex dumps of a request and its response."""
     request = annotated(
         encode_call(Request(1, "transfer", [7])),
         [
@@ -261,7 +261,7 @@ def test_the_examples_of_the_document_are_what_the_code_sends(listing: Callable[
 
 
 def rows(heading: str) -> list[list[str]]:
-    """The cells of the table below a heading of the document, without its head."""
+    """Return the cells of the tables under a heading, without the first header."""
     section = re.split(
         r"^#+ ",
         DOC.read_text("utf-8").split(f"# {heading}\n", 1)[1],
@@ -291,18 +291,18 @@ def test_the_table_of_messages_is_complete() -> None:
         (str(kind.number), message.__name__, verbs[message], lanes[verbs[message]])
         for message, kind in _KINDS.items()
     }
-    assert {(row[0], row[1], row[4], row[5]) for row in rows("Messages")} == expected
+    assert {(row[0], row[1], row[4], row[5]) for row in rows("Message kinds")} == expected
 
 
 @pytest.mark.parametrize(
     "heading, kinds",
     [
-        ("Bodies", BodyKind),
+        ("Body kinds", BodyKind),
         ("Forwarded requests", RequestKind),
-        ("What became of a request", ForwardOutcome),
-        ("The pulse", PulseKind),
-        ("Snapshots on the move", SnapshotAnswer),
-        ("Comparing replicas", ComparisonStep),
+        ("Outcomes", ForwardOutcome),
+        ("Heartbeat lines", PulseKind),
+        ("Snapshot replies", SnapshotAnswer),
+        ("Replica comparison", ComparisonStep),
     ],
     ids=str,
 )
