@@ -1,6 +1,4 @@
-"""Each recipe of the page "When things go wrong" is run as it stands there, in a
-situation that it is for.
-"""
+"""Runs each recipe of docs/troubleshooting.md unchanged, in the situation that it is meant for."""
 
 from __future__ import annotations
 
@@ -111,7 +109,7 @@ async def test_bound_the_wait(
             nursery.start_soon(look)
             await run("bound-the-wait", counter=counter)
         assert trio.current_time() - began == pytest.approx(5, abs=0.1)
-        assert capsys.readouterr().out == "no answer yet\n"
+        assert capsys.readouterr().out == "no result yet\n"
         assert "no leader of group 7 can be asked" in reasons[0]
         cluster.network.heal_all()
         assert await counter.add(1) in (2, 3)  # what was given up may be applied, once
@@ -204,7 +202,7 @@ class BrokenReports(Replicated):
 BrokenReports.__name__ = "Reports"
 
 
-async def test_mend_a_body(autojump_clock: trio.testing.MockClock) -> None:
+async def test_fix_a_method_body(autojump_clock: trio.testing.MockClock) -> None:
     async with cluster_of(BrokenReports) as cluster:
         with pytest.raises(trioraft.RaftError):
             await machine_of(cluster).add("first")
@@ -213,7 +211,7 @@ async def test_mend_a_body(autojump_clock: trio.testing.MockClock) -> None:
         )
         for node_id in cluster.node_ids:
             await cluster.quit(node_id)
-        cluster.machine = (await run("mend-a-body"))["Reports"]
+        cluster.machine = (await run("fix-a-method-body"))["Reports"]
         await cluster.start()
         assert await machine_of(cluster).add("second") == 2
         await eventually(
@@ -224,8 +222,8 @@ async def test_mend_a_body(autojump_clock: trio.testing.MockClock) -> None:
         )
 
 
-async def test_bring_the_dice(autojump_clock: trio.testing.MockClock) -> None:
-    defined = await run("bring-the-dice")
+async def test_pass_random_values(autojump_clock: trio.testing.MockClock) -> None:
+    defined = await run("pass-random-values")
     async with cluster_of(defined["Dice"]) as cluster:
         for node_id in cluster.nodes:
             await defined["roll"](machine_of(cluster, node_id))
@@ -239,7 +237,7 @@ async def test_bring_the_dice(autojump_clock: trio.testing.MockClock) -> None:
         )
 
 
-async def test_replace_a_damaged_replica(autojump_clock: trio.testing.MockClock) -> None:
+async def test_replace_a_corrupt_replica(autojump_clock: trio.testing.MockClock) -> None:
     async with cluster_of(Counter, lazy=True) as cluster:
         for manager in (node.up for node in cluster.nodes.values()):
             await manager.add_group(7, members={1, 2, 3})
@@ -252,9 +250,9 @@ async def test_replace_a_damaged_replica(autojump_clock: trio.testing.MockClock)
         with pytest.raises(trioraft.CorruptLogError):
             await cluster.nodes[3].up.add_group(7, members={1, 2, 3})
         await run(
-            "replace-a-damaged-replica",
+            "replace-a-corrupt-replica",
             group=cluster.nodes[1].group(7),
-            damaged_node=cluster.nodes[3].up,
+            corrupt_node=cluster.nodes[3].up,
             Counter=Counter,
         )
         replica = cluster.nodes[3].group(7)
@@ -266,7 +264,7 @@ async def test_replace_a_damaged_replica(autojump_clock: trio.testing.MockClock)
         assert cast("Counter", replica.machine).value == 3 * 0x5EED
 
 
-async def test_replace_a_damaged_placed_replica(autojump_clock: trio.testing.MockClock) -> None:
+async def test_replace_a_corrupt_placed_replica(autojump_clock: trio.testing.MockClock) -> None:
     """That of a group, and that of the directory."""
     settings = trioraft.PlacementConfig(objects=[Counter], directory=[1, 2, 3])
     async with cluster_of(Counter, lazy=True, groups=0, placement=lambda _: settings) as cluster:
@@ -282,9 +280,9 @@ async def test_replace_a_damaged_placed_replica(autojump_clock: trio.testing.Moc
             with pytest.raises(trioraft.CorruptLogError):
                 cluster.nodes[3].group(group_id)
             await run(
-                "replace-a-damaged-placed-replica",
+                "replace-a-corrupt-placed-replica",
                 group=manager.get_group(group_id),
-                damaged_node=cluster.nodes[3].up,
+                corrupt_node=cluster.nodes[3].up,
             )
             await cluster.stop(3)
             await cluster.start(3)
