@@ -34,7 +34,6 @@ from ..storage import RecoveredGroup
 from ..wire import RECORD_HEADER_SIZE, PulseLine
 from ._address_book import PeerRecords
 from ._config import NodeContext, PlacementConfig
-from ._lease_promise import LeasePromise as LeasePromise  # noqa: PLC0414, RUF100
 from ._versions import CodeVersions
 from .admin._checker import StateChecker
 from .admin._inquiry import Inquiries

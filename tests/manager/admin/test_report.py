@@ -172,7 +172,9 @@ async def test_a_change_that_waits(autojump_clock: trio.testing.MockClock) -> No
         async with trio.open_nursery() as nursery:
             change = leader.group().change_membership
             nursery.start_soon(lambda: change(voters={1, 2, 3, 4}))  # node 4 has not joined
-            await is_named(leader, "Group 1 is degraded", "A change of members waits|group 1: a change")
+            await is_named(
+                leader, "Group 1 is degraded", "A change of members waits|group 1: a change"
+            )
             await cluster.join(4)
         await is_well(leader)
 
@@ -211,7 +213,9 @@ async def test_a_snapshot_that_fails(autojump_clock: trio.testing.MockClock) -> 
         leader = await cluster.leader()
         for _ in range(10):
             await leader.group().propose("x")
-        await is_named(leader, "Group 1 is degraded", "A snapshot failed, and the log grows: .*today")
+        await is_named(
+            leader, "Group 1 is degraded", "A snapshot failed, and the log grows: .*today"
+        )
 
 
 async def test_a_machine_that_is_too_slow(autojump_clock: trio.testing.MockClock) -> None:
