@@ -48,6 +48,7 @@ async def test_the_leader_reports_a_follower_that_stopped_because_its_code_is_ol
             group = cluster.nodes[1].group()
             await cluster.leader()
             await group.transfer_leadership(1)
+            await trio.sleep(2)  # the group is no longer suspect, so its members are not asked
             await group.machine.upgrade(force=True)
             await eventually(lambda: cluster.nodes[3].group().failure is not None)
             await group.machine.order()
