@@ -1,4 +1,4 @@
-"""How the event loop gives way to threads."""
+"""How the event loop yields the GIL to threads."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Whole managers on a mock clock: memory network, simulated disks, one seed. Crashes are real:
-handles die first, tasks after.
+"""A test cluster of complete managers: virtual time, a memory network, simulated disks and one
+seed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ BASE = "/data"
 
 
 class Journal(StateMachine):
-    """Remembers every command, in order; the answer is its position among them."""
+    """Records every command in order, and returns its position."""
 
     declared_errors = (ValueError,)
 
@@ -75,7 +75,7 @@ class Events(Instrument):
 
 @attrs.define
 class SimNode:
-    """A node's metal (disk) and, while it runs, its process."""
+    """A node's disk and, while it runs, its process."""
 
     node_id: int
     disk: SimulatedDisk
@@ -100,9 +100,7 @@ class SimNode:
 
 
 def address_of(node_id: int) -> str:
-    """The address of a node until `set_address` gives it another one. In memory, an address only
-    says that there is such a node.
-    """
+    """A node's initial address. The memory network routes by node id, so the value is arbitrary."""
     return f"127.0.0.1:{5000 + node_id}"
 
 
@@ -143,11 +141,11 @@ class Cluster:
         self.group_ids = range(1, groups + 1)
         self.members = frozenset(members) or frozenset(self.node_ids)
         self.joined: set[int] = set()
-        """Nodes whose replicas have not been there from the beginning."""
+        """Nodes whose replicas joined after the bootstrap."""
         self.config = config or MultiRaftConfig()
         self.group_config = group_config or GroupConfig()
         self.transport_config: TcpTransportConfig | None = None
-        """Of the nodes that start from now on, like the others."""
+        """Applies to nodes started from now on, as do the other settings."""
         self.machine, self.machine_of = machine, machine_of
         self.lazy, self.tracer, self.placement = lazy, tracer, placement
         self.storage = StorageConfig(base_dir=BASE, **storage)
@@ -156,7 +154,7 @@ class Cluster:
             for i in self.node_ids
         }
         self.addresses = {i: {j: address_of(j) for j in self.node_ids} for i in self.node_ids}
-        """What each node is told at its start of where the nodes are."""
+        """The `addresses` with which each node starts."""
         self._nursery = nursery
 
     async def start(self, *node_ids: int) -> None:
@@ -200,7 +198,7 @@ class Cluster:
                         node.program.cancel_scope.cancel()
         finally:
             done.set()
-            if node.done is done:  # the next life may have begun
+            if node.done is done:  # the node may have restarted
                 node.manager = None
 
     async def _open_groups(self, node_id: int, manager: MultiRaftManager) -> None:
@@ -216,14 +214,14 @@ class Cluster:
                 await manager.add_group(group_id, members=self.members)
 
     async def join(self, *node_ids: int, group_id: int = 1) -> None:
-        """Have nodes that are no members be ready to become some."""
+        """Create empty replicas on nodes that are not members yet."""
         self.joined |= {*node_ids}
         for node_id in node_ids:
             await self.nodes[node_id].up.add_group(group_id, join=True)
 
     async def crash(self, *node_ids: int, keep: Any = "random") -> None:
-        """Cut the power: disk and network are dead before any task of the node notices. Its tasks
-        may go on for a while and wait for a disk that never answers. None of that has any effect.
+        """Cut the power. The disk and network die first, so whatever the node's tasks still do has
+        no effect.
         """
         for node_id in node_ids:
             node = self.nodes[node_id]
@@ -245,7 +243,7 @@ class Cluster:
         await node.done.wait()
 
     async def quit(self, node_id: int) -> None:
-        """Have a node leave its block as a program does that has come to its end."""
+        """Shut a node down cleanly."""
         node = self.nodes[node_id]
         assert node.quit is not None
         assert node.done is not None
@@ -298,14 +296,14 @@ async def running_cluster(**options: Any) -> AsyncIterator[Cluster]:
 
 
 async def eventually(condition: Callable[[], bool], seconds: float = 30) -> None:
-    """Wait until something is so, in virtual time."""
+    """Poll until a condition holds, in virtual time."""
     with trio.fail_after(seconds):
         while not condition():
             await trio.sleep(0.02)
 
 
 async def propose_until_done(propose: Callable[[], Awaitable[Any]], seconds: float = 30) -> Any:
-    """Propose, again after each refusal that says it is safe to."""
+    """Propose, retrying after errors that make a retry safe."""
     with trio.fail_after(seconds):
         while True:
             try:

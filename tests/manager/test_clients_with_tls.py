@@ -1,4 +1,4 @@
-"""Callers that are no nodes, and a node with certificates, over real sockets."""
+"""Clients of a node that uses TLS, over real sockets."""
 
 from __future__ import annotations
 

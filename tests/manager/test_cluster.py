@@ -1,6 +1,4 @@
-"""Three whole managers in virtual time: what users see of elections,
-proposals, failures and stops.
-"""
+"""Elections, proposals, failures and shutdown on three complete nodes, in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each setting of a node has an effect that can be seen, and a range that is enforced."""
+"""Each node setting has an observable effect and an enforced range."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Full, hung and poisoned disks under whole managers: nothing acknowledged is lost, and
-the other nodes take over.
-"""
+"""With a full, hung or failed disk, no acknowledged write is lost and other nodes take over."""
 
 from __future__ import annotations
 

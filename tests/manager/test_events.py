@@ -1,4 +1,4 @@
-"""What a node says of itself: sentences for the log, events for instruments."""
+"""Events, their log records and their delivery to instruments."""
 
 from __future__ import annotations
 

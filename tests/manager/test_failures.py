@@ -1,5 +1,5 @@
-"""Code of users that fails, on whole nodes in virtual time: who hears what, who goes on, and how a
-group that stopped everywhere does.
+"""Failures of user code: what callers see, which replicas continue, and how a group recovers after
+stopping on all nodes.
 """
 
 from __future__ import annotations

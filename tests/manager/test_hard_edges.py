@@ -1,6 +1,4 @@
-"""Nodes and groups that end in the middle of their work: every caller is answered, and no part
-counts on one that is gone.
-"""
+"""Nodes and groups that stop mid-operation: no call hangs, and nothing relies on a stopped part."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Replicas that come to a group later, and go, and come again:
-`add_group(join=True)` in whole managers.
-"""
+"""Replicas that join, leave and rejoin a group with `add_group(join=True)`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""A start opens no group and makes no task: the groups on the disk wait there until they are
-needed.
-"""
+"""Starting a node opens no group and creates no per-group task. Groups open on demand."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""What happens to many groups of one node at once: they wake together, hear of stale messages one
-by one, and all recover.
-"""
+"""Many groups on one node: mass wake-ups, stale messages and recovery from faults."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Nodes that move, swap their addresses, are replaced, and are forgotten.
+"""Nodes that change or swap addresses, are replaced, or are forgotten.
 
-On the memory network of the other tests an address only says that there is a node. Here nodes are
-dialled by address: a `Town` has the listeners, by address, in memory and in virtual time.
+The memory network of the other tests routes by node id. Here a `Town` routes by address, also in
+memory and in virtual time.
 """
 
 from __future__ import annotations

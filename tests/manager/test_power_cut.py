@@ -1,8 +1,6 @@
-"""ST-20, P1: the power fails on all nodes at once, at any moment; what was
-acknowledged is there afterwards.
+"""ST-20, P1: acknowledged writes survive a power cut on all nodes at any moment.
 
-Everything is real but time, sockets and metal: managers, drivers, the shared log and its
-committer, senders and the codec.
+Only time, sockets and disks are simulated. The managers, drivers, log, senders and codec are real.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A group that is being removed is neither there nor gone, however long that takes."""
+"""A group can be neither used nor re-created while its removal is in progress."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A group that is on disk opens as what it is, or not at all."""
+"""A group on disk opens only with arguments that match its record."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes whose settings differ, as they do while a rolling restart changes them."""
+"""Nodes with different settings, as during a rolling restart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A group that was begun twice, with other members: both sides say so, and each stays itself."""
+"""A group bootstrapped twice with different members: both sides report it, and they never merge."""
 
 from __future__ import annotations
 

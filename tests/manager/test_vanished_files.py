@@ -1,6 +1,4 @@
-"""An acknowledged proposal stays there while a majority of the disks survive intact. Here, files
-are taken away from the disk of one node of three, and the other two have it all.
-"""
+"""Acknowledged proposals survive when files vanish from one disk of three."""
 
 from __future__ import annotations
 

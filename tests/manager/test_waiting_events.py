@@ -1,4 +1,6 @@
-"""Events that decide nothing wait for the next one. Nothing else waits for them."""
+"""Events that cannot change an outcome are deferred to the next step, without delaying anything
+else.
+"""
 
 from __future__ import annotations
 

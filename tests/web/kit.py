@@ -1,4 +1,4 @@
-"""A node that is its own cluster, and requests to it without a socket."""
+"""A single-node cluster, and HTTP requests to it without a socket."""
 
 from __future__ import annotations
 

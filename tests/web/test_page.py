@@ -1,5 +1,5 @@
-"""The page in a real browser, through a run in which things go wrong: it names each within three
-seconds, and says when all is well again.
+"""The status page in a real browser: it shows each injected fault within three seconds, and then
+the recovery.
 """
 
 from __future__ import annotations

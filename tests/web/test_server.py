@@ -1,5 +1,5 @@
-"""The server against well-behaved, slow, greedy and broken clients, over real sockets; and the ASGI
-application in a framework.
+"""The HTTP server with well-behaved, slow, greedy and broken clients over real sockets, and the
+ASGI application in a framework.
 """
 
 from __future__ import annotations

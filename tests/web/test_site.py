@@ -1,4 +1,4 @@
-"""The answers, as functions of a node and a request."""
+"""The monitoring routes, called without a server."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""What a node says of its groups and of itself when something is wrong: the cause in words, with
-the next step, within three seconds and without a look at all groups.
+"""Status reports name each problem and its remedy within three seconds, without scanning all
+groups.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What callers that are no nodes ask of whole nodes, and who may ask for what."""
+"""The methods that clients can call on a node, and their access control."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A replica whose peers have stopped at an entry reports their error, and blames no disk."""
+"""A replica whose peers have stopped reports the real cause instead of blaming a disk."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Groups that the cluster places: whole nodes on a mock clock. Nodes die, also in the middle of a
-move, and the groups get to where they should be all the same.
-"""
+"""Placement of named groups on complete nodes in virtual time, including crashes during a move."""
 
 from __future__ import annotations
 

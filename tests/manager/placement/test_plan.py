@@ -1,4 +1,4 @@
-"""Which groups should move, without any node."""
+"""The placement planner, tested without nodes."""
 
 from __future__ import annotations
 
