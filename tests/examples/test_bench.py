@@ -259,7 +259,7 @@ def test_a_tiny_run_of_clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         outside["median"] / inside["median"], abs=0.01
     )
     assert outside["p50_ms"] > 0
-    assert result["etcd"] == "left out: there is no etcd"
+    assert result["etcd"] == "skipped: there is no etcd"
 
 
 def _find_nothing(_folder: Path) -> str:
