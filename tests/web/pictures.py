@@ -32,8 +32,8 @@ async def main() -> None:
         for group_id in cluster.group_ids:
             await cluster.leader(group_id)
         async with trioraft.open_http(first.up, "127.0.0.1:0") as url:
-            for group_id in range(1, 9):
-                nursery.start_soon(write, first.group(group_id))
+            for group in [each for each in first.up.groups.values() if each.is_leader][:8]:
+                nursery.start_soon(write, group)
             await browser.resize(1200, 500)
             await browser.go(url)
             await browser.wait_text("All is well", 20)

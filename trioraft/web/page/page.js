@@ -118,7 +118,7 @@ function showGroups({ groups, troubled }) {
   const sum = Object.values(groups.troubled).reduce((one, other) => one + other, 0);
   const open = `${count(groups.open, "group")} ${groups.open === 1 ? "is" : "are"} open on this node.`;
   const rest = sum > troubled.length ? ` Showing ${troubled.length}.` : "";
-  setText(get("groups-text"), sum ? `${count(sum, "group")} of ${number.format(groups.open)} with problems.${rest}` : open);
+  setText(get("groups-text"), sum ? `Problems in ${number.format(sum)} of ${count(groups.open, "group")}.${rest}` : open);
   const causes = new Map(); // one cause often affects many groups
   for (const { group, trouble } of troubled) {
     if (trouble) causes.set(trouble.text, [...(causes.get(trouble.text) ?? []), { group, trouble }]);
