@@ -7,6 +7,7 @@ from typing import Any
 
 import attrs
 import pytest
+import trio.testing
 
 from tests.storage import plain_storage
 from tests.storage.plain_storage import LogState, MemoryGroup, MemorySnapshots, PlainStorage
@@ -494,8 +495,9 @@ def reads_what_replaced_it(patch: Patch) -> None:
 @pytest.mark.parametrize(
     "defect, test", [(name, test) for name, (_, tests) in DEFECTS.items() for test in tests]
 )
-@pytest.mark.usefixtures("autojump_clock")
-async def test_the_suite_finds(defect: str, test: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_suite_finds(
+    defect: str, test: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
+) -> None:
     DEFECTS[defect][0](monkeypatch)
     Broken.seeds = range(1, 12)
     with pytest.raises(Exception) as caught:

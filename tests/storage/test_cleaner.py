@@ -744,8 +744,9 @@ async def test_a_group_that_fails_under_a_move_stops_no_other(
     assert (await found_on(disk))[3].entries == entries(G3, 1, 4)
 
 
-@pytest.mark.usefixtures("autojump_clock")
-async def test_an_unsynced_install_does_not_take_synced_entries_away(disk: SimulatedDisk) -> None:
+async def test_an_unsynced_install_does_not_take_synced_entries_away(
+    disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
+) -> None:
     storage = wal(disk.mount(), max_log_file_size=1 << 16, sync_on_write=False)
     log = entries(G1, 1, 41, payload=bytes(1000))
     async with serving(storage):

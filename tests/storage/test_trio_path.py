@@ -78,7 +78,7 @@ async def use(storage: WalStorage | FileStorage) -> None:
         await (await one.log.snapshots.create(EntryId(1, 9))).discard()
         one.compact(8)
         await storage.remove_group(G2)
-        while os.listdir(base / "group-1/snapshots") != ["8-1.snap"]:  # noqa: PTH208  # no thread is free
+        while os.listdir(base / "group-1/snapshots") != ["8-1.snap"]:  # noqa: PTH208, ASYNC110  # no thread is free, and the cleaner has no event
             await trio.lowlevel.checkpoint()
 
 
