@@ -1,12 +1,12 @@
-"""trioraft for plain blocking code: scripts, threads, Django, notebooks.
+"""trioraft for blocking code, such as scripts, threads, Django and notebooks.
 
 ::
 
     with trioraft.blocking.connect(["10.0.0.1:5001"], cluster_id="demo") as cluster:
         print(cluster.open(7, Counter).add(5))
 
-`connect` and `open_manager` take the arguments of the functions of the same name in `trioraft`, and
-raise the same errors. They return a `Portal` at once, which may also be used without ``with``.
+`connect` and `open_manager` take the same arguments and raise the same errors as their asynchronous
+counterparts. They return an open `Portal`, so ``with`` is optional.
 """
 
 from .bridge import (

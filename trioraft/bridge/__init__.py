@@ -1,30 +1,30 @@
-"""The way to Trio for programs on asyncio, and for blocking code.
+"""Makes the client and the node usable from asyncio and from blocking code.
 
-There is one client and one node, and both need Trio. So a program without Trio gets a loop of Trio
-in a thread of its own. Its calls go there, and the answers come back:
+Both are implemented on Trio, so other programs get a Trio event loop in a background thread, "the
+loop" in this package. Calls are handed to that thread, and results are handed back::
 
-    asyncio task, or thread  ->  Remote  ->  Bridge.submit  ->  a task in the loop  ->  the object
+    asyncio task or thread -> Remote -> Bridge.submit -> Trio task -> target object
 
-**What a `Remote` does** depends on what the object in the loop does:
+A `Remote` is a proxy for an object in the loop:
 
-- A coroutine runs in the loop, and its caller waits for it.
-- A plain method runs in the loop, too, because it may look at things that change there. It returns
-  at once, so its caller waits for about 0.1 ms.
-- For a block (``async with lock.hold()``), a task in the loop enters the object and leaves it. It
-  stands in for the block outside (`Held`).
-- An iteration asks for one item at a time (`Items`).
-- Objects that a call returns become a `Remote` if they have something to await. Plain values are
-  passed on as they are.
+- A coroutine method runs in the loop while the caller waits.
+- A synchronous method also runs in the loop, because it may read state that changes there. The
+  caller blocks for about 0.1 ms.
+- A context manager, such as ``lock.hold()``, is entered and exited by a Trio task that stays inside
+  it while the caller's block runs (`HostedContext`).
+- An iterator is advanced one item per call (`HostedIterator`).
+- A returned object is wrapped in a `Remote` if it has asynchronous methods. Other values are passed
+  through.
 
-**Rules**
+Invariants:
 
-1. The loop never waits for the program, but for a block that it has cancelled, and that is bounded.
-2. Each call is answered exactly once, also if the loop or the program ends.
-3. An error comes with its traceback from the loop.
+1. The loop never waits for the calling program, except for a bounded time after cancelling one of
+   its blocks.
+2. Every call gets exactly one result, even if the loop or the program exits.
+3. Exceptions keep their traceback from the loop.
 
-**How to read the files**: `_thread.py` has what runs in the loop, and the way there. `_remote.py`
-has the objects outside, for asyncio and for blocking code. `_signals.py` handles SIGTERM.
-`trioraft/blocking.py` has the names for users.
+`_thread` has the loop and its job queue, `_remote` the proxies, and `_signals` the SIGTERM handler.
+`trioraft.blocking` exports the API for blocking code.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ T = TypeVar("T")
 def _on_either_loop(
     function: Callable[P, AbstractAsyncContextManager[T]], *, is_node: bool
 ) -> Callable[P, AbstractAsyncContextManager[T]]:
-    """Have a function open what it opens in a Trio program, and by a bridge on asyncio."""
+    """Wrap a Trio context manager so that it runs directly on Trio, and bridged on asyncio."""
 
     @functools.wraps(function)
     @asynccontextmanager
@@ -79,19 +79,14 @@ connect = _on_either_loop(_connect, is_node=False)
 open_manager = _on_either_loop(_open_manager, is_node=True)
 connect_blocking = _for_blocking_code(
     _connect,
-    """Connect to a cluster, and return the way to its objects.
-
-    Arguments and errors are those of `trioraft.connect`.
-    """,
+    "Connect to a cluster, and return a `Portal`. Arguments and errors are those of"
+    " `trioraft.connect`.",
     is_node=False,
 )
 open_manager_blocking = _for_blocking_code(
     _open_manager,
-    """Start a node in a thread of its own, and return the way to it.
-
-    Arguments and errors are those of `trioraft.open_manager`. In a ``with`` block of the main
-    thread, SIGTERM raises `SystemExit`, unless the program handles that signal itself. So the node
-    ends in order.
-    """,
+    "Start a node in a background thread, and return a `Portal`. Arguments and errors are those"
+    " of `trioraft.open_manager`. Inside a ``with`` block on the main thread, SIGTERM raises"
+    " `SystemExit` so that the node shuts down cleanly, unless the program has its own handler.",
     is_node=True,
 )

@@ -1,13 +1,12 @@
-"""Objects of the loop, as programs outside of it use them.
+"""Proxies through which asyncio and blocking code use objects in the bridge's Trio loop.
 
-`Remote` stands for any object that lives in the loop. `Portal` is the one with which blocking code
-begins, in any number of threads, and `open_on_asyncio` begins on asyncio.
+`Remote` is the base class. `Portal` is the entry point for blocking code, and `open_on_asyncio` the
+one for asyncio. This is the only module that imports asyncio, and it uses it only to wait for
+results. Cancellation follows asyncio's conventions:
 
-This is the only file that knows asyncio. It does no I/O there: it only waits for the bridge. What
-asyncio's users expect is here, too:
-
-- A task that is cancelled goes on when its call has ended in the loop, a moment later.
-- A block is cancelled as by `asyncio.timeout`: `Task.cancel`, and `Task.uncancel` at its end.
+- A cancelled task resumes once its call has been cancelled in the Trio loop.
+- A block is cancelled the way `asyncio.timeout` does it: with `Task.cancel`, followed by
+  `Task.uncancel` on exit.
 """
 
 from __future__ import annotations
@@ -40,13 +39,11 @@ B = TypeVar("B", bound=Blocking)
 
 
 class Remote:
-    """An object that lives in the loop of a bridge. What its methods return is used in the same
-    way, if it lives there, too.
-    """
+    """A proxy for an object in the Trio loop. Results that belong to the loop are proxied too."""
 
     _items: Items | None = None
     _number = 1
-    """Of the next item of an iteration."""
+    """The sequence number of the next item, when iterating."""
 
     def __init__(self, bridge: Bridge, target: Any, timeout: float = math.inf) -> None:
         self._bridge, self._target, self._timeout = bridge, target, timeout
@@ -61,7 +58,7 @@ class Remote:
         return partial(self._call, function)
 
     def _call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call a function in the loop, and wait for it in this thread."""
+        """Call a function in the loop, blocking this thread until it returns."""
 
         async def call() -> Any:
             result = function(*args, **kwargs)
@@ -81,7 +78,7 @@ class Remote:
         return self
 
     def _take_item(self) -> Callable[[], Awaitable[Any]]:
-        """Return what gives the next item in the loop. If its caller was cancelled, it gives the
+        """Return a function that fetches the next item. After a cancelled fetch, it returns the
         same item again.
         """
         if self._items is None:
@@ -93,13 +90,11 @@ class Remote:
             self._bridge.run_later(self._items.close)
 
 
-# --- in blocking code -----------------------------------------------------------------------------
+# --- blocking code --------------------------------------------------------------------------------
 
 
 class _BlockingRemote(Remote):
-    """A method returns what it returns elsewhere after an `await`. Blocks are entered with `with`,
-    and iterations are run with `for`.
-    """
+    """A proxy that needs no `await`, and supports `with` and `for` instead of their async forms."""
 
     _held: Held | None = None
 
@@ -148,10 +143,10 @@ class _BlockingRemote(Remote):
 
 
 class Portal(_BlockingRemote):
-    """What `connect` and `open_manager` return to blocking code. Any number of threads may use it
-    at once. It has all methods of `Cluster`, or of `MultiRaftManager`.
+    """A thread-safe, blocking proxy for a `Cluster` or a `MultiRaftManager`, with all its methods.
 
-    It is closed at the end of its ``with`` block, by `close`, or at the end of the program.
+    `trioraft.blocking.connect` and `trioraft.blocking.open_manager` return one. It closes when its
+    ``with`` block ends, when `close` is called, or when the program exits.
     """
 
     def __init__(self, manager: AbstractAsyncContextManager[Any], *, is_node: bool) -> None:
@@ -176,33 +171,34 @@ class Portal(_BlockingRemote):
     ) -> Any: ...
 
     def open(self, group_id: GroupId, kind: type[Any], *, timeout: float | None = None) -> Any:
-        """Return the object of a group, to call its methods: ``counter.add(5)`` returns the result.
+        """Return a blocking proxy for the object of a group: ``counter.add(5)`` returns the result.
 
         Args:
-            kind: the class. A type checker knows the results of its methods if it is marked by
-                `Blocking`.
-            timeout: seconds that a call, or the beginning of a ``with`` block, may take. Then it
-                raises a `TimeoutError`. The command may be applied all the same, once. None: as
-                long as it takes.
+            kind: the object's class. Mix in `Blocking` to let type checkers infer the results.
+            timeout: seconds after which a call, or entering a ``with`` block, raises
+                `TimeoutError`. A command that timed out may still be applied, at most once. None
+                waits indefinitely.
 
         Raises:
-            ConfigError: `kind` is no `Replicated` class, or an argument is impossible.
+            ConfigError: `kind` is not a `Replicated` subclass, or an argument is invalid.
         """
         if timeout is None:
             timeout = math.inf
         elif type(timeout) not in (int, float) or not timeout > 0:
-            raise ConfigError(f"a timeout is a number of seconds above 0, not {repr_of(timeout)}")
+            raise ConfigError(
+                f"timeout must be a positive number of seconds, not {repr_of(timeout)}"
+            )
         found = self._call(self._target.open, group_id, kind)
         return _BlockingRemote(self._bridge, cast("Remote", found)._target, timeout)
 
     def _call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        # NB: nodes know a class by its name, and the marked class has another one.
+        # NB: nodes identify a class by name, and a `Blocking` subclass has a different name.
         kwargs = {name: _without_mark(value) for name, value in kwargs.items()}
         return super()._call(function, *map(_without_mark, args), **kwargs)
 
     def close(self) -> None:
-        """End what `connect` or `open_manager` began. Calls that are under way in other threads
-        fail. May be called again, and in any thread.
+        """Close the client or stop the node. Calls in flight in other threads fail. This method is
+        idempotent and thread-safe.
         """
         self._close(None)
 
@@ -228,7 +224,7 @@ class Portal(_BlockingRemote):
 
 
 def _without_mark(value: Any) -> Any:
-    """Return the class that a class marked by `Blocking` stands for. Other values stay."""
+    """Map a `Blocking` subclass to the class it wraps. Return other values unchanged."""
     if inspect.isclass(value) and issubclass(value, Blocking):
         return next(base for base in value.__mro__ if not issubclass(base, Blocking))
     return value
@@ -238,26 +234,26 @@ def _exit(number: int, _frame: FrameType | None) -> NoReturn:
     raise SystemExit(128 + number)
 
 
-# --- on asyncio -----------------------------------------------------------------------------------
+# --- asyncio --------------------------------------------------------------------------------------
 
 _BUSY: Final = 0.8
-"""A loop that computes for more than this part of the time is busy."""
+"""An asyncio loop counts as busy above this CPU utilization."""
 
 _LATE: Final = 2e-3
-"""So is a loop whose timers are late by more than these seconds."""
+"""It also counts as busy if its timers fire more than this many seconds late."""
 
 _PAUSE: Final = 50e-6
-"""Seconds for which a busy loop sleeps. The system adds about as much."""
+"""Seconds that a busy loop sleeps to release the GIL. The OS roughly doubles it."""
 
 _WORK: Final = 1e-3
-"""Seconds between two pauses."""
+"""Seconds between two sleeps of a busy loop."""
 
 _IDLE: Final = 0.05
-"""Seconds after which a loop that is not busy is looked at again."""
+"""Seconds between two checks of a loop that is not busy."""
 
 
 class _Call:
-    """A call of an asyncio task."""
+    """A pending call from an asyncio task."""
 
     __slots__ = ("future", "is_over")
 
@@ -266,7 +262,7 @@ class _Call:
 
 
 class Side:
-    """The way from one asyncio loop into a bridge, and back."""
+    """Submits calls from one asyncio loop to a bridge, and delivers their results."""
 
     def __init__(self, bridge: Bridge) -> None:
         self.bridge: Final = bridge
@@ -274,8 +270,8 @@ class Side:
             self.loop: Final = asyncio.get_running_loop()
         except RuntimeError:
             raise RuntimeError(
-                "no event loop runs here, neither Trio's nor that of asyncio: blocking code calls"
-                " the function of the same name in trioraft.blocking"
+                "no Trio or asyncio event loop is running: in blocking code, use the function of"
+                " the same name in trioraft.blocking"
             ) from None
         self._answers: deque[tuple[_Call, Result]] = deque()
         self._is_called = False
@@ -284,18 +280,20 @@ class Side:
         self._next_look: asyncio.TimerHandle | None = None
 
     async def call(self, function: Callable[[], Awaitable[Any]]) -> Any:
-        """Run a coroutine function in the loop of the bridge, and return what it returns.
+        """Run a coroutine function in the Trio loop, and return its result.
 
         Raises:
-            BaseException: what it raises.
-            RuntimeError: this is another asyncio loop than the one that opened the connection.
+            BaseException: whatever the function raises.
+            RuntimeError: the caller is not on the asyncio loop that opened the connection.
         """
         return await self._wait(partial(self.bridge.submit, function))
 
     def give_way(self) -> None:
-        """Let the thread of the bridge have its turn, from now on. A loop that always has work
-        releases the interpreter too briefly for other threads (see `_fairness`): beside one that
-        computed in pieces of 1 ms, a call took 4 s.
+        """Release the GIL periodically while the asyncio loop is busy. Reschedules itself.
+
+        A loop that always has work releases the GIL too briefly for the Trio thread to acquire it
+        (see `_fairness`). Without this, a call took 4 s next to a task that computed in 1 ms
+        slices.
         """
         now, used = time.perf_counter(), time.thread_time()
         is_busy = now > self._due + _LATE or used > self._used + _BUSY * (now - self._looked_at)
@@ -306,9 +304,9 @@ class Side:
         self._next_look = self.loop.call_later(pause, self.give_way)
 
     async def end(self) -> None:
-        """End the bridge, without blocking this loop meanwhile."""
+        """Stop the bridge without blocking the asyncio loop."""
         if self.bridge.is_here:  # a forked child has no thread to wait for
-            with suppress(RaftError):  # it says that the bridge is closed
+            with suppress(RaftError):  # reports that the bridge is closed
                 await self._wait(self.bridge.submit_end)
         self.bridge.end()
         if self._next_look is not None:
@@ -333,17 +331,17 @@ class Side:
         return result.unwrap()
 
     def _answer(self, call: _Call, result: Result) -> None:
-        """Pass on a result. Called in the loop of the bridge."""
+        """Queue a result for the asyncio loop. Runs in the Trio thread."""
         self._answers.append((call, result))
         if not self._is_called:
             self._is_called = True
             self.wake(self._deliver)
 
     def wake(self, function: Callable[[], object]) -> bool:
-        """Have the asyncio loop call a function. Return whether that loop is still there."""
+        """Schedule a function on the asyncio loop. Return False if that loop is closed."""
         try:
             self.loop.call_soon_threadsafe(function)
-        except RuntimeError:  # it is closed
+        except RuntimeError:  # the loop is closed
             return False
         return True
 
@@ -363,7 +361,7 @@ class _Block:
         self._side = side
         self._held: Final = Held(manager, partial(side.wake, self._cancel))
         self._task: asyncio.Task[Any] | None = None
-        """The task that runs the block, while it does."""
+        """The task that is inside the block, if any."""
         self._must_end = self._is_cancelled = False
         self._cancelling = 0
 
@@ -381,11 +379,11 @@ class _Block:
         return value
 
     def _cancel(self) -> None:
-        """The manager wants its block to end, which may not have begun."""
+        """Cancel the block for its context manager, or as soon as it is entered."""
         self._must_end = True
         if self._task is not None:
             self._is_cancelled = self._task.cancel()
-            if not self._is_cancelled:  # the task has ended inside of its block
+            if not self._is_cancelled:  # the task finished without leaving the block
                 self._side.bridge.post(partial(self._held.leave, None))
 
     async def leave(self, raised: BaseException | None) -> bool:
@@ -399,8 +397,8 @@ class _Block:
 
 
 class _AsyncioRemote(Remote):
-    """Calls are awaited, and blocks and iterations are asynchronous. A plain method returns at
-    once.
+    """A proxy for asyncio: asynchronous methods are awaited, and synchronous ones stay
+    synchronous.
     """
 
     _block: _Block | None = None
@@ -409,7 +407,7 @@ class _AsyncioRemote(Remote):
         super().__init__(side.bridge, target)
         self._side = side
 
-    @property  # type: ignore[misc]  # `isinstance` goes by this, so the object passes for its class
+    @property  # type: ignore[misc]  # makes `isinstance` see the target's class
     def __class__(self) -> type:
         return type(self._target)
 
@@ -457,7 +455,7 @@ class _AsyncioRemote(Remote):
         return self._wrap(item)
 
     async def aclose(self) -> None:
-        """End an iteration before its end."""
+        """Stop an iteration early."""
         if self._items is not None:
             items, self._items = self._items, None
             await self._side.call(items.close)
@@ -467,10 +465,10 @@ class _AsyncioRemote(Remote):
 async def open_on_asyncio(
     manager: AbstractAsyncContextManager[Any], *, is_node: bool
 ) -> AsyncIterator[Any]:
-    """Have a bridge while a block of an asyncio task runs, with `manager` in its loop.
+    """Start a bridge, and enter `manager` in its loop for the duration of an asyncio block.
 
     Args:
-        is_node: SIGTERM cancels the block, unless the program does something about it itself.
+        is_node: cancel the block on SIGTERM, unless the program has its own handler.
     """
     with _ended_by_sigterm() if is_node else nullcontext():
         side = Side(Bridge())
@@ -497,6 +495,6 @@ def _ended_by_sigterm() -> Iterator[None]:
         try:
             yield
         except asyncio.CancelledError:
-            if numbers:  # the cancellation has done what it was for
-                raise SystemExit(128 + numbers[0]) from None  # noqa: ASYNC104  # as above
+            if numbers:  # SIGTERM caused this cancellation
+                raise SystemExit(128 + numbers[0]) from None  # noqa: ASYNC104  # see above
             raise

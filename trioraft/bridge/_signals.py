@@ -1,4 +1,4 @@
-"""The SIGTERM handler of a node in asyncio or blocking code. Forked children do not get it."""
+"""SIGTERM handling for a node in asyncio or blocking code. Forked children do not inherit it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 _Handler: TypeAlias = Callable[[int, FrameType | None], object]
 
 _handlers: Final[list[_Handler]] = []
-"""Those of the `on_sigterm` blocks that are running."""
+"""The handlers of the active `on_sigterm` blocks."""
 
 _forking: Final = threading.local()
 

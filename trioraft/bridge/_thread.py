@@ -1,17 +1,13 @@
-"""A Trio loop in a thread of its own, and the way into it for other threads.
+"""A Trio event loop in a background thread, and the queue through which other threads use it.
 
-`Bridge.submit` has the loop run a coroutine function as a task, and hands the result to a *reply*,
-a function of the caller. Everything else is made of that.
+`Bridge.submit` runs a coroutine function in the loop as a *job*, and passes the result to a
+callback. Everything else builds on that.
 
-**Many calls, one wake-up.** Waking a loop takes a system call and a switch of threads. So messages
-to the loop stand in one queue. The first one wakes the loop, and the loop takes all that have come
-by then.
+Waking the loop costs a system call and a context switch, so messages are batched: the first one in
+the queue wakes the loop, which then drains the queue.
 
-**Every job is answered exactly once**, also if the loop ends or fails meanwhile. `_jobs` has the
-jobs without an answer, and the thread that removes a job from it answers the job.
-
-The parts, in this order: jobs and the tasks that run them; `Bridge`; and what a program outside
-uses step by step: blocks (`Held`) and iterations (`Items`) of objects that live in the loop.
+Every job is completed exactly once, even if the loop exits or crashes. `_jobs` holds the pending
+jobs, and whichever thread removes a job from it delivers the result.
 """
 
 from __future__ import annotations
@@ -40,47 +36,47 @@ from ..replicated import Method
 _log = logging.getLogger("trioraft.bridge")
 
 _JOBS_MAX: Final = 65536
-"""Calls that may be under way. A client and a node have the same limit."""
+"""The maximum number of calls in flight. Clients and nodes have the same limit."""
 
 _RESTING_MAX: Final = 1024
-"""Tasks that wait for a further job."""
+"""The maximum number of idle worker tasks."""
 
 _EXIT_SECONDS: Final = 30.0
-"""How long the end of the program waits for a bridge that was never closed."""
+"""How long interpreter exit waits for a bridge that was never closed."""
 
 _BODY_SECONDS: Final = 10.0
-"""How long a block outside that was cancelled may take to end."""
+"""How long a cancelled block in the calling program may take to exit."""
 
 
 class Result(NamedTuple):
-    """What became of a job."""
+    """The outcome of a job: a value or an exception."""
 
     value: Any = None
     error: BaseException | None = None
 
     def unwrap(self) -> Any:
-        """Return the value, or raise the error with the traceback that it has."""
+        """Return the value, or raise the exception with its original traceback."""
         if self.error is None:
             return self.value
         try:
             raise self.error
         finally:
-            del self  # otherwise the error and its traceback would keep each other alive
+            del self  # avoid a reference cycle through the traceback
 
 
 def without_cancelled(error: BaseException) -> BaseException | None:
-    """Return an error without the cancellations in it; None: it has nothing else."""
+    """Strip `trio.Cancelled` from an exception or group. Return None if nothing is left."""
     if isinstance(error, BaseExceptionGroup):
         return error.split(trio.Cancelled)[1]
     return None if isinstance(error, trio.Cancelled) else error
 
 
 Reply = Callable[[Result], object]
-"""Takes the result of a job. It is called once, in any thread, and must neither wait nor raise."""
+"""Receives a job's result. It is called once, in any thread, and must not block or raise."""
 
 
 class Job:
-    """A coroutine function that the loop runs for a caller outside of it."""
+    """A coroutine function that the loop runs on behalf of another thread."""
 
     __slots__ = ("_bridge", "context", "function", "is_cancelled", "reply", "timeout", "worker")
 
@@ -90,19 +86,17 @@ class Job:
         self._bridge, self.function, self.reply, self.timeout = bridge, function, reply, timeout
         self.context: Final = contextvars.copy_context()
         self.worker: Worker | None = None
-        """The task that runs this job at the moment."""
+        """The worker that is running this job, if any."""
         self.is_cancelled = False
 
     @property
     def cut_off(self) -> TimeoutError:
-        """The error of a job that was cancelled."""
-        text = "was cancelled" if self.is_cancelled else f"has no answer after {self.timeout:g} s"
-        return TimeoutError(f"the call {text}; it may be carried out all the same")
+        """The error for a job that was cancelled or timed out."""
+        text = "was cancelled" if self.is_cancelled else f"timed out after {self.timeout:g} s"
+        return TimeoutError(f"the call {text}; it may still be executed")
 
     def cancel(self) -> None:
-        """Cancel the task. Its result comes all the same, once the task has ended. To be called
-        outside of the loop.
-        """
+        """Cancel the job from another thread. A result is still delivered once it has stopped."""
         self._bridge.post(self._cancel)
 
     def _cancel(self) -> None:
@@ -112,8 +106,8 @@ class Job:
 
 
 class Worker:
-    """A task that runs jobs, one after the other. A task and a cancel scope for each job would take
-    longer than everything else that the loop does for it.
+    """A task that runs jobs in sequence. Workers are reused because creating a task and a cancel
+    scope would dominate the cost of a job.
     """
 
     def __init__(self, bridge: Bridge, job: Job) -> None:
@@ -122,10 +116,10 @@ class Worker:
         self.scope = trio.CancelScope()
 
     def take(self, job: Job) -> None:
-        """Go on with a job, after `_rest`."""
+        """Wake this idle worker with a new job."""
         self._next = job
         if self._task is not None:
-            # NB: Trio runs each step of a task in the context that the task has by then.
+            # NB: Trio reads `task.context` before each step, so it can be swapped here.
             self._task.context = job.context
             trio.lowlevel.reschedule(self._task)
 
@@ -152,22 +146,22 @@ class Worker:
             self.scope.deadline = trio.current_time() + job.timeout
         try:
             result = Result(await job.function())
-        except BaseException as error:  # noqa: ASYNC103  # it belongs to the caller
+        except BaseException as error:  # noqa: ASYNC103  # passed on to the caller
             own = without_cancelled(error)
             if own is None:
                 if self._bridge.is_over:
-                    # NB: now, because blocks outside may have to end before the loop does.
+                    # NB: reply now, because the loop may wait for the caller's blocks to exit.
                     self._bridge.answer(job, Result(error=self._bridge.closed))
                 raise
             result = Result(error=own)
         finally:
             job.worker = None
-            del job.function  # it has the arguments, and this task keeps the job while it rests
+            del job.function  # free the arguments: an idle worker still references its last job
             self.scope.deadline = math.inf
         self._bridge.answer(job, result)
 
     async def _rest(self) -> Job | None:
-        """Wait for the next job; None: enough tasks do so already."""
+        """Wait for the next job. Return None if there are enough idle workers already."""
         if not self._bridge.keep(self):
             return None
         await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.SUCCEEDED)
@@ -175,13 +169,13 @@ class Worker:
 
 
 class Bridge:
-    """A thread with a Trio loop. Its methods may be called in any other thread."""
+    """A thread that runs a Trio loop. Any other thread may call its methods."""
 
     def __init__(self) -> None:
         self._messages: deque[Callable[[], object]] = deque()
         self._is_called = False
         self.is_over = False
-        """The loop takes no more jobs."""
+        """Whether the loop has stopped accepting jobs."""
         self._has_ended = False
         self._failure: BaseException | None = None
         self._jobs: set[Job] = set()
@@ -194,37 +188,37 @@ class Bridge:
 
     @property
     def is_here(self) -> bool:
-        """Whether the thread is in this process. A process that was forked does not have it."""
+        """Whether the thread exists in this process. It does not in a forked child."""
         return os.getpid() == self._process
 
     @property
     def nursery(self) -> trio.Nursery:
-        """For tasks that last longer than a job. To be used in the loop."""
+        """The nursery for tasks that outlive a job. Use it only from the loop."""
         if self._nursery is None:
             raise self.closed
         return self._nursery
 
     def begin(self) -> None:
-        """Start the thread, and wait until its loop runs.
+        """Start the thread, and wait until its loop is running.
 
         Raises:
-            RuntimeError: the system gives no thread.
-            OSError: the system gives no descriptors for the loop.
+            RuntimeError: the thread could not be started.
+            OSError: the loop could not get its file descriptors.
         """
         self._thread.start()
         self._has_begun.wait()
         if self._failure is not None:
             self._thread.join()
             raise self._failure
-        # NB: a thread that the interpreter waits for would keep a program alive that forgot to
-        # close its connection.
+        # NB: this is a daemon thread, so that a connection that was never closed does not keep the
+        # process alive.
         atexit.register(self.end, _EXIT_SECONDS)
 
     def check_open(self) -> None:
-        """Refuse a call that comes after the end: it is certain that nothing is sent.
+        """Reject a call after the bridge has closed, when it is certain that nothing was sent.
 
         Raises:
-            TransportError: the connection was closed.
+            TransportError: the connection is closed.
         """
         if self.is_over and self._failure is None:
             text = "the connection was closed before this call: open another one"
@@ -233,15 +227,15 @@ class Bridge:
     def submit(
         self, function: Callable[[], Awaitable[Any]], reply: Reply, *, timeout: float = math.inf
     ) -> Job:
-        """Have the loop run `function` as a task with the context variables of the caller.
+        """Run `function` in the loop, with the caller's context variables.
 
         Args:
-            timeout: seconds after which the task is cancelled. The result is a `TimeoutError` then.
+            timeout: seconds after which the job is cancelled and fails with `TimeoutError`.
 
         Raises:
-            BusyError: too many calls are under way. Nothing has happened.
-            RuntimeError: this process was forked from the one that has the loop, or this is the
-                thread of the loop. Nothing has happened.
+            BusyError: too many calls are in flight. The job was not started.
+            RuntimeError: called in a forked child, or from the loop's own thread. The job was not
+                started.
         """
         if not self.is_here:
             raise RuntimeError(
@@ -250,12 +244,12 @@ class Bridge:
             )
         if threading.get_ident() == self._thread.ident:
             raise RuntimeError(
-                "this thread runs the loop that the call would wait for: call from another one"
+                "a blocking call from trioraft's own thread would deadlock: call from another"
+                " thread"
             )
         if len(self._jobs) >= _JOBS_MAX:
             raise BusyError(
-                f"{_JOBS_MAX} calls of this program are under way, and that is the limit: nothing"
-                " was sent"
+                f"{_JOBS_MAX} calls are in flight, which is the limit: nothing was sent"
             )
         job = Job(self, function, reply, timeout)
         self._jobs.add(job)
@@ -265,11 +259,11 @@ class Bridge:
         return job
 
     def call(self, function: Callable[[], Awaitable[Any]], *, timeout: float = math.inf) -> Any:
-        """Run `function` in the loop, as `submit` does, and wait for it in this thread.
+        """Submit `function`, and block until it finishes.
 
         Raises:
             TimeoutError: it took longer than `timeout` seconds.
-            BaseException: what `function` raises, or `submit`.
+            BaseException: whatever `function` or `submit` raises.
         """
         answers = SimpleQueue[Result]()
         job = self.submit(function, answers.put, timeout=timeout)
@@ -281,15 +275,13 @@ class Bridge:
         return result.unwrap()
 
     def run_later(self, function: Callable[[], Awaitable[Any]]) -> None:
-        """Have the loop run `function` for no caller. May be called at any moment, as by the
-        garbage collector.
-        """
+        """Run `function` in the loop and discard its result. Safe to call from a finalizer."""
         job = Job(self, function, lambda _: None, math.inf)
         self.post(lambda: self._start(job))
 
     def post(self, message: Callable[[], object]) -> None:
-        """Have the loop call a function that neither waits nor raises. If the loop has ended, or
-        runs in another process, this does nothing.
+        """Schedule a callback that neither blocks nor raises. Does nothing if the loop has exited
+        or belongs to another process.
         """
         if self._has_ended or not self.is_here:
             return
@@ -303,10 +295,10 @@ class Bridge:
             pass
 
     def end(self, patience: float | None = None) -> None:
-        """Cancel all jobs, and wait until loop and thread have ended.
+        """Cancel all jobs, and wait for the thread to exit.
 
         Args:
-            patience: seconds to wait at most; None: as long as it takes.
+            timeout: the maximum wait in seconds, or None to wait indefinitely.
         """
         if self.is_here:
             self.post(self._end)
@@ -314,10 +306,8 @@ class Bridge:
         atexit.unregister(self.end)
 
     def submit_end(self, reply: Reply) -> Job:
-        """Cancel all jobs, and call `reply` when the loop has ended: for callers that cannot wait
-        in `end` meanwhile.
-        """
-        job = Job(self, trio.sleep_forever, reply, math.inf)  # it never starts
+        """Like `end`, but without blocking: `reply` is called when the loop has exited."""
+        job = Job(self, trio.sleep_forever, reply, math.inf)  # never started
         self._jobs.add(job)
         self.post(self._end)
         if self._has_ended:
@@ -326,16 +316,17 @@ class Bridge:
 
     @property
     def closed(self) -> OutcomeUnknownError:
-        """The error of jobs that the end of the loop has cut off."""
+        """The error for jobs that were aborted because the loop exited."""
         text = "the connection was closed"
         if self._failure is not None:
-            text = f"the loop behind the connection has failed ({explain(self._failure)})"
-        return OutcomeUnknownError(text, advice="the call may or may not have been carried out")
+            text = f"trioraft's background event loop failed ({explain(self._failure)})"
+        return OutcomeUnknownError(text, advice="the call may or may not have been executed")
 
-    # --- in the thread ----------------------------------------------------------------------------
+    # --- in the Trio thread
+    # ---------------------------------------------------------------------------
 
     def answer(self, job: Job, result: Result) -> None:
-        """Answer a job, unless it has its answer."""
+        """Deliver a job's result, unless it already has one."""
         try:
             self._jobs.remove(job)
         except KeyError:
@@ -345,9 +336,10 @@ class Bridge:
     def _run(self) -> None:
         try:
             trio.run(self._serve)
-        except BaseException as error:  # noqa: ASYNC103, BLE001  # the callers hear of it
+        except BaseException as error:  # noqa: ASYNC103, BLE001  # reported to the callers
             self._failure = error
-        # NB: in this order. A job that comes now is answered here, or by its own thread.
+        # NB: set the flags first. A concurrently submitted job is then failed either here or by the
+        # thread that submits it.
         self.is_over = self._has_ended = True
         for job in tuple(self._jobs):
             self.answer(job, Result(error=self.closed))
@@ -358,7 +350,7 @@ class Bridge:
         async with trio.open_nursery() as self._nursery:
             self._token = trio.lowlevel.current_trio_token()
             self._has_begun.set()
-            with giving_way():  # to the threads of the callers
+            with giving_way():  # lets the calling threads acquire the GIL
                 await trio.sleep_forever()
 
     def _take(self) -> None:
@@ -375,7 +367,7 @@ class Bridge:
             job.context.run(self._nursery.start_soon, Worker(self, job).run)
 
     def keep(self, worker: Worker) -> bool:
-        """Note a task that could run another job; False: there are enough of them."""
+        """Add a worker to the idle pool. Return False if the pool is full."""
         if len(self._resting) >= _RESTING_MAX:
             return False
         self._resting.append(worker)
@@ -387,11 +379,11 @@ class Bridge:
             self._nursery.cancel_scope.cancel()
 
 
-# --- what is used step by step, in the loop -------------------------------------------------------
+# --- context managers and iterators, driven from other threads ------------------------------------
 
 
 def lives_in_loop(value: object) -> bool:
-    """Whether an object can only be used in the loop: it has something to await."""
+    """Whether an object has asynchronous methods, and so can only be used in the loop."""
     kind: Any = type(value)
     return _has_awaitables(kind)
 
@@ -406,8 +398,8 @@ def _has_awaitables(kind: type) -> bool:
 
 
 class Held:
-    """An asynchronous context manager whose block runs outside of the loop. A task of its own
-    enters the manager and leaves it, as Trio wants it.
+    """An async context manager whose block runs outside the loop. A dedicated task enters and exits
+    it, because Trio requires both to happen in the same task.
     """
 
     def __init__(
@@ -415,7 +407,7 @@ class Held:
     ) -> None:
         """
         Args:
-            cancel: has the block outside cancelled, and returns whether there is one. None: the
+            cancel: cancels the caller's block, and returns whether that was possible. None if the
                 block cannot be cancelled.
         """
         self._manager, self._cancel = manager, cancel
@@ -427,7 +419,7 @@ class Held:
         self._error: BaseException | None = None
 
     async def enter(self, bridge: Bridge) -> Any:
-        """Enter the manager, and return what it gives."""
+        """Enter the context manager, and return its value."""
         bridge.nursery.start_soon(self._run)
         try:
             await self._has_begun.wait()
@@ -441,22 +433,21 @@ class Held:
         return self._value
 
     def give_up(self) -> None:
-        """End the manager as if its block were cancelled, because there is no block."""
+        """Exit the context manager by cancellation, because the caller never entered the block."""
         self._cancel = None
         self._scope.cancel()
 
     def leave(self, raised: BaseException | None) -> None:
-        """The block outside has ended, with this exception."""
+        """Report that the caller's block has exited, with `raised` as its exception."""
         self._raised = raised
         self._traceback = None if raised is None else raised.__traceback__
         self._has_left.set()
 
     async def wait_end(self) -> bool:
-        """Wait until the manager has ended. Return whether it has dealt with the exception of the
-        block.
+        """Wait for the context manager to exit. Return whether it suppressed the block's exception.
 
         Raises:
-            BaseException: another exception than the block did.
+            BaseException: the context manager raised an exception of its own.
         """
         try:
             await self._has_ended.wait()
@@ -467,7 +458,7 @@ class Held:
             raise
         if self._error is None:
             return True
-        if self._error is self._raised:  # the block goes on with it, as if it had never been here
+        if self._error is self._raised:  # not suppressed: restore the original traceback
             self._error.__traceback__, self._traceback = self._traceback, None
             return False
         self._raise_error()
@@ -479,7 +470,7 @@ class Held:
             if error is not None:
                 raise error
         finally:
-            del error  # otherwise the error and its traceback would keep each other alive
+            del error  # avoid a reference cycle through the traceback
 
     async def _run(self) -> None:
         try:
@@ -487,24 +478,24 @@ class Held:
                 async with self._manager as self._value:
                     self._has_begun.set()
                     await self._wait_block()
-        except BaseException as error:  # noqa: ASYNC103  # it belongs to the block
+        except BaseException as error:  # noqa: ASYNC103  # passed on to the block
             self._error = without_cancelled(error)
             if self._error is None:
                 raise
             if self._has_begun.is_set() and not self._has_left.is_set():
-                text = "a block goes on although what it holds has ended: %s"
+                text = "a block is still running although its context manager has exited: %s"
                 _log.error(text, explain(self._error))
         finally:
             self._has_ended.set()
             self._has_begun.set()
 
     async def _wait_block(self) -> None:
-        """Stand in for the block: wait as long as it runs, and raise what it raises."""
+        """Mirror the caller's block: wait while it runs, and raise what it raises."""
         try:
             await self._has_left.wait()
-        except trio.Cancelled:  # noqa: ASYNC103  # what the block raises counts more
+        except trio.Cancelled:  # noqa: ASYNC103  # the block's own exception takes precedence
             if self._cancel is not None and self._cancel():
-                # What the manager does next may rely on the end of the block.
+                # The context manager's cleanup may assume that the block has exited.
                 with trio.move_on_after(_BODY_SECONDS, shield=True):
                     await self._has_left.wait()
             if self._raised is None:
@@ -514,7 +505,7 @@ class Held:
 
 
 class Items:
-    """An iteration whose loop runs outside."""
+    """An async iterator that is advanced from outside the loop."""
 
     def __init__(self, iterable: AsyncIterable[Any]) -> None:
         self._iterable = iterable
@@ -523,8 +514,8 @@ class Items:
         self._item: Any = None
 
     async def take(self, number: int) -> Any:
-        """Return an item by its number, from 1 on: the next one, or again the last one if the
-        caller was cancelled before it came.
+        """Return item `number`, counting from 1. The last item can be requested again, in case the
+        caller was cancelled before receiving it.
         """
         if self._iterator is None:
             self._iterator = aiter(self._iterable)
@@ -534,7 +525,7 @@ class Items:
         return self._item
 
     async def close(self) -> None:
-        """End the iteration, if that needs anything."""
+        """Close the iterator if it supports `aclose`."""
         close = getattr(self._iterator, "aclose", None)
         if close is not None:
             await close()

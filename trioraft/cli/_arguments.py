@@ -1,4 +1,4 @@
-"""Types and actions for command-line arguments. Input is understood or rejected, never guessed."""
+"""Types and actions for command-line arguments. Ambiguous input is rejected."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def count(text: str) -> int:
     with suppress(ValueError):
         if (number := int(text)) >= 0:
             return number
-    raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of 0 or more")
+    raise argparse.ArgumentTypeError(f"{text!r} is not an integer of 0 or more")
 
 
 def seconds(text: str) -> float:
     with suppress(ValueError):
         if 0 <= (number := float(text)) <= 86400:
             return number
-    raise argparse.ArgumentTypeError(f"{text!r} is no time from 0 to 86400 seconds")
+    raise argparse.ArgumentTypeError(f"{text!r} is not a duration from 0 to 86400 seconds")
 
 
 def id_or_name(text: str) -> int | str:
@@ -50,7 +50,7 @@ def id_or_name(text: str) -> int | str:
 
 
 def node_ids(text: str) -> list[NodeId]:
-    """Read ``1,2,4``. An empty text names none."""
+    """Parse ``1,2,4``. An empty string is an empty list."""
     try:
         return [int(part) for part in text.split(",")] if text else []
     except ValueError:

@@ -1,27 +1,19 @@
-"""``trioraft backup`` copies groups of a running cluster to a file. ``trioraft restore`` makes the
-directories of a new cluster from it. `wire._backup_file` has the format.
+"""``trioraft backup`` and ``trioraft restore``. `wire._backup_file` defines the file format.
 
-**A backup.** The state of each group is consistent, and shows everything that was acknowledged when
-its copy was begun. Different groups are copied one after the other, so they are of different
-moments.
+**Backup.** Each group's copy is consistent, and includes everything that was acknowledged when that
+copy started. Groups are copied in sequence, so they are from different points in time.
 
-The file is written as ``FILE.part`` and gets its name when it is complete and synced. If the
-command is interrupted, the next call with the same file goes on where it ended, also inside of a
-group, if the node still has the snapshot.
+The output is written to ``FILE.part``, and renamed once it is complete and synced. An interrupted
+backup resumes where it stopped, even within a group if the node still has the snapshot. A group
+that the node cannot snapshot is recorded as missing. The command then fails, and so does a restore
+without ``--group``.
 
-A group that its node cannot snapshot is left out, and the file lists it as missing. The command
-then fails, and so does a restore that does not name its groups.
+**Restore.** Every node gets the full state of every group, and all nodes are initial voters, so the
+new cluster can elect a leader immediately. It has a new cluster id and new group incarnations, so
+old nodes cannot interfere, even at the same addresses.
 
-**A restore.** Each node gets the whole state of each group, and all of them together are its
-founders. So the new cluster needs no member of the old one, and can elect a leader at once. It has
-another cluster id, and its groups have new incarnations: nodes of the old cluster have nothing in
-common with it, even at the same addresses.
-
-The backup is read and checked as a whole before anything is made. `storage.make_directories` sees
-to it that the directories are either all complete or none can be used.
-
-The parts, in this order: ``backup``; `back_up`, which needs nothing but a connection; the file;
-``restore``; reading a backup; making the directories.
+The whole backup is verified before anything is created, and `storage.make_directories` ensures that
+no directory is usable until all are complete.
 """
 
 from __future__ import annotations
@@ -98,7 +90,7 @@ _ENDS_THE_CALL: Final = (
     OutcomeUnknownError,
     TransportError,
 )
-"""Errors that say nothing lasting about the group. The next call resumes the backup."""
+"""Transient errors. They abort the backup, and the next run resumes it."""
 
 
 async def back_up_groups(options: Namespace) -> int:
@@ -137,18 +129,18 @@ async def back_up(
     stale: bool = False,
     missing: dict[GroupId, RaftError] | None = None,
 ) -> list[GroupCopy]:
-    """Copy groups to a file. Returns what the file has of each.
+    """Copy groups to a file, and return the metadata of each copy.
 
     Args:
-        group_ids: those to copy; none: all that the node has.
-        stale: take the state that the node has, without asking a leader how old it is.
-        missing: gets the groups that the node cannot snapshot, which are then left out, unless no
-            group at all was copied. None: the first such error is raised.
+        group_ids: the groups to copy. Empty means all groups of the node.
+        stale: use the node's local state, without a read barrier.
+        missing: collects the groups that the node cannot snapshot, which are skipped unless no
+            group was copied at all. If None, the first such error is raised.
 
     Raises:
-        StorageError: ``exists``: there is such a file; ``locked``: another backup writes it;
-            ``io``; ``backup``: what is there is no interrupted backup, or one of another cluster.
-        RaftError: as the node has raised it. What was copied stays, and the next call goes on.
+        StorageError: ``exists``: the file exists; ``locked``: another backup is writing it; ``io``;
+            ``backup``: the partial file is not a backup of this cluster.
+        RaftError: the node raised it. The partial file is kept, so the next run resumes.
     """
     wanted = list(group_ids) or [row["group"] for row in await read_groups(connection)]
     await _check_free(path)
@@ -175,14 +167,14 @@ async def back_up(
 
 async def _check_free(path: Path) -> None:
     if await trio.to_thread.run_sync(os.path.lexists, path):
-        text = "there is such a file: name another one, or move this one away"
+        text = "the file already exists: choose another name, or move it"
         raise StorageError("exists", str(path), text)
 
 
 async def _copy_group(
     connection: Connection, file: _File, group_id: GroupId, stale: bool
 ) -> GroupCopy | RaftError:
-    """Copy one group, or return why the node has no snapshot of it."""
+    """Copy one group, or return the error that kept the node from snapshotting it."""
     begun = file.reader.copy
     if begun is not None and begun.key.group_id != group_id:
         begun = None
@@ -212,7 +204,7 @@ async def _copy_group(
 
 @attrs.define(eq=False)
 class _File:
-    """The file of a backup that is not complete."""
+    """A partial backup file."""
 
     path: Path
     file: Any
@@ -222,23 +214,21 @@ class _File:
 
     @classmethod
     async def open(cls, path: Path) -> _File:
-        """Open the file, and read what an interrupted backup has left in it."""
+        """Open the file, and read what an interrupted backup left in it."""
         file = await trio.to_thread.run_sync(_open, path)
         reader, copies = BackupReader(), list[GroupCopy]()
         try:
             while data := await trio.to_thread.run_sync(file.read, PIECE_BYTES):
                 copies += [part.copy for part in reader.feed(data) if isinstance(part, GroupCopied)]
-            is_ours = reader.looks_right  # even if not more than a part of its head was written
+            is_ours = reader.looks_right  # even if the header is incomplete
         except WireError:
-            is_ours = reader.head is not None  # the last part was cut: what is before it counts
+            is_ours = reader.head is not None  # the last part is torn; keep what precedes it
         if not is_ours:
             file.close()
-            text = (
-                "this is no backup that was interrupted: name another file, or move this one away"
-            )
+            text = "this is not an interrupted backup: choose another name, or move this file"
             raise StorageError("backup", str(path), text)
         made = cls(path, file, reader, reader.continued(), copies)
-        # An end without the final name is written anew: there may be more to copy now.
+        # Drop any trailer, because this run may add more groups.
         await made.cut(reader.offset - reader.end_bytes)
         return made
 
@@ -247,17 +237,17 @@ class _File:
         await trio.to_thread.run_sync(self.file.seek, size)
 
     async def begin(self, head: BackupHead) -> None:
-        """Write the head, or check that the file is of the same cluster."""
+        """Write the header, or check that the existing one is from the same cluster."""
         known = self.reader.head
         if known is None:
             await self.write(self.writer.begin(head))
             self.reader.head = head
         elif known.cluster_id != head.cluster_id:
-            text = f"a backup of cluster {known.cluster_id!r} was begun there: name another file"
+            text = f"it holds a partial backup of cluster {known.cluster_id!r}: choose another name"
             raise StorageError("backup", str(self.path), text)
 
     async def begin_group(self, copy: GroupCopy) -> None:
-        """Begin the copy of a group, in place of one that was begun and cannot go on."""
+        """Start a group's copy, discarding a partial one that cannot be resumed."""
         await self._drop_group()
         await self.write(self.writer.begin_group(copy))
 
@@ -270,11 +260,13 @@ class _File:
         try:
             await trio.to_thread.run_sync(_write, self.file, data)
         except OSError as error:
-            text = f"{error.strerror or error}: what is there is kept, and the next call goes on"
+            text = (
+                f"{error.strerror or error}: the partial file is kept, and the next run resumes it"
+            )
             raise StorageError("io", str(self.path), text) from error
 
     async def finish(self, path: Path, missing: Sequence[GroupId]) -> None:
-        """End the backup, and give it its name."""
+        """Write the trailer, sync the file, and rename it to `path`."""
         await self._drop_group()
         end = await trio.to_thread.run_sync(self.file.tell)
         if end:
@@ -293,28 +285,28 @@ class _File:
 
 
 def _open(path: Path) -> Any:
-    """Open the file for this process alone."""
+    """Open the file with an exclusive lock."""
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
-        # NB: without a buffer, what was written survives the end of this process.
+        # NB: unbuffered, so that written data survives if this process is killed.
         file = os.fdopen(descriptor, "r+b", 0)
         try:
             status = os.fstat(descriptor)
             if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1:
                 raise OSError(errno.EMLINK, "")
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # Another backup may have ended since the file was opened. Then this is its result.
+            # Another backup may have finished and renamed the file since we opened it.
             if not (path.exists() and os.path.samestat(os.fstat(descriptor), path.stat())):
                 raise BlockingIOError
         except BaseException:
             file.close()
             raise
     except BlockingIOError:
-        text = "another backup writes this file: wait for its end, or name another file"
+        text = "another backup is writing this file: wait for it, or choose another name"
         raise StorageError("locked", str(path), text) from None
     except OSError as error:
         if error.errno in (errno.ELOOP, errno.EMLINK):
-            text = "this is a link or a special file: name another file, or move this one away"
+            text = "this is a link or a special file: choose another name, or move it"
             raise StorageError("backup", str(path), text) from None
         raise StorageError("io", str(path), error.strerror or str(error)) from error
     return file
@@ -326,7 +318,7 @@ def _write(file: Any, data: bytes) -> None:
         rest = rest[file.write(rest) :]
 
 
-# --- a new cluster --------------------------------------------------------------------------------
+# --- restore --------------------------------------------------------------------------------------
 
 
 async def restore(options: Namespace) -> int:
@@ -338,7 +330,7 @@ async def restore(options: Namespace) -> int:
         f"{contents.path}: {count} of cluster {old_id!r}, {size(contents.size)}",
         *(f"{path}: node {each} of cluster {cluster_id!r}" for each, path in targets.items()),
         f"Start each node in its directory, with cluster_id={cluster_id!r}.",
-        "With TLS, the certificates of the old cluster are refused: make a new authority first.",
+        "With TLS, the old cluster's certificates are rejected: create a new authority first.",
         f"  trioraft certificates init DIR --cluster {shlex.quote(cluster_id)}",
         *(f"  trioraft certificates add-node DIR --node {node_id}" for node_id in targets),
     ]
@@ -357,13 +349,13 @@ async def restore(options: Namespace) -> int:
 
 @attrs.frozen
 class Contents:
-    """What is in a backup that is whole."""
+    """The contents of a verified backup."""
 
     path: str
     head: BackupHead
     copies: tuple[GroupCopy, ...]
     digest: str
-    """The checksum of the whole."""
+    """The checksum of the whole file."""
     size: int
     missing: tuple[GroupId, ...] = ()
     """The groups that could not be copied when the backup was made."""
@@ -384,7 +376,7 @@ async def _parts(path: str) -> AsyncIterator[AsyncIterator[BackupPart]]:
 
 
 class _KeepingEnd(AsyncIterator[BackupPart]):
-    """Passes the parts of a backup on, and keeps its end."""
+    """Iterates over the parts of a backup, and remembers its trailer."""
 
     def __init__(self, parts: AsyncIterator[BackupPart]) -> None:
         self._parts, self.end = parts, BackupEnd(0)
@@ -397,11 +389,10 @@ class _KeepingEnd(AsyncIterator[BackupPart]):
 
 
 async def read_contents(path: str) -> Contents:
-    """Read a whole backup and verify all of its checksums.
+    """Read a whole backup, and verify all its checksums.
 
     Raises:
-        StorageError: ``backup``: it was cut short, changed, or written by a later version;
-            ``unreadable``.
+        StorageError: ``backup``: it is truncated, corrupt, or from a newer release; ``unreadable``.
     """
     try:
         async with await trio.open_file(path, "rb") as file:
@@ -410,8 +401,8 @@ async def read_contents(path: str) -> Contents:
             tail = await file.read()
         if not is_whole(tail):
             text = (
-                "this is no whole backup: it was cut short, or is something else. An interrupted"
-                " backup goes on when `trioraft backup` is run again with the same file"
+                "this is not a complete backup: it is truncated, or another kind of file. To"
+                " resume an interrupted backup, run `trioraft backup` again with the same file"
             )
             raise StorageError("backup", path, text)
         async with _parts(path) as parts:
@@ -421,25 +412,25 @@ async def read_contents(path: str) -> Contents:
     except OSError as error:
         raise StorageError("unreadable", path, error.strerror or str(error)) from None
     if not isinstance(head, BackupHead):
-        raise StorageError("backup", path, "it does not begin as a backup does")
+        raise StorageError("backup", path, "it has no backup header")
     return Contents(path, head, tuple(copies), tail[-_DIGEST_BYTES:].hex(), total, rest.end.missing)
 
 
 async def make_cluster(
     contents: Contents, targets: Mapping[NodeId, str], options: Namespace
 ) -> str:
-    """Make a directory for each node of a new cluster. Return its cluster id.
+    """Create a data directory for each node of a new cluster, and return the cluster id.
 
     Raises:
-        RefusedError: the options do not fit the backup. Nothing was changed.
-        ConfigError: the cluster id is none.
-        StorageError: as `make_directories`.
+        RefusedError: the options do not match the backup. Nothing was changed.
+        ConfigError: the cluster id is invalid.
+        StorageError: see `make_directories`.
     """
     old_id, group_ids = contents.head.cluster_id, options.group
     if options.cluster == old_id:
         raise RefusedError(
-            f"the backup is of cluster {old_id!r}: the new cluster needs another id, so that nodes"
-            " of the old one cannot talk to it"
+            f"the backup is from cluster {old_id!r}: the new cluster needs another id, so that old"
+            " nodes cannot connect to it"
         )
     known = [copy.key.group_id for copy in contents.copies]
     if contents.missing and not group_ids:
@@ -476,6 +467,6 @@ async def make_cluster(
     purpose = f"restore of {contents.digest} groups {groups} cluster {options.cluster}"
     kind = FileStorage if options.file_storage else WalStorage
     await make_nodes(targets, cluster_id, kind, purpose, fill)
-    # NB: an interrupted call may have filled them, under a name that it made.
+    # NB: an interrupted run may have filled the directories, with a cluster id that it generated.
     report = await inspect_directory(next(iter(targets.values())))
     return node_of(report).cluster_id

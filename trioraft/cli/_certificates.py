@@ -1,16 +1,14 @@
-"""``trioraft certificates``: a private authority, and the certificates that it signs for nodes and
-clients. ``docs/deployment.md`` is the manual.
+"""``trioraft certificates``: a private certificate authority (CA) for nodes and clients.
 
-- The authority is two files of a directory: ``authority.pem`` and ``authority.key``. Each node and
-  each client gets a directory of its own with the three files that `TlsConfig` names.
-- Each certificate is good for servers and for clients, because a node is both. It has all that the
-  stricter checks of Python 3.13 ask for (`ssl.VERIFY_X509_STRICT`).
-- Renewing keeps key and names. So one file changes, and the key never leaves its machine. A renewed
-  authority has the same key too: what it signed before stays good.
-- No file is replaced unless the caller asks for it, and never one that holds something else too.
+- The CA is ``authority.pem`` and ``authority.key``. Each node and client gets a directory with the
+  three files of a `TlsConfig`.
+- Every certificate is valid for both server and client authentication, because a node is both. It
+  passes `ssl.VERIFY_X509_STRICT`, the default since Python 3.13.
+- Renewal keeps the key and the names, so only one file changes and the key never has to be copied.
+  A renewed CA keeps its key too, so the certificates it signed stay valid.
+- Files are replaced only on request, and never if they contain anything else.
 
-Only this file and `_pem` import ``cryptography``. The parts, in this order: the commands; the
-authority; how certificates are made; new files.
+Only this module and `_pem` import ``cryptography``.
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ AUTHORITY, AUTHORITY_KEY = "authority.pem", "authority.key"
 CERTIFICATE, KEY, AUTHORITIES = FILES
 
 _CLOCK_SKEW: Final = timedelta(hours=1)
-"""A certificate is good from so long before it was made: the clock of a node may be behind."""
+"""Certificates are backdated by this much, in case a node's clock is behind."""
 
 _END: Final = "/authority"
 
@@ -57,19 +55,19 @@ _HOST: Final = re.compile(r"(\*\.)?[\w-]+(\.[\w-]+)*\.?", re.ASCII)
 
 
 def run(options: Namespace) -> int:
-    """Make or renew certificates.
+    """Create or renew certificates.
 
     Raises:
-        ConfigError: it was refused.
+        ConfigError: the request is invalid, or a file cannot be used.
     """
     if not 1 <= options.days <= _DAYS_MAX:
         raise ConfigError(f"--days must be from 1 to {_DAYS_MAX}, not {options.days}")
     made = list(_COMMANDS[options.command](options))
     lines = []
     for each in made:
-        lines.append(f"{each.certificate}: {each.subject}, good until {each.expires_at:%Y-%m-%d}")
+        lines.append(f"{each.certificate}: {each.subject}, valid until {each.expires_at:%Y-%m-%d}")
         if each.key is not None:
-            lines.append(f"{each.key}: its private key, for its owner only")
+            lines.append(f"{each.key}: its private key, readable by its owner only")
     documents = [
         {
             "subject": each.subject,
@@ -100,16 +98,16 @@ def _add_node(options: Namespace) -> Iterator[Made]:
 def _add_client(options: Namespace) -> Iterator[Made]:
     if not _CLIENT.fullmatch(options.name):
         raise ConfigError(
-            f"--name has letters, digits, '.', '_' and '-', at most 64, not {options.name!r}"
+            f"--name must be up to 64 letters, digits, '.', '_' and '-', not {options.name!r}"
         )
     return _issue(options, "client", options.name, [])
 
 
 def _issue(options: Namespace, kind: Any, name: str, hosts: Sequence[str]) -> Iterator[Made]:
-    """Make a key and a certificate, and write them with the authority's own certificate.
+    """Create a key and a certificate, and write them together with the CA's certificate.
 
     Args:
-        hosts: further names: DNS names and IP addresses.
+        hosts: additional DNS names and IP addresses.
     """
     authority = Authority(options.directory)
     out: Path = options.out or options.directory / f"{kind}-{name}"
@@ -135,15 +133,15 @@ def _renew(options: Namespace) -> Iterator[Made]:
     authority = Authority(directory)
     paths = options.paths or sorted(directory.glob(f"*/{CERTIFICATE}"))
     if not paths and not options.authority:
-        raise ConfigError(f"there is no certificate below {directory}: name its file")
+        raise ConfigError(f"there is no certificate under {directory}: pass its file")
     paths = [path / CERTIFICATE if path.is_dir() else path for path in paths]
     files: dict[str, PemFile] = {}
 
     def opened(path: Path) -> PemFile:
-        # Several names may lead to one file, whose changes have to add up.
+        # Several paths may lead to one file, and its edits must accumulate.
         real = os.path.realpath(path)
         if real not in files:
-            files[real] = PemFile(path, "name the file of a certificate")
+            files[real] = PemFile(path, "pass a certificate file")
         return files[real]
 
     made = list[Made]()
@@ -177,16 +175,16 @@ class Made:
     certificate: Path
     expires_at: datetime
     key: Path | None = None
-    """None: the key stays as it was."""
+    """None if the key was not changed."""
 
 
 class Authority:
-    """An authority that is on the disk."""
+    """A certificate authority, loaded from its directory."""
 
     def __init__(self, directory: Path) -> None:
         """
         Raises:
-            ConfigError: there is none, or it cannot be read.
+            ConfigError: its files are missing or unreadable.
         """
         self.directory = directory
         certificates = PemFile(directory / AUTHORITY, "run `init` first").certificates
@@ -211,8 +209,8 @@ class Authority:
         )
 
     def renew(self, file: PemFile, days: int) -> Iterator[tuple[PeerName, x509.Certificate]]:
-        """Replace each node or client certificate that this authority has signed by one with the
-        same key and names, and a later end. The caller saves the file.
+        """Replace each node or client certificate that this CA signed with one that has the same
+        key and names, and a later expiry. The caller saves the file.
 
         Raises:
             ConfigError: the file has no such certificate.
@@ -226,7 +224,8 @@ class Authority:
         names = {old: name for old in signed for uri in _uris(old) if (name := PeerName.parse(uri))}
         if not names:
             raise ConfigError(
-                f"{file.path} is for no node and no client; `renew --authority` renews an authority"
+                f"{file.path} is not a node or client certificate; `renew --authority` renews an"
+                " authority"
             )
         for old, name in names.items():
             new = self.sign(old.public_key(), old.subject, _names(old), days)
@@ -241,7 +240,7 @@ class Authority:
         return True
 
     def renew_itself(self, days: int) -> None:
-        """Give the authority a certificate with the same key and a later end, in memory."""
+        """Renew the CA's own certificate, in memory, with the same key."""
         old = self.certificate
         self.certificate = _make(self._key, None, old.subject, old.public_key(), _names(old), days)
 
@@ -276,10 +275,10 @@ def _make(
     names: Sequence[x509.GeneralName],
     days: int,
 ) -> x509.Certificate:
-    """Make a certificate.
+    """Build and sign a certificate.
 
     Args:
-        issuer: the certificate of the authority. None: this is that one, which signs itself.
+        issuer: the CA's certificate, or None to create a self-signed CA.
     """
     is_authority, now = issuer is None, datetime.now(UTC)
     end = now + timedelta(days=days)
@@ -326,7 +325,7 @@ def _make(
 
 
 def _name(text: str) -> x509.Name:
-    # The standard allows 64 characters. The whole name is among the alternative names.
+    # X.509 limits this to 64 characters. The full name is in subjectAltName.
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])
 
 
@@ -338,9 +337,11 @@ def _host(text: str) -> x509.GeneralName:
     try:
         name = text.encode("idna").decode()
     except ValueError as error:
-        raise ConfigError(f"{text!r} is no host name: {error}") from error
+        raise ConfigError(f"{text!r} is not a host name: {error}") from error
     if not _HOST.fullmatch(name):
-        raise ConfigError(f"{text!r} is no host name: use one --host for each name, without a port")
+        raise ConfigError(
+            f"{text!r} is not a host name: use one --host for each name, without a port"
+        )
     return x509.DNSName(name)
 
 
@@ -367,14 +368,14 @@ def _key_bytes(key: ec.EllipticCurvePrivateKey) -> bytes:
 def _write_new(
     options: Namespace, subject: str, certificate: x509.Certificate, files: dict[Path, bytes]
 ) -> Made:
-    """Write new files. The key comes first, and last the certificate, without which the others are
-    of no use.
+    """Write new files, the key first and the certificate last: the others are useless without
+    it.
     """
     present = [str(path) for path in files if os.path.lexists(path)]
     if present and not options.force:
         raise ConfigError(
-            f"{', '.join(present)}: there already, and nothing was changed; --force replaces what"
-            " is there for good"
+            f"{', '.join(present)}: already present, so nothing was changed; --force overwrites"
+            " permanently"
         )
     for path, data in files.items():
         check_replaceable(path, data)

@@ -14,24 +14,22 @@ from ..client import Connection, connect_node
 from ..transport import TcpTransportConfig, TlsConfig, parse_address
 
 NODE: Final = "127.0.0.1:5001"
-"""Where a node listens by default."""
+"""The default address of a node."""
 
 FILES: Final = ("certificate.pem", "key.pem", "authorities.pem")
-"""What the directory of each node and each client has, in the order of `TlsConfig`."""
+"""The files in a node's or client's certificate directory, in the order of `TlsConfig`."""
 
 _PATIENCE: Final = 10.0
-"""How long the node that was named may take to answer."""
+"""The connect timeout, in seconds, for the node that the user named."""
 
 _LEADER_SECONDS: Final = 3.0
-"""The same for other nodes: if the leader of a group does not answer, the node that was named has
-to do.
-"""
+"""The connect timeout for other nodes. It is shorter, because commands can do without them."""
 
 Report: TypeAlias = dict[str, Any]
 
 
 def certificates_in(directory: str) -> TlsConfig:
-    """Return the certificate of a caller, with the files that `trioraft certificates` makes."""
+    """Return the TLS files in a directory that `trioraft certificates` has created."""
     found = absolute_path(directory, "--certificates")
     return TlsConfig(*(found / name for name in FILES))
 
@@ -39,10 +37,10 @@ def certificates_in(directory: str) -> TlsConfig:
 def connect(
     options: Namespace, address: str | None = None, *, node_id: NodeId = 0
 ) -> AbstractAsyncContextManager[Connection]:
-    """Connect to the node that the options name, or to another one of its cluster.
+    """Connect to the node in the options, or to `address` in the same cluster.
 
     Raises:
-        ConfigError: plain text would go to another machine.
+        ConfigError: the address is remote, and neither TLS nor ``--insecure`` was given.
     """
     address = address or str(getattr(options, "node", ""))  # `backup` has no such option
     tls = None
@@ -50,8 +48,8 @@ def connect(
         tls = certificates_in(options.certificates)
     elif not (options.insecure or parse_address(address).is_loopback):
         raise ConfigError(
-            f"{address} is on another machine, and plain text protects nothing: name the directory"
-            " with your certificates by --certificates, or accept that by --insecure"
+            f"{address} is on another host, and the connection would be unencrypted: pass"
+            " --certificates DIR, or accept the risk with --insecure"
         )
     config = TcpTransportConfig(
         connect_timeout=_LEADER_SECONDS if node_id else _PATIENCE, insecure=options.insecure
@@ -108,10 +106,11 @@ async def open_nodes(options: Namespace) -> AsyncIterator[Nodes]:
 
 
 async def find_group(cluster: Nodes, name: str) -> FoundGroup:
-    """Return the group that a user has named.
+    """Resolve a group id or name.
 
     Raises:
-        GroupNotFoundError, ConfigError: there is none, or the name fits two groups.
+        GroupNotFoundError: there is no such group.
+        ConfigError: a number is the id of one group and the name of another.
     """
     first, number = cluster.first, name.removeprefix("id:")
     if not (number.isascii() and number.isdecimal()):

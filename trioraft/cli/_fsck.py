@@ -1,48 +1,37 @@
-"""``trioraft fsck``: checks whether directories are whole, and whether they agree with each other.
+"""``trioraft fsck``: verifies data directories, and checks that they are consistent with each
+other.
 
-The inspection of each directory (`trioraft.storage.inspect_directory`) finds what is wrong inside
-it. This file compares the directories of several nodes, group by group, and prints the result.
+`trioraft.storage.inspect_directory` finds corruption within one directory. This module compares
+several, group by group.
 
-**Contradictions.** Much that looks like a contradiction is the normal state of a cluster:
+These differences are normal: logs of different lengths, an uncommitted tail from an old leader
+(even where others have committed different entries), different votes in one term, and different
+snapshots.
 
-* a log that ends early;
-* a log that ends with entries of an old leader that no other node has, also where other nodes have
-  committed something else;
-* different votes in one term;
-* different snapshots.
+These invariants always hold, unless a node lost or changed durable state:
 
-If every node kept what it had promised, these rules always hold:
+* *Single bootstrap*: all replicas have the same initial voters. If not, nothing else is compared.
+* *Log matching* (paper 5.3): if two logs have an entry with the same index and term, they are
+  identical up to it. Otherwise a term had two leaders, or an entry was modified.
+* *State machine safety* (5.4.3): entries that two nodes both know to be committed are equal.
+* *Leader completeness* (5.4): if a node knows in some term that an entry is committed, no log has a
+  different entry from a later term at that index.
+* *Determinism*: snapshots at the same entry hold the same state. Otherwise the state machine is not
+  deterministic, or something other than commands changed it.
 
-* *One beginning*: all replicas belong to the group that the same members began. If they do not,
-  nothing else is compared.
-* *Log matching* (paper 5.3): where two logs have the same index and term, they are equal up to
-  there, byte for byte. Otherwise there were two leaders in one term, or an entry changed after it
-  was written.
-* *State machine safety* (5.4.3): what two nodes both know to be committed is the same.
-* *Leader completeness* (5.4): every later leader has all entries that were committed in earlier
-  terms. So where a node knows an entry to be committed, no log has another entry of a later term
-  than the one in which the node knew that.
-* *Equal states*: snapshots of one entry hold the same state. Otherwise the state machine is not
-  deterministic, or something other than commands changed its state.
+Two more hold only if the directories are from the same point in time, as those of stopped nodes
+are:
 
-Two more rules hold only for directories of one moment, which are those of stopped nodes. A running
-node may catch up with what is missing.
+* *No lost commits*: a node that lacks a committed entry cannot win an election. Otherwise nodes
+  have lost entries that they acknowledged.
+* *One vote per term* (5.2): for every term with entries, the known votes allow some node to have
+  won the election.
 
-* *No lost commits*: a node that lacks a committed entry cannot be elected. Otherwise nodes have
-  lost entries that they had acknowledged.
-* *One vote per term* (5.2): where a term has entries, some node can have won the election of that
-  term, with at most one vote of each node.
+A node that was removed from a group and added again counts as a different replica.
 
-All rules compare replicas of the same life only. A node that was removed and added again counts as
-another one.
-
-**The safest survivor** of a group is the replica that would lose least if it alone survived. It is
-the one with the most up-to-date log (last term, then last index; 5.4.1) among the replicas that are
-whole. If these are enough voters to elect a leader, they could elect this one. Then it has
-everything that was ever committed, as every leader has.
-
-The parts, in this order: contradictions between two nodes and between all of them, the safest
-survivor, `compare`, which applies both to all groups, and the printing.
+The **safest survivor** of a group is the intact replica with the most up-to-date log (last term,
+then last index; 5.4.1). If the intact replicas form a quorum, they could elect it, so it has every
+committed entry.
 """
 
 from __future__ import annotations
@@ -75,22 +64,20 @@ from ._output import (
 )
 
 Replicas = Mapping[NodeId, GroupReport]
-"""The living and readable replicas of one group, by node."""
+"""The readable replicas of one group that were not removed, by node."""
 
 
 @attrs.frozen
 class Contradiction:
-    """A violation of one of the rules at the top of the file."""
+    """A violation of one of the invariants in the module docstring."""
 
     text: str
     of_one_moment: bool = False
-    """The rule holds only if no node ran between the reading of the first directory and that of the
-    last.
-    """
+    """The invariant holds only if no node ran while the directories were read or copied."""
 
 
 def find_contradictions(replicas: Replicas) -> Iterator[Contradiction]:
-    """Apply all rules to the replicas of one group."""
+    """Check all invariants for the replicas of one group."""
     for one, two in combinations(sorted(replicas), 2):
         yield from _log_matching(replicas, one, two)
         yield from _agreement(replicas, one, two)
@@ -102,7 +89,7 @@ def find_contradictions(replicas: Replicas) -> Iterator[Contradiction]:
 
 
 def _two_groups(replicas: Replicas) -> Contradiction | None:
-    """Whether the group was begun twice, with other members."""
+    """Detect a group that was bootstrapped twice, with different initial voters."""
     begun = {
         node_id: sorted(group.configurations[-1][1].founders) for node_id, group in replicas.items()
     }
@@ -111,16 +98,16 @@ def _two_groups(replicas: Replicas) -> Contradiction | None:
         return None
     lists = ", ".join(f"{founders} on node {node_id}" for node_id, founders in known.items())
     return Contradiction(
-        f"one beginning: two groups have this name, begun with members {lists}: choose one to keep"
+        f"one beginning: the group was bootstrapped twice, with initial voters {lists}: choose one"
+        " to keep"
     )
 
 
 def present_members(configuration: Configuration, replicas: Replicas) -> set[NodeId]:
-    """The nodes whose replica is the one that the configuration names.
+    """Return the nodes whose replica is the one that the configuration names.
 
-    A replica that came back and awaits its new number is not among them. It still has the number of
-    its former life. That number is barred, and the replica does not have the log and the votes of
-    that life.
+    This excludes a rejoining replica that still awaits its new replica number. It carries the
+    number of its predecessor, but not that replica's log and votes.
     """
     records = {node_id: group.found.record for node_id, group in replicas.items()}
     return {
@@ -132,12 +119,12 @@ def present_members(configuration: Configuration, replicas: Replicas) -> set[Nod
     }
 
 
-# --- pairs ----------------------------------------------------------------------------------------
+# --- pairwise checks ------------------------------------------------------------------------------
 
 
 def _pieces(one: Outline, two: Outline) -> Iterator[tuple[Index, Index, Term, Term]]:
-    """Split the range in which both logs have entries into pieces in which each log has a single
-    term. Yields the first and last index of each piece, and both terms.
+    """Split the overlap of two logs into ranges in which each log has a single term. Yield the
+    first and last index of each range, and both terms.
     """
     low, high = max(one.start.index, two.start.index), min(one.last_index, two.last_index)
     bounds = {first for first, _ in (*one.runs, *two.runs) if low < first <= high}
@@ -173,7 +160,7 @@ def _log_matching(replicas: Replicas, one: NodeId, two: NodeId) -> Iterator[Cont
 
 
 def _first_difference(a: GroupReport, b: GroupReport, first: Index, last: Index) -> Index | None:
-    """The first entry whose digests are known on both nodes and differ."""
+    """Return the first index at which both nodes have a digest and the digests differ."""
     start_a, start_b = a.found.durable.outline.start.index, b.found.durable.outline.start.index
     first = max(first, start_a + 1, start_b + 1)
     if (
@@ -188,8 +175,8 @@ def _first_difference(a: GroupReport, b: GroupReport, first: Index, last: Index)
 
 
 def _agreement(replicas: Replicas, one: NodeId, two: NodeId) -> Iterator[Contradiction]:
-    """What both nodes know to be committed must be the same, and so must the members in their
-    snapshots.
+    """Entries that both nodes know to be committed must be equal, and so must the configurations in
+    snapshots at the same index.
     """
     a, b = replicas[one], replicas[two]
     committed = min(known_commit(a.found), known_commit(b.found))
@@ -232,12 +219,12 @@ def _completeness(replicas: Replicas, one: NodeId, two: NodeId) -> Iterator[Cont
             return
 
 
-# --- all of them ----------------------------------------------------------------------------------
+# --- checks across all replicas -------------------------------------------------------------------
 
 
 def _states(replicas: Replicas) -> Iterator[Contradiction]:
-    """Snapshots of one entry must hold the same state. This can be checked only as far as the state
-    machine says by what its state is compared.
+    """Snapshots at the same entry must hold the same state, as far as the state machine provides
+    digests.
     """
     manifests: dict[EntryId, dict[NodeId, SnapshotManifest]] = {}
     for node_id, group in sorted(replicas.items()):
@@ -283,18 +270,18 @@ def _lost_commits(replicas: Replicas) -> Iterator[Contradiction]:
         voters = {each for each in members if replicas[each].found.durable.outline.last <= its.last}
         if node_id in members and has_quorum(configuration, voters):
             others = voters - {node_id}
+            by = f" by {nodes(others)}" if others else ""
             text = (
-                f"lost commits: node {knowing} has committed {committed}, and node {node_id}, whose"
-                f" log ends with {its.last} and lacks it, could be"
-                f" elected{f' by {nodes(others)}' if others else ''}: what was acknowledged has"
-                " been lost there, or the directories are not of one moment"
+                f"lost commits: node {knowing} has committed {committed}, but node {node_id},"
+                f" whose log ends at {its.last} and lacks it, could be elected{by}: acknowledged"
+                " entries were lost, or the directories are from different times"
             )
             yield Contradiction(text, of_one_moment=True)
             return
 
 
 def _newest_commit(replicas: Replicas) -> tuple[NodeId, Index]:
-    """Return the node that knows the most to be committed, and up to which index."""
+    """Return the node with the highest known commit index, and that index."""
     commits = {node_id: known_commit(replicas[node_id].found) for node_id in sorted(replicas)}
     knowing = max(commits, key=commits.__getitem__)
     return knowing, commits[knowing]
@@ -312,8 +299,8 @@ def _impossible_leaders(replicas: Replicas) -> Iterator[Contradiction]:
             votes = _votes(configuration, term, replicas)
             unknown = configuration.voters | configuration.outgoing
             unknown -= votes.keys()
-            # A candidate can have had the votes that are known to be for it, and all unknown ones.
-            # A candidate without any known vote can have had the unknown ones alone.
+            # A candidate may have had its known votes plus all unknown ones. A candidate without
+            # known votes may have had only the unknown ones.
             chances = [
                 unknown | {voter for voter, vote in votes.items() if vote == each}
                 for each in {*votes.values()} - {None}
@@ -323,9 +310,10 @@ def _impossible_leaders(replicas: Replicas) -> Iterator[Contradiction]:
                     f"node {voter} for {vote or 'no node'}" for voter, vote in sorted(votes.items())
                 )
                 text = (
-                    f"one vote per term: node {node_id} has entries of term {term} from {first} on,"
-                    f" and no node can have been its leader: {listed} (members {configuration}); a"
-                    " vote was lost, or the directories are not of one moment"
+                    f"one vote per term: node {node_id} has entries of term {term} from index"
+                    f" {first}, but no node can have been its leader: {listed} (members"
+                    f" {configuration}); a vote was lost, or the directories are from different"
+                    " times"
                 )
                 yield Contradiction(text, of_one_moment=True)
 
@@ -333,9 +321,7 @@ def _impossible_leaders(replicas: Replicas) -> Iterator[Contradiction]:
 def _votes(
     configuration: Configuration, term: Term, replicas: Replicas
 ) -> dict[NodeId, NodeId | None]:
-    """How members voted in a term, as far as that is known: a node that is in a later term has
-    forgotten it.
-    """
+    """Return the known votes of a term. A node in a later term no longer records its vote."""
     votes: dict[NodeId, NodeId | None] = {}
     for node_id in present_members(configuration, replicas):
         state = replicas[node_id].found.durable.hard_state
@@ -350,25 +336,25 @@ class Survivor:
 
     key: GroupKey
     node_id: NodeId | None
-    """None if no replica is whole."""
+    """None if no replica is intact."""
     last: EntryId | None
     equals: tuple[NodeId, ...]
     """All nodes whose log ends with the same entry, `node_id` included."""
     has_everything: bool
     """Whether the replica has everything that was ever committed."""
     text: str
-    """What would be lost."""
+    """Describes what would be lost."""
 
 
 def find_survivor(key: GroupKey, replicas: Replicas) -> Survivor:
-    """Name the safest survivor of a group.
+    """Find the safest survivor of a group.
 
     Args:
-        replicas: all replicas that can be read, damaged ones included.
+        replicas: all readable replicas, including corrupt ones.
     """
     whole = {node_id: group for node_id, group in replicas.items() if not group.is_damaged}
     if not whole:
-        return Survivor(key, None, None, (), False, "no replica of it here is whole")
+        return Survivor(key, None, None, (), False, "no replica in these directories is intact")
 
     def rank(node_id: NodeId) -> tuple[EntryId, bool, int]:
         group = whole[node_id]
@@ -383,24 +369,24 @@ def find_survivor(key: GroupKey, replicas: Replicas) -> Survivor:
     equals = tuple(node_id for node_id in sorted(whole) if rank(node_id)[0] == last)
     configuration = whole[best].configurations[-1][1]
     present = present_members(configuration, whole) & {*configuration.voter_ids()}
-    voters = f"{len(present)} of {len(configuration.voter_ids())} voters are here and whole"
+    voters = f"{len(present)} of {len(configuration.voter_ids())} voters are present and intact"
     if has_quorum(configuration, present):
-        text = f"nothing that was committed would be lost: {voters}, and no log of theirs goes"
+        text = f"nothing that was committed would be lost: {voters}, and none has a log that goes"
         return Survivor(key, best, last, equals, True, f"{text} further")
     knowing, committed = _newest_commit(replicas)
     if committed > last.index:
         lost = (
-            f"entries {last.index + 1} to {committed} would be lost, which are committed, as node"
-            f" {knowing} knows, and perhaps more"
+            f"committed entries {last.index + 1} to {committed} would be lost (according to node"
+            f" {knowing}), and possibly more"
         )
     else:
-        lost = f"what the others have committed behind {last} would be lost, if anything"
+        lost = f"anything that the others committed after {last} would be lost"
     return Survivor(key, best, last, equals, False, f"{lost}: only {voters}")
 
 
 @attrs.define(eq=False)
 class ClusterReport:
-    """What several directories say of each other."""
+    """The result of comparing several directories."""
 
     findings: list[str] = attrs.Factory(list)
     notes: list[str] = attrs.Factory(list)
@@ -415,8 +401,8 @@ def compare(reports: Sequence[DirectoryReport]) -> ClusterReport:
     in_use = [report.base_dir for report in by_node.values() if report.user is not None]
     if in_use:
         cluster.notes.append(
-            f"a node runs on {', '.join(in_use)}: the directories are not of one moment, so a part"
-            " of the comparison is advice only"
+            f"a node is running on {', '.join(in_use)}: the directories are from different times,"
+            " so some findings are only notes"
         )
     groups: dict[GroupKey, dict[NodeId, GroupReport]] = {}
     for node_id, report in by_node.items():
@@ -430,7 +416,7 @@ def compare(reports: Sequence[DirectoryReport]) -> ClusterReport:
             if group.found.record is not None and group.found.failure is None
         }
         if (begun_twice := _two_groups(replicas)) is not None:
-            # They have nothing in common that could be compared.
+            # These are unrelated groups, so there is nothing to compare.
             cluster.contradictions.append((key, begun_twice))
             continue
         for contradiction in find_contradictions(replicas):
@@ -446,7 +432,7 @@ def compare(reports: Sequence[DirectoryReport]) -> ClusterReport:
 def _by_node(
     reports: Sequence[DirectoryReport], cluster: ClusterReport
 ) -> dict[NodeId, DirectoryReport]:
-    """The directories that can be compared, by node: all of one cluster, and one for each node."""
+    """Return the comparable directories by node: all from one cluster, and one per node."""
     by_node: dict[NodeId, DirectoryReport] = {}
     stores: dict[str, str] = {}
     cluster_id = None
@@ -470,7 +456,7 @@ def _by_node(
             cluster.findings.append(f"{text}; it is not compared")
         elif other is not None:
             cluster.findings.append(
-                f"{report.base_dir} and {other.base_dir} are both of node {node.node_id}; the"
+                f"{report.base_dir} and {other.base_dir} both belong to node {node.node_id}; the"
                 " former is not compared"
             )
         else:
@@ -526,15 +512,15 @@ def _directory_lines(report: DirectoryReport) -> Iterator[str]:
     yield f"  checked {', '.join(parts)}"
     if report.user is not None:
         yield (
-            f"  warning: IN USE by {report.user}: this is how it was at one moment; stop the node"
-            " for a check that counts"
+            f"  warning: IN USE by {report.user}: this is a point-in-time view; stop the node for"
+            " a reliable check"
         )
     yield from (f"  FOUND {each}" for each in report.findings)
     yield from (f"  note  {each}" for each in report.notes)
 
 
 def _cluster_lines(cluster: ClusterReport) -> Iterator[str]:
-    yield from ("", "between the nodes")
+    yield from ("", "across nodes")
     yield from (f"  FOUND {text}" for text in cluster.findings)
     yield from (f"  FOUND group {key}: {each.text}" for key, each in cluster.contradictions)
     yield from (f"  note  {text}" for text in cluster.notes)

@@ -1,10 +1,6 @@
-"""``trioraft inspect``: shows what is in a node's directory.
+"""``trioraft inspect``: shows the contents of a data directory.
 
-The parts, in this order:
-
-- The report as a document. ``docs/cli.md`` promises its fields; fields are only ever added.
-- The report as text: for the whole node, or for one group in detail. The functions make the lines
-  from the top of the output to its end.
+The JSON fields are documented in ``docs/cli.md``. Fields may be added, but never removed.
 """
 
 from __future__ import annotations
@@ -45,7 +41,7 @@ async def run(options: Namespace) -> int:
     return tell(options, _document(report), _lines(report, only), code)
 
 
-# --- as a document --------------------------------------------------------------------------------
+# --- JSON -----------------------------------------------------------------------------------------
 
 
 def finding_document(finding: Finding) -> dict[str, Any]:
@@ -136,11 +132,11 @@ def _configuration(configuration: Configuration) -> dict[str, Any]:
     }
 
 
-# --- as text --------------------------------------------------------------------------------------
+# --- text -----------------------------------------------------------------------------------------
 
 
 def headline(report: DirectoryReport) -> str:
-    """One line that says which node a directory belongs to, and which storage wrote it."""
+    """Return a line with the directory's node, cluster and storage type."""
     node = report.node
     who = "node unknown" if node is None else f"node {node.node_id} of cluster {node.cluster_id!r}"
     kind = "shared log" if report.has_shared_log else "a log for each group (FileStorage)"
@@ -151,8 +147,8 @@ def _lines(report: DirectoryReport, only: GroupId | None) -> Iterator[str]:
     yield headline(report)
     if report.user is not None:
         yield (
-            f"  IN USE by {report.user}: this is how it was at one moment, and what is being"
-            " written may look torn"
+            f"  IN USE by {report.user}: this is a point-in-time view, and writes in progress may"
+            " look torn"
         )
     if report.node is not None:
         yield f"  store {report.node.store_id}, started {counted(report.node.incarnation, 'time')}"
@@ -161,7 +157,7 @@ def _lines(report: DirectoryReport, only: GroupId | None) -> Iterator[str]:
         yield from _group_table(report)
     else:
         yield from _group_lines(report.groups[only])
-    for title, findings in (("damage", report.findings), ("notes", report.notes)):
+    for title, findings in (("corruption", report.findings), ("notes", report.notes)):
         if findings:
             yield from ("", title)
             yield from (f"  {each}" for each in findings)
@@ -171,7 +167,7 @@ def _node_lines(report: DirectoryReport) -> Iterator[str]:
     peers = [
         (peer.node_id, peer.store_id or NONE, peer.address or NONE, peer.address_version)
         for _, peer in sorted(report.peers.items())
-        if peer.store_id or peer.address_version  # what else there is concerns this node's settings
+        if peer.store_id or peer.address_version  # other records only hold local settings
     ]
     if peers:
         yield from ("", "peers")
@@ -183,7 +179,7 @@ def _node_lines(report: DirectoryReport) -> Iterator[str]:
             file.size,
             file.batches,
             "complete" if file.has_checkpoint else "none",
-            "" if file.torn_from is None else f"torn or zeros from {file.torn_from} on",
+            "" if file.torn_from is None else f"torn or zeroed from offset {file.torn_from}",
         )
         for file in report.log_files
     ]
@@ -209,7 +205,7 @@ def _group_table(report: DirectoryReport) -> Iterator[str]:
         "commit",
         "snapshot",
         "log",
-        "at rest",
+        "segments",
         "members",
     )
     yield from table(head, [_group_row(group) for group in living])
@@ -219,14 +215,14 @@ def _group_table(report: DirectoryReport) -> Iterator[str]:
             (group.key, _barred(group.found.barred))
             for group in sorted(removed, key=lambda group: group.key or ())
         ]
-        yield from table(("group", "replica numbers that never come again"), rows)
+        yield from table(("group", "retired replica numbers"), rows)
 
 
 def _group_row(group: GroupReport) -> tuple[object, ...]:
     found = group.found
     name = str(group.key or f"g{found.group_id}")
     if found.failure is not None or found.record is None:
-        return (name, "REFUSED", *("" for _ in range(9)))
+        return (name, "CORRUPT", *("" for _ in range(9)))
     durable, state = found.durable, found.durable.hard_state
     configurations = group.configurations
     return (
@@ -248,10 +244,10 @@ def _group_lines(group: GroupReport) -> Iterator[str]:
     found = group.found
     yield from ("", f"group {group.key or found.group_id}")
     if found.failure is not None:
-        yield f"  REFUSED: {found.failure}"
+        yield f"  CORRUPT: {found.failure}"
     elif found.record is None:
-        yield "  removed; its tombstone keeps older incarnations away, and of this one"
-        yield f"  replica numbers that never come again: {_barred(found.barred)}"
+        yield "  removed; its tombstone blocks older incarnations"
+        yield f"  retired replica numbers of this incarnation: {_barred(found.barred)}"
     else:
         yield from _living_lines(group, found.record)
     if group.snapshots:
@@ -261,7 +257,7 @@ def _group_lines(group: GroupReport) -> Iterator[str]:
             [(str(each.at), each.size, each.path) for each in group.snapshots],
         )
     if group.at_rest:
-        yield from ("", "entries at rest")
+        yield from ("", "segment files")
         rows = [
             (each.first or NONE, each.last or NONE, each.size, each.path) for each in group.at_rest
         ]
@@ -272,11 +268,11 @@ def _living_lines(group: GroupReport, record: GroupRecord) -> Iterator[str]:
     durable = group.found.durable
     facts = [
         ("member", _member(record)),
-        ("came", f"to {'begin' if record.configuration.voters else 'join'} the group"),
+        ("origin", "bootstrapped" if record.configuration.voters else "joined"),
         ("term", str(durable.hard_state.term)),
         ("vote", str(durable.hard_state.vote or NONE)),
-        ("log begins behind", _shown(durable.outline.start)),
-        ("log ends with", _shown(durable.outline.last)),
+        ("log starts after", _shown(durable.outline.start)),
+        ("last entry", _shown(durable.outline.last)),
         ("commit hint", str(durable.commit or NONE)),
         ("snapshot", _shown(durable.snapshot)),
         ("in log files", size(group.log_bytes)),
@@ -293,7 +289,7 @@ def _living_lines(group: GroupReport, record: GroupRecord) -> Iterator[str]:
 
 
 def _member(record: GroupRecord) -> str:
-    """A replica with its number. A replica that joined a group learns its number from a leader."""
+    """Format a member with its replica number, which a joining replica learns from the leader."""
     return f"{record.me} awaits a number" if record.awaits_number else str(record.me)
 
 

@@ -1,7 +1,7 @@
-"""The command line: all commands with their arguments, and what becomes of their errors.
+"""The argument parser, and the mapping of errors to exit codes.
 
-A command is a function that gets the options and returns the exit code. To add one, write the
-function in the file of its subject, and name it here.
+A command is a function that takes the parsed options and returns the exit code. To add one, write
+that function in the module for its subject, and an ``_add_...`` function here.
 """
 
 from __future__ import annotations
@@ -47,28 +47,28 @@ _NOT_REACHED: Final = (
     StorageError,
     TransportError,
 )
-"""Errors that tell of wrong usage, or of what cannot be read or reached."""
+"""Errors that mean bad usage, or something unreadable or unreachable: exit code 2."""
 
 _ADVICE: Final = {
-    "away": "; does the node run, and is this where it listens (`bind_addr`)? Name it by {}",
-    "plain-text": "; name the directory with yours by --certificates",
-    "no-tls": "; if it has no certificates, leave out --certificates",
-    "wrong-cluster": "; name its cluster by --cluster, or another node by {}",
+    "away": "; is the node running, and is that its `bind_addr`? Pass another address as {}",
+    "plain-text": "; pass your certificate directory with --certificates",
+    "no-tls": "; if the node does not use TLS, omit --certificates",
+    "wrong-cluster": "; pass its cluster id with --cluster, or another address as {}",
 }
-"""The next step, by the kind of a `TransportError`."""
+"""Advice to append to a `TransportError`, by its kind."""
 
 _AUTHORITY_DAYS: Final = 3650
 
 _EXIT_CODES: Final = (
-    "Exit code: 0 all is well, or it is done; 1 something is wrong, or it was refused; 2 wrong"
-    " usage, or what was asked for cannot be read or reached."
+    "Exit codes: 0 success; 1 a problem was found, or the request was rejected; 2 usage error, or"
+    " something could not be read or reached."
 )
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command; return its exit code."""
     parser = _parser()
-    if "_ARGCOMPLETE" in os.environ:  # a shell asks how the line may go on
+    if "_ARGCOMPLETE" in os.environ:  # invoked by the shell for tab completion
         import argcomplete
 
         argcomplete.autocomplete(parser)
@@ -80,9 +80,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except RaftError as error:
         advice = _ADVICE.get(error.kind, "") if isinstance(error, TransportError) else ""
         complain(f"{error}{advice.format('--node' if 'node' in options else 'ADDRESS')}")
-        # NB: a command that asks a node has reached it, and tells what is wrong with a disk.
-        is_told = isinstance(error, StorageError) and "insecure" in options
-        return UNREADABLE if isinstance(error, _NOT_REACHED) and not is_told else FOUND
+        # NB: from an online command, this error means that the node reported a disk problem.
+        is_remote = isinstance(error, StorageError) and "insecure" in options
+        return UNREADABLE if isinstance(error, _NOT_REACHED) and not is_remote else FOUND
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
     except BrokenPipeError:
@@ -98,7 +98,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="trioraft",
-        description="Looks after the nodes of a cluster, and after their directories.",
+        description="Operate the nodes of a trioraft cluster, and check their data directories.",
         epilog=_EXIT_CODES,
     )
     commands = parser.add_subparsers(required=True, metavar="COMMAND", dest="command")
@@ -129,13 +129,13 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _add_completion(commands: _Commands) -> None:
-    completion = commands.add_parser("completion", help="let a shell complete these commands")
+    completion = commands.add_parser("completion", help="print a shell completion script")
     completion.add_argument("shell", choices=("bash", "zsh", "fish"))
     completion.set_defaults(run=_show_completion)
 
 
 def _show_completion(options: argparse.Namespace) -> int:
-    """Print what the shell has to run: ``eval "$(trioraft completion bash)"``."""
+    """Print the shell code for ``eval "$(trioraft completion bash)"``."""
     try:
         from argcomplete.shell_integration import shellcode
     except ImportError:
@@ -145,10 +145,10 @@ def _show_completion(options: argparse.Namespace) -> int:
     return WELL
 
 
-# --- arguments that several commands have ---------------------------------------------------------
+# --- shared arguments -----------------------------------------------------------------------------
 
-_INSECURE: Final = "plain text may go to another machine"
-_GROUP: Final = "the id of a group, or the name of a placed group"
+_INSECURE: Final = "allow a connection to another host without TLS"
+_GROUP: Final = "the id or name of a group"
 
 _Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 _Run: TypeAlias = Callable[[argparse.Namespace], int | Awaitable[int]]
@@ -167,31 +167,29 @@ def _add(
         parents=shared,
         help=text,
         description=text,
-        epilog=f"docs/cli.md is the manual. {_EXIT_CODES}",
+        epilog=f"See docs/cli.md for details. {_EXIT_CODES}",
     )
-    command.add_argument(
-        "--json", action="store_true", help="print one JSON document; docs/cli.md has it"
-    )
+    command.add_argument("--json", action="store_true", help="print the result as JSON")
     command.set_defaults(run=run)
     return command
 
 
 def _connection(*names: str) -> argparse.ArgumentParser:
-    """Return arguments that say which node is asked, and how. Each may also be in the environment.
+    """Return a parent parser with connection options, which default to environment variables.
 
     Args:
-        names: some of ``node``, ``cluster`` and ``certificates``.
+        names: any of ``node``, ``cluster`` and ``certificates``.
     """
     parser = argparse.ArgumentParser(add_help=False)
     for name, default, metavar, text in (
-        ("node", NODE, "ADDRESS", f"HOST:PORT or unix:/PATH of a node ({NODE})"),
-        ("cluster", "", "ID", "the cluster; not needed on the machine of the node, or with TLS"),
-        ("certificates", None, "DIR", f"for TLS: the directory with your {listed(FILES)}"),
+        ("node", NODE, "ADDRESS", f"HOST:PORT or unix:/PATH of a node (default: {NODE})"),
+        ("cluster", "", "ID", "the expected cluster id; optional for a local node, and with TLS"),
+        ("certificates", None, "DIR", f"the directory with your TLS files: {listed(FILES)}"),
     ):
         if name in names:
             variable = f"TRIORAFT_{name.upper()}"
             default = os.environ.get(variable, default)
-            text = f"{text}; else ${variable}"
+            text = f"{text} [env: {variable}]"
             parser.add_argument(f"--{name}", default=default, metavar=metavar, help=text)
     return parser
 
@@ -214,7 +212,12 @@ def _group_argument() -> argparse.ArgumentParser:
 def _group_filter() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument(
-        "--group", type=int, metavar="ID", action="append", default=[], help="only this group"
+        "--group",
+        type=int,
+        metavar="ID",
+        action="append",
+        default=[],
+        help="only this group; may be repeated",
     )
     return parser
 
@@ -223,21 +226,21 @@ def _group_filter() -> argparse.ArgumentParser:
 
 
 def _add_inspect(commands: _Commands) -> None:
-    inspect = _add(commands, "inspect", _inspect.run, "show what is in a node's directory")
-    inspect.add_argument("directory", metavar="DIR", type=path_text, help="a node's directory")
+    inspect = _add(commands, "inspect", _inspect.run, "show the contents of a data directory")
+    inspect.add_argument("directory", metavar="DIR", type=path_text, help="a node's data directory")
     inspect.add_argument(
-        "--group", type=int, action=Once, metavar="ID", help="this group only, in detail"
+        "--group", type=int, action=Once, metavar="ID", help="show only this group, in detail"
     )
 
 
 def _add_fsck(commands: _Commands) -> None:
-    fsck = _add(commands, "fsck", _fsck.run, "check every byte of directories, and that they agree")
+    fsck = _add(commands, "fsck", _fsck.run, "verify data directories, and compare them")
     fsck.add_argument(
         "directories",
         metavar="DIR",
         nargs="+",
         type=path_text,
-        help="directories of nodes of one cluster",
+        help="data directories from one cluster",
     )
 
 
@@ -249,7 +252,7 @@ def _add_recover(commands: _Commands) -> None:
         commands,
         "recover",
         _recover.run,
-        "go on with one node when a majority is lost for good",
+        "force recovery after the permanent loss of a majority",
         _group_filter(),
         _connection("certificates"),
     )
@@ -258,13 +261,13 @@ def _add_recover(commands: _Commands) -> None:
         metavar="DIR",
         nargs="+",
         type=path_text,
-        help="the directory of the node that goes on, then those of other survivors, which may have"
-        " better logs",
+        help="the surviving node's data directory, followed by those of other survivors, whose"
+        " logs may be more up to date",
     )
     recover.add_argument(
         "--as-only-voter",
         action="store_true",
-        help="make the first node the only member of each group whose majority is lost",
+        help="make the first node the only member of each group that has lost its majority",
     )
     recover.add_argument(
         "--new-node",
@@ -273,7 +276,7 @@ def _add_recover(commands: _Commands) -> None:
         type=new_directories,
         action=PerNode,
         default=[],
-        help="make directories for nodes that join the recovered groups",
+        help="create data directories for nodes that will join the recovered groups",
     )
     recover.add_argument(
         "--address",
@@ -281,16 +284,18 @@ def _add_recover(commands: _Commands) -> None:
         type=pairs,
         action=PerNode,
         default=[],
-        help="where to ask for a member, if the directories do not know it",
+        help="the address at which to probe a member, if the directories do not have it",
     )
     recover.add_argument(
         "--force",
         action="store_true",
-        help="recover groups whose majority answers, too. DANGER: the old group goes on beside the"
-        " new one, and what each acknowledges the other never gets",
+        help="also recover groups whose majority responds. DANGER: causes split brain, with the"
+        " old and the new group accepting different writes",
     )
-    recover.add_argument("--dry-run", action="store_true", help="show the plan, change nothing")
-    recover.add_argument("--yes", action="store_true", help="do not ask")
+    recover.add_argument(
+        "--dry-run", action="store_true", help="show the plan without changing anything"
+    )
+    recover.add_argument("--yes", action="store_true", help="do not ask for confirmation")
 
 
 def _add_backup(commands: _Commands) -> None:
@@ -299,16 +304,16 @@ def _add_backup(commands: _Commands) -> None:
         commands,
         "backup",
         _backup.back_up_groups,
-        "copy groups of a node to a file",
+        "back up a node's groups to a file",
         _group_filter(),
         connection,
     )
     backup.add_argument("address", metavar="ADDRESS", help="HOST:PORT or unix:/PATH of a node")
-    backup.add_argument("file", metavar="FILE", type=path, help="a new file")
+    backup.add_argument("file", metavar="FILE", type=path, help="the backup file to create")
     backup.add_argument(
         "--stale",
         action="store_true",
-        help="take the state that the node has, however old: for a group without a leader",
+        help="use the node's local state, however stale; works without a leader",
     )
 
     backup.add_argument("--insecure", action="store_true", help=_INSECURE)
@@ -319,11 +324,11 @@ def _add_restore(commands: _Commands) -> None:
         commands,
         "restore",
         _backup.restore,
-        "make the directories of a new cluster from a backup",
+        "create the data directories of a new cluster from a backup",
         _group_filter(),
     )
     restore.add_argument(
-        "file", metavar="FILE", type=path_text, help="what `trioraft backup` has made"
+        "file", metavar="FILE", type=path_text, help="a file from `trioraft backup`"
     )
     restore.add_argument(
         "--into",
@@ -337,10 +342,12 @@ def _add_restore(commands: _Commands) -> None:
     restore.add_argument(
         "--cluster",
         metavar="NAME",
-        help="that of the new cluster (the old one and eight hexadecimal digits)",
+        help="the new cluster id (default: the old one with a random suffix)",
     )
     restore.add_argument(
-        "--file-storage", action="store_true", help="for a program that uses FileStorage"
+        "--file-storage",
+        action="store_true",
+        help="create directories for FileStorage instead of WalStorage",
     )
 
 
@@ -348,23 +355,33 @@ def _add_restore(commands: _Commands) -> None:
 
 
 def _add_status(commands: _Commands) -> None:
-    _add_online(
-        commands, "status", _node.show_status, "show how a running node is, the worst first"
-    )
+    _add_online(commands, "status", _node.show_status, "show a node's health, problems first")
 
 
 def _add_top(commands: _Commands) -> None:
-    top = _add_online(commands, "top", _node.show_top, "the same, again and again, until Ctrl-C")
-    top.add_argument("--interval", type=seconds, default=2.0, metavar="SECONDS", help="2")
-    top.add_argument("--times", type=count, metavar="N", help="end after so many")
+    top = _add_online(commands, "top", _node.show_top, "refresh the status until Ctrl-C")
+    top.add_argument(
+        "--interval",
+        type=seconds,
+        default=2.0,
+        metavar="SECONDS",
+        help="time between refreshes (default: 2)",
+    )
+    top.add_argument("--times", type=count, metavar="N", help="exit after N refreshes")
 
 
 def _add_groups(commands: _Commands) -> None:
     groups = _add_online(
-        commands, "groups", _node.show_groups, "list its groups, those in trouble first"
+        commands, "groups", _node.show_groups, "list a node's groups, problems first"
     )
-    groups.add_argument("--troubled", action="store_true", help="only those in trouble")
-    groups.add_argument("--count", type=count, default=50, metavar="N", help="so many (50); 0: all")
+    groups.add_argument("--troubled", action="store_true", help="only groups with a problem")
+    groups.add_argument(
+        "--count",
+        type=count,
+        default=50,
+        metavar="N",
+        help="list at most N groups (default: 50; 0 lists all)",
+    )
 
 
 def _add_members(commands: _Commands) -> None:
@@ -372,7 +389,7 @@ def _add_members(commands: _Commands) -> None:
         commands,
         "members",
         _node.show_members,
-        "show who is in a group, and who is behind",
+        "show a group's members and their replication lag",
         _group_argument(),
     )
 
@@ -382,7 +399,7 @@ def _add_explain(commands: _Commands) -> None:
         commands,
         "explain",
         _node.explain,
-        "say why a group cannot commit or answer",
+        "explain why a group cannot commit or serve requests",
         _group_argument(),
     )
 
@@ -392,11 +409,15 @@ def _add_transfer(commands: _Commands) -> None:
         commands,
         "transfer",
         _node.transfer,
-        "hand over the leadership of a group",
+        "transfer the leadership of a group",
         _group_argument(),
     )
     transfer.add_argument(
-        "--to", type=int, action=Once, metavar="NODE", help="a voter; else the readiest one"
+        "--to",
+        type=int,
+        action=Once,
+        metavar="NODE",
+        help="the new leader (default: the most up-to-date voter)",
     )
 
 
@@ -405,18 +426,22 @@ def _add_change_members(commands: _Commands) -> None:
         commands,
         "change-members",
         _node.change_members,
-        "change who is in a group",
+        "change the membership of a group",
         _group_argument(),
     )
     change.add_argument(
-        "--voters", type=node_ids, action=PerNode, metavar="1,2,4", help="all that shall vote"
+        "--voters",
+        type=node_ids,
+        action=PerNode,
+        metavar="1,2,4",
+        help="the complete new set of voters",
     )
     change.add_argument(
         "--learners",
         type=node_ids,
         action=PerNode,
         metavar="5",
-        help="all that shall have the log and no vote",
+        help="the complete new set of learners",
     )
     change.add_argument(
         "--add",
@@ -424,39 +449,43 @@ def _add_change_members(commands: _Commands) -> None:
         action=PerNode,
         default=[],
         metavar="4=HOST:PORT",
-        help="where a new node is; may be repeated",
+        help="the address of a new node; may be repeated",
     )
 
 
 def _add_create_group(commands: _Commands) -> None:
-    create = _add_online(
-        commands, "create-group", _node.create_group, "have the cluster make a group"
+    create = _add_online(commands, "create-group", _node.create_group, "create a named group")
+    create.add_argument("name", metavar="NAME", help="the name of the new group")
+    create.add_argument("class_name", metavar="CLASS", help="the name of its Replicated class")
+    create.add_argument(
+        "--replicas", type=int, default=3, metavar="N", help="the number of replicas (default: 3)"
     )
-    create.add_argument("name", metavar="NAME", help="a new one")
-    create.add_argument("class_name", metavar="CLASS", help="the class of its objects")
-    create.add_argument("--replicas", type=int, default=3, metavar="N", help="3")
 
 
 def _add_resize_group(commands: _Commands) -> None:
     resize = _add_online(
-        commands, "resize-group", _node.resize_group, "give such a group more members"
+        commands, "resize-group", _node.resize_group, "increase the replica count of a named group"
     )
-    resize.add_argument("name", metavar="NAME", help="its name")
-    resize.add_argument("--replicas", type=int, required=True, metavar="N", help="how many")
+    resize.add_argument("name", metavar="NAME", help="the name of the group")
+    resize.add_argument(
+        "--replicas", type=int, required=True, metavar="N", help="the new number of replicas"
+    )
 
 
 def _add_delete_group(commands: _Commands) -> None:
-    text = "remove such a group everywhere, its last copy too"
+    text = "delete a named group on all nodes, including its last copy"
     delete = _add_online(commands, "delete-group", _node.delete_group, text)
-    delete.add_argument("name", metavar="NAME", help="its name")
-    delete.add_argument("--yes", action="store_true", help="do not keep its data")
+    delete.add_argument("name", metavar="NAME", help="the name of the group")
+    delete.add_argument("--yes", action="store_true", help="confirm that its data will be lost")
 
 
 def _add_plan_and_rebalance(commands: _Commands) -> None:
-    text = "show which groups would be moved to other nodes, and why"
+    text = "show which replicas `rebalance` would move, and why"
     for moving in (
         _add_online(commands, "plan", _node.show_moves, text),
-        _add_online(commands, "rebalance", _node.show_moves, "move them"),
+        _add_online(
+            commands, "rebalance", _node.show_moves, "move replicas of named groups between nodes"
+        ),
     ):
         moving.add_argument(
             "--without",
@@ -464,21 +493,25 @@ def _add_plan_and_rebalance(commands: _Commands) -> None:
             action=PerNode,
             default=[],
             metavar="3",
-            help="nodes that shall have none",
+            help="move all replicas off these nodes",
         )
 
 
 def _add_upgrade(commands: _Commands) -> None:
     upgrade = _add_online(
-        commands, "upgrade", _objects.upgrade, "have groups use the newest version of their code"
+        commands, "upgrade", _objects.upgrade, "upgrade groups to the newest version of their class"
     )
     upgrade.add_argument("name", metavar="NAME", nargs="?", help=_GROUP)
     upgrade.add_argument("--all", action="store_true", help="all groups of the cluster")
     upgrade.add_argument(
-        "--force", action="store_true", help="even if replicas with older code stop"
+        "--force", action="store_true", help="upgrade even if that stops replicas with older code"
     )
     upgrade.add_argument(
-        "--timeout", type=seconds, default=600.0, metavar="SECONDS", help="for each group (600)"
+        "--timeout",
+        type=seconds,
+        default=600.0,
+        metavar="SECONDS",
+        help="timeout per group (default: 600)",
     )
 
 
@@ -495,7 +528,7 @@ def _add_mark_ready(commands: _Commands) -> None:
         commands,
         "mark-ready",
         _node.mark_ready,
-        "let /health/ready pass although a group did not replay",
+        "let /health/ready pass although a group has not replayed its log",
     )
 
 
@@ -504,7 +537,7 @@ def _add_snapshot(commands: _Commands) -> None:
         commands,
         "snapshot",
         _node.take_snapshot,
-        "have the node take a snapshot of a group now",
+        "take a snapshot of a group now",
         _group_argument(),
     )
 
@@ -512,13 +545,13 @@ def _add_snapshot(commands: _Commands) -> None:
 def _add_forget(commands: _Commands) -> None:
     for forget in (
         _add_online(
-            commands, "forget-node", _node.forget_node, "forget a node that is gone for good"
+            commands, "forget-node", _node.forget_node, "forget a node that is permanently gone"
         ),
         _add_online(
-            commands, "forget-store", _node.forget_store, "let a node come back with an empty disk"
+            commands, "forget-store", _node.forget_store, "let a node rejoin with an empty disk"
         ),
     ):
-        forget.add_argument("forgotten", type=int, metavar="NODE", help="its id")
+        forget.add_argument("forgotten", type=int, metavar="NODE", help="the id of that node")
 
 
 # --- certificates ---------------------------------------------------------------------------------
@@ -526,9 +559,7 @@ def _add_forget(commands: _Commands) -> None:
 
 def _add_certificates(commands: _Commands) -> None:
     """Add the commands for TLS."""
-    certificates = commands.add_parser(
-        "certificates", help="make and renew the certificates with which nodes know each other"
-    )
+    certificates = commands.add_parser("certificates", help="create and renew TLS certificates")
     below = certificates.add_subparsers(required=True, metavar="COMMAND", dest="command")
     _add_authority(below)
     _add_node_certificate(below)
@@ -540,25 +571,27 @@ def _add_certificate_command(
     commands: _Commands, name: str, text: str, days: int = 365
 ) -> argparse.ArgumentParser:
     command = _add(commands, name, _make_certificates, text)
-    command.add_argument("directory", type=path, metavar="DIR", help="the authority's directory")
     command.add_argument(
-        "--days", type=int, default=days, help="how long it is good (default: %(default)s)"
+        "directory", type=path, metavar="DIR", help="the certificate authority's directory"
+    )
+    command.add_argument(
+        "--days", type=int, default=days, help="validity in days (default: %(default)s)"
     )
     return command
 
 
 def _add_authority(commands: _Commands) -> None:
     init = _add_certificate_command(
-        commands, "init", "make a private authority", days=_AUTHORITY_DAYS
+        commands, "init", "create a private certificate authority", days=_AUTHORITY_DAYS
     )
     init.add_argument(
         "--cluster", required=True, metavar="NAME", help="the cluster id of the nodes"
     )
-    init.add_argument("--force", action="store_true", help="replace files that are there")
+    init.add_argument("--force", action="store_true", help="overwrite existing files")
 
 
 def _add_node_certificate(commands: _Commands) -> None:
-    node = _add_certificate_command(commands, "add-node", "make the certificate of a node")
+    node = _add_certificate_command(commands, "add-node", "create a node certificate")
     node.add_argument(
         "--node", required=True, type=int, action=Once, metavar="ID", help="the id of the node"
     )
@@ -566,39 +599,49 @@ def _add_node_certificate(commands: _Commands) -> None:
         "--host",
         action="append",
         default=[],
-        help="a DNS name or address for other programs, such as browsers; may be repeated",
+        help="an additional DNS name or IP address, for example for browsers; may be repeated",
     )
-    node.add_argument("--out", type=path, metavar="OUT", help="write there, and not below DIR")
-    node.add_argument("--force", action="store_true", help="replace files that are there")
+    node.add_argument(
+        "--out",
+        type=path,
+        metavar="OUT",
+        help="the output directory (default: a subdirectory of DIR)",
+    )
+    node.add_argument("--force", action="store_true", help="overwrite existing files")
 
 
 def _add_client_certificate(commands: _Commands) -> None:
     client = _add_certificate_command(
-        commands, "add-client", "make the certificate of a program or person"
+        commands, "add-client", "create a client certificate for a program or person"
     )
     client.add_argument(
         "--name", required=True, action=Once, help="letters, digits, '.', '_' and '-'"
     )
-    client.add_argument("--out", type=path, metavar="OUT", help="write there, and not below DIR")
-    client.add_argument("--force", action="store_true", help="replace files that are there")
+    client.add_argument(
+        "--out",
+        type=path,
+        metavar="OUT",
+        help="the output directory (default: a subdirectory of DIR)",
+    )
+    client.add_argument("--force", action="store_true", help="overwrite existing files")
 
 
 def _add_renew(commands: _Commands) -> None:
     renew = _add_certificate_command(
-        commands, "renew", "give certificates a later end; keys and names stay"
+        commands, "renew", "renew certificates, keeping their keys and names"
     )
     renew.add_argument(
         "paths",
         nargs="*",
         type=path,
         metavar="CERTIFICATE",
-        help="files of certificates; without any, all below DIR",
+        help="certificate files (default: all under DIR)",
     )
     renew.add_argument(
         "--authority",
         action="store_const",
         const=_AUTHORITY_DAYS,
-        help="renew the authority as well, for ten years or more",
+        help="also renew the authority, for at least ten years",
     )
 
 

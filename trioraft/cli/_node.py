@@ -1,14 +1,8 @@
-"""The commands that ask a running node, or have it do something.
+"""The commands that query or operate a running node.
 
-Each command opens a connection to the node that it was given. Any node of a group can be asked. But
-only the leader knows how far the members are. So a command that shows members goes to the leader,
-if that can be reached (`_at_leader`).
-
-What is printed are the reports of `manager/admin/_report.py`, in words. What is wrong comes first.
-
-The parts, in this order: the connection; a node (``status``, ``top``); its groups; one group;
-groups that the cluster has placed; nodes that are gone. The words for a report stand below the
-commands that print it.
+They format the reports of ``manager/admin/_report.py``, problems first. Any member can report on a
+group, but only the leader knows the replication progress, so commands about members connect to the
+leader if it is reachable (`_at_leader`).
 """
 
 from __future__ import annotations
@@ -47,21 +41,18 @@ from ._connect import Report, at_member, connect
 from ._output import FOUND, NONE, WELL, complain, counted, listed, remark, say, size, table, tell
 
 _PAUSE: Final = 1.0
-"""Seconds between two words about a change that takes long."""
+"""Seconds between progress checks during a slow operation."""
 
 _PAGE: Final = 100
-"""So many groups are asked for at once."""
-
-
-# --- the connection -------------------------------------------------------------------------------
+"""The number of groups fetched per request."""
 
 
 @asynccontextmanager
 async def _at_leader(
     options: Namespace, *, is_explaining: bool = False
 ) -> AsyncIterator[tuple[Connection, Report]]:
-    """Connect to the leader of a group, or to the node that was named if that does not work. The
-    block gets the connection, and the report about the group.
+    """Connect to a group's leader, or to any member if that fails. Yield the connection and the
+    group's report.
     """
     async with AsyncExitStack() as stack:
         connection, group_id = await stack.enter_async_context(at_member(options))
@@ -80,7 +71,7 @@ async def _at_leader(
         yield connection, report
 
 
-# --- a node ---------------------------------------------------------------------------------------
+# --- status and top -------------------------------------------------------------------------------
 
 
 async def show_status(options: Namespace) -> int:
@@ -90,15 +81,13 @@ async def show_status(options: Namespace) -> int:
 
 
 def show_top(options: Namespace) -> int:
-    with suppress(KeyboardInterrupt):  # the way to end it
+    with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to quit
         trio.run(_follow, options)
     return WELL
 
 
 async def _follow(options: Namespace) -> None:
-    """Ask for the report of the node again and again. A node that is away is waited for, unless it
-    never answered.
-    """
+    """Poll the node's status. Reconnect after a failure, unless the node never responded."""
     screen = Screen()
     before: Report | None = None
     left = options.times or sys.maxsize
@@ -122,7 +111,7 @@ async def _follow(options: Namespace) -> None:
 
 
 def status_lines(report: Report) -> Iterator[str]:
-    """Describe a node."""
+    """Format a node's status report."""
     node = report["node"]
     yield f"node {node['id']} of cluster {node['cluster']!r}"
     if report["is_well"]:
@@ -145,9 +134,10 @@ def status_lines(report: Report) -> Iterator[str]:
     yield f"disk       {disk['state']}, {disk['syncs']:,} syncs by {disk['sync_method']}"
     if latency["samples"]:
         stages = ", ".join(
-            f"{name} {lasting(latency[name]['median'])}" for name in ("disk", "majority", "machine")
+            f"{label} {lasting(latency[key]['median'])}"
+            for key, label in (("disk", "disk"), ("majority", "majority"), ("machine", "apply"))
         )
-        yield f"a write    {stages}"
+        yield f"latency    {stages}"
     yield from _software_lines(report["nodes"])
     for move in report["snapshots"]:
         direction = "to" if move["is_sent"] else "from"
@@ -156,7 +146,7 @@ def status_lines(report: Report) -> Iterator[str]:
 
 
 def _software_lines(nodes: Sequence[Report]) -> Iterator[str]:
-    """List what the nodes run, on one line for those that run the same."""
+    """List software versions, with one line for all nodes that run the same."""
     found = defaultdict[str, list[NodeId]](list)
     for node in nodes:
         if node.get("python"):
@@ -180,11 +170,11 @@ def _state(node: Report) -> str:
         return "this node" if node["is_live"] else "this node, and its disk has failed"
     if node["is_live"]:
         return "up"
-    return "not heard yet" if node["silence"] is None else f"silent for {lasting(node['silence'])}"
+    return "never seen" if node["silence"] is None else f"silent for {lasting(node['silence'])}"
 
 
 def lasting(seconds: float) -> str:
-    """Return a span of time in words."""
+    """Format a duration."""
     if seconds < 0.1:
         return f"{seconds * 1000:.1f} ms"
     if seconds < 10:
@@ -196,7 +186,7 @@ def lasting(seconds: float) -> str:
 
 
 def top_lines(before: Report | None, report: Report) -> Iterator[str]:
-    """Describe a node, and what it does since the report before."""
+    """Format a node's status, with its rates since the previous report."""
     yield from status_lines(report)
     if before is None:
         return
@@ -206,14 +196,14 @@ def top_lines(before: Report | None, report: Report) -> Iterator[str]:
         return f"{max(report[part][name] - before[part][name], 0) / seconds:,.0f}"
 
     yield (
-        f"a second   {rate('counters', 'proposals')} proposals, {rate('disk', 'syncs')} syncs,"
+        f"per second {rate('counters', 'proposals')} proposals, {rate('disk', 'syncs')} syncs,"
         f" {rate('counters', 'messages_in')} messages in, {rate('counters', 'messages_out')} out,"
         f" {rate('counters', 'elections')} elections won"
     )
 
 
 class Screen:
-    """Shows text in place of the text before, if standard output is a terminal."""
+    """Redraws the screen in place if standard output is a terminal."""
 
     _is_begun = False
 
@@ -229,20 +219,20 @@ class Screen:
             for line in lines
             for part in textwrap.wrap(printable(line), width - 1, subsequent_indent="  ") or [""]
         ]
-        # Each line clears what is left of the one that stood there, and the end what is below.
+        # Erase the rest of each line, and then everything below the last one.
         sys.stdout.write("\x1b[H" if self._is_begun else "\x1b[2J\x1b[H")
         sys.stdout.write("".join(f"{part}\x1b[K\n" for part in shown[: height - 1]) + "\x1b[J")
         sys.stdout.flush()
         self._is_begun = True
 
 
-# --- its groups -----------------------------------------------------------------------------------
+# --- the list of groups ---------------------------------------------------------------------------
 
 
 async def read_groups(
     connection: Connection, *, troubled: bool = False, count: int = sys.maxsize
 ) -> list[Report]:
-    """Return the reports of the groups of a node, page by page, up to so many."""
+    """Fetch the reports of up to `count` groups from a node, page by page."""
     rows: list[Report] = []
     while len(rows) < count:
         after = rows[-1]["group"] if rows else -1
@@ -256,19 +246,19 @@ async def read_groups(
 async def show_groups(options: Namespace) -> int:
     count = options.count or sys.maxsize
     async with connect(options) as connection:
-        # One more than is shown tells whether there are more.
+        # Fetch one extra to find out whether there are more.
         rows = await read_groups(connection, troubled=True, count=count + 1)
         if not options.troubled and len(rows) <= count:
             known = {row["group"] for row in rows}
             others = await read_groups(connection, count=count + 1)
             rows += [row for row in others if row["group"] not in known]
-    more = f"there are more than these {count:,}: --count 0 shows all"
+    more = f"showing the first {count:,} groups: --count 0 shows all"
     lines = [*group_lines(rows[:count]), *(["", more] if len(rows) > count else [])]
     return tell(options, {"groups": rows[:count]}, lines)
 
 
 def group_lines(rows: Sequence[Report]) -> Iterator[str]:
-    """List groups. The first one in each kind of trouble is explained."""
+    """Format a table of groups, and explain the first occurrence of each kind of problem."""
     if not rows:
         yield "no groups"
         return
@@ -284,8 +274,8 @@ def group_lines(rows: Sequence[Report]) -> Iterator[str]:
         )
         for row in rows
     ]
-    titles = ("group", "leader", "term", "voters", "learners", "committed", "trouble")
-    if any("name" in row for row in rows):  # the cluster has placed some of them
+    titles = ("group", "leader", "term", "voters", "learners", "committed", "problem")
+    if any("name" in row for row in rows):  # some are named groups
         named = [(row.get("name", NONE), *cell) for row, cell in zip(rows, cells, strict=True)]
         yield from table(("name", *titles), named, indent="")
     else:
@@ -318,7 +308,7 @@ async def show_members(options: Namespace) -> int:
     async with _at_leader(options) as (connection, report):
         node_id = connection.node_id
         if report.get("version_in_use"):
-            with suppress(RaftError):  # then the announced versions have to do
+            with suppress(RaftError):  # fall back to the announced versions
                 asked = (await connection.call("code-versions", report["group"]))["members"]
                 for member in report["members"]:
                     member["code_version"] = asked.get(member["node"])
@@ -326,10 +316,10 @@ async def show_members(options: Namespace) -> int:
 
 
 def member_lines(report: Report, node_id: NodeId) -> Iterator[str]:
-    """Describe the members of a group.
+    """Format the members of a group.
 
     Args:
-        node_id: the node that has made the report.
+        node_id: the node that produced the report.
     """
     leader = report["leader"]
     who = f"node {leader} leads in term {report['term']}" if leader else "it has no leader"
@@ -346,13 +336,13 @@ def member_lines(report: Report, node_id: NodeId) -> Iterator[str]:
             _part(report, each),
             "up" if each["is_live"] else "silent",
             _behind(last, each["match_index"]),
-            # An index that another node told may have risen since.
+            # An index reported by another node may be out of date.
             _behind(last, each["applied_index"], "at most " * (each["node"] != node_id)),
         )
         for each in report["members"]
     ]
     yield ""
-    titles = ("node", "part", "state", "log", "machine")
+    titles = ("node", "role", "state", "log", "applied")
     if report.get("version_in_use"):
         code = [str(each["code_version"] or "unknown") for each in report["members"]]
         yield from table(
@@ -365,7 +355,7 @@ def member_lines(report: Report, node_id: NodeId) -> Iterator[str]:
         yield from table(titles, rows)
     if leader != node_id:
         yield ""
-        yield f"as node {node_id} sees it; only the leader knows who is how far"
+        yield f"as seen by node {node_id}; only the leader knows the replication progress"
 
 
 def _part(report: Report, member: Report) -> str:
@@ -382,7 +372,7 @@ def _part(report: Report, member: Report) -> str:
 def _behind(last: int, index: int | None, at_most: str = "") -> str:
     if index is None:
         return NONE
-    return f"{at_most}{last - index:,} behind" if last > index else "all"
+    return f"{at_most}{last - index:,} behind" if last > index else "up to date"
 
 
 async def explain(options: Namespace) -> int:
@@ -393,12 +383,12 @@ async def explain(options: Namespace) -> int:
 
 
 def explain_text(report: Report) -> str:
-    """Say why a group cannot commit or answer."""
+    """Explain why a group cannot commit or serve requests."""
     if report["trouble"] is not None:
         return str(report["trouble"]["text"])
     if report["role"] is None:
-        return f"group {report['group']} has not been needed yet on this node: ask another one"
-    return f"group {report['group']} commits and answers"
+        return f"group {report['group']} is not open on this node yet: ask another node"
+    return f"group {report['group']} is healthy"
 
 
 async def transfer(options: Namespace) -> int:
@@ -412,16 +402,16 @@ async def transfer(options: Namespace) -> int:
 
 
 def transfer_text(report: Report) -> str:
-    """Say what a transfer of leadership waits for."""
+    """Describe what a leadership transfer is waiting for."""
     if report["leader"] is None:
-        return f"group {report['group']} elects its leader"
-    return f"node {report['leader']} brings its successor up to date"
+        return f"group {report['group']} is electing a leader"
+    return f"node {report['leader']} is waiting for its successor to catch up"
 
 
 async def change_members(options: Namespace) -> int:
     voters, learners = options.voters, options.learners
     if voters is None and learners is None:
-        raise ConfigError("name who shall be in the group, by --voters, --learners, or both")
+        raise ConfigError("pass --voters, --learners, or both")
     check_distinct(dict(options.add), "--add")
     async with _at_leader(options) as (connection, report):
         group_id = report["group"]
@@ -436,31 +426,31 @@ async def change_members(options: Namespace) -> int:
 
 
 def change_text(report: Report, voters: Sequence[NodeId]) -> str:
-    """Say what a change of members waits for.
+    """Describe what a membership change is waiting for.
 
     Args:
-        voters: those that shall vote, as far as they were named.
+        voters: the requested voters, if any were given.
     """
     if report.get("outgoing"):
-        return "the new voters and the old ones decide together, until both know of the change"
+        return "waiting for the joint configuration to commit"
     for member in report.get("members", ()):
         if member["node"] in voters and not member["votes"]:
             behind = _behind(report["last_index"], member["match_index"])
-            return f"node {member['node']} gets the log before it votes: {behind}"
-    return f"group {report['group']}: the change is under way"
+            return f"node {member['node']} is catching up before it becomes a voter: {behind}"
+    return f"group {report['group']}: the change is in progress"
 
 
 async def _tell_progress(
     connection: Connection, group_id: GroupId, describe: Callable[[Report], str]
 ) -> None:
-    """Tell on standard error what a command waits for, whenever that is another thing."""
+    """Print what a command is waiting for to standard error, whenever the reason changes."""
     told = ""
     with suppress(RaftError):
         while True:
             await trio.sleep(_PAUSE)
             report = await connection.call("group", group_id)
             text = report["trouble"]["text"] if report["trouble"] else describe(report)
-            cause = re.sub(r"\d", "", text)  # the numbers change all the time
+            cause = re.sub(r"\d", "", text)  # ignore changing numbers
             if cause != told:
                 remark(text)
                 told = cause
@@ -470,7 +460,7 @@ async def mark_ready(options: Namespace) -> int:
     async with connect(options) as connection:
         await connection.call("mark-ready")
         node_id = connection.node_id
-    text = f"the readiness of node {node_id} ignores the replay of its groups until its next start"
+    text = f"node {node_id} ignores log replay in its readiness check until it restarts"
     return tell(options, {"node": node_id}, [text])
 
 
@@ -483,7 +473,7 @@ async def take_snapshot(options: Namespace) -> int:
     return tell(options, document, [text])
 
 
-# --- groups that the cluster has placed -----------------------------------------------------------
+# --- named groups ---------------------------------------------------------------------------------
 
 
 async def create_group(options: Namespace) -> int:
@@ -497,7 +487,7 @@ async def create_group(options: Namespace) -> int:
 async def resize_group(options: Namespace) -> int:
     async with connect(options) as connection:
         await connection.call("resize-group", options.name, options.replicas)
-    text = f"group {options.name} gets {options.replicas} members by `trioraft rebalance`"
+    text = f"group {options.name} will have {options.replicas} replicas after `trioraft rebalance`"
     return tell(options, {"name": options.name, "replicas": options.replicas}, [text])
 
 
@@ -510,29 +500,29 @@ async def delete_group(options: Namespace) -> int:
 
 
 async def show_moves(options: Namespace) -> int:
-    """Carry out ``plan`` or ``rebalance``. List the groups that move between nodes."""
+    """Run ``plan`` or ``rebalance``, and list the moves."""
     async with connect(options) as connection:
         moves = await connection.call(options.command, options.without)
     rows = [
         (move["name"], move["group"], _node(move["out"]), _node(move["into"]), move["reason"])
         for move in moves
     ]
-    lines = table(("name", "group", "from", "to", "why"), rows, indent="")
-    return tell(options, {"moves": moves}, lines if moves else ["nothing is to be moved"])
+    lines = table(("name", "group", "from", "to", "reason"), rows, indent="")
+    return tell(options, {"moves": moves}, lines if moves else ["nothing to move"])
 
 
-# --- nodes that are gone --------------------------------------------------------------------------
+# --- lost nodes and disks -------------------------------------------------------------------------
 
 
 async def forget_node(options: Namespace) -> int:
     async with connect(options) as connection:
         await connection.call("forget-node", options.forgotten)
-    text = f"node {options.forgotten} is forgotten: the other nodes hear of it"
+    text = f"node {options.forgotten} is forgotten; the other nodes will be notified"
     return tell(options, {"node": options.forgotten}, [text])
 
 
 async def forget_store(options: Namespace) -> int:
-    """Have all other nodes forget which disk a node had."""
+    """Make all other nodes forget a node's store id, so that it can rejoin with an empty disk."""
     missed = list[NodeId]()
     async with connect(options) as connection:
         await connection.call("forget-store", options.forgotten)
@@ -548,9 +538,9 @@ async def forget_store(options: Namespace) -> int:
                 complain(str(error))
                 missed.append(node["node"])
     asked.sort()
-    text = f"node {options.forgotten} may come back with an empty disk (told to: {listed(asked)})"
+    text = f"node {options.forgotten} may rejoin with an empty disk (notified: {listed(asked)})"
     lines = [text]
     if missed:
-        lines.append(f"no answer: {listed(missed)}. Run this again when all nodes are up")
+        lines.append(f"no response from: {listed(missed)}. Run this again when all nodes are up")
     document = {"node": options.forgotten, "asked": asked, "missed": missed}
     return tell(options, document, lines, FOUND if missed else WELL)

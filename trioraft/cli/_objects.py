@@ -1,7 +1,7 @@
-"""The commands that change the replicated object of a group: ``upgrade`` and ``quota``.
+"""The commands that change a group's replicated object: ``upgrade`` and ``quota``.
 
-A group is named by its id, or by the name under which the cluster has placed it. A placed group
-need not be on the node that is asked, so these commands connect to one of its members.
+They take a group id or name. A named group may not be on the contacted node, so they connect to one
+of its members.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ async def upgrade(options: Namespace) -> int:
     raised = sum(row["before"] != row["after"] for row in rows)
     lines = [f"{counted(raised, 'group')} upgraded" + f", {failed:,} failed" * (failed > 0)]
     if missed:
-        lines.append(f"{nodes(missed)} did not answer, and may have more groups: run this again")
+        lines.append(f"{nodes(missed)} did not respond, and may have more groups: run this again")
     document = {"groups": rows, "missed": missed}
     return tell(options, document, lines, FOUND if failed or missed else WELL)
 

@@ -1,10 +1,7 @@
-"""How all commands print: text for people, and with ``--json`` one document for programs.
+"""Output for all commands: text, or one JSON document with ``--json``.
 
-A command ends by `tell`, which prints what was found or done, and returns the exit code. What
-cannot be done is raised as an error: `main` prints its text, and chooses the exit code.
-
-The parts, in this order: exit codes and errors; `say`, `complain` and the progress on a terminal;
-`tell`; words and tables.
+A command ends with `finish`, which prints its result and returns the exit code. Failures are raised
+as exceptions; `main` prints them and chooses the exit code.
 """
 
 from __future__ import annotations
@@ -19,24 +16,22 @@ from .._errors import RaftError, printable
 from .._types import EntryId, NodeId
 
 WELL, FOUND, UNREADABLE = 0, 1, 2
-"""The exit codes of all commands: all is well, or done; something is wrong, or was refused; wrong
-usage, or what was asked for cannot be read or reached.
+"""Exit codes: success; a problem was found or the request was rejected; a usage error, or something
+could not be read or reached.
 """
 
 NONE: Final = "-"
 
 JSON_VERSION: Final = 1
-"""Changes when a field changes its meaning or goes; not when a field is added."""
+"""Incremented when a field is removed or changes its meaning, but not when one is added."""
 
 
 class RefusedError(RaftError):
-    """The command does nothing. The text says why, and what to do."""
+    """The command declined to act. The message says why, and what to do."""
 
 
 class _Progress:
-    """A line on the terminal that says how far a command has read. It goes when something else is
-    printed. There is none if standard error is no terminal.
-    """
+    """A progress line on standard error, if that is a terminal. Any other output erases it."""
 
     _width = 0
 
@@ -75,7 +70,7 @@ def complain(text: str) -> None:
 def tell(
     options: Namespace, document: dict[str, Any], lines: Iterable[str], code: int = WELL
 ) -> int:
-    """Print what a command has found or done, as JSON or as text. Return its exit code."""
+    """Print a command's result as JSON or as text, and return `code`."""
     if options.json:
         # JSON has its own escapes, and is printable ASCII here, so `say` changes no value.
         lines = json.dumps({"version": JSON_VERSION, **document}, indent=2).splitlines()
@@ -85,21 +80,21 @@ def tell(
 
 
 def position(at: EntryId) -> dict[str, int]:
-    """Return the position of an entry as a part of a document."""
+    """Return the JSON form of a log position."""
     return {"index": at.index, "term": at.term}
 
 
-# --- words and tables -----------------------------------------------------------------------------
+# --- formatting -----------------------------------------------------------------------------------
 
 
 def listed(items: Sequence[object]) -> str:
-    """Return items as in a sentence: ``1, 2 and 4``."""
+    """Format items as ``1, 2 and 4``."""
     *others, last = map(str, items) if items else ["none"]
     return f"{', '.join(others)} and {last}" if others else last
 
 
 def nodes(node_ids: Collection[NodeId]) -> str:
-    """Return nodes as in a sentence: ``nodes 1, 2 and 4``."""
+    """Format node ids as ``nodes 1, 2 and 4``."""
     return f"node{'s' if len(node_ids) > 1 else ''} {listed(sorted(node_ids))}"
 
 
@@ -108,7 +103,7 @@ def counted(count: int, what: str, plural: str | None = None) -> str:
 
 
 def size(count: int) -> str:
-    """Return a number of bytes, in a unit that is easy to read."""
+    """Format a number of bytes with a binary unit."""
     if count < 1024:
         return f"{count} B"
     power = min((count.bit_length() - 1) // 10, 3)

@@ -1,20 +1,16 @@
-"""``trioraft recover``: makes a working cluster of what is left after a majority is lost for good.
+"""``trioraft recover``: forced recovery of groups that have permanently lost their majority.
 
-Nothing is changed before the operator has seen the plan and agreed to it.
-`storage.offline._rebuild`
-carries it out. A recovery that was interrupted is finished by the next call.
+The command verifies the directories completely, probes the other members, and builds a plan.
+Nothing changes until the operator confirms it. `storage.offline._rebuild` then re-creates the
+groups. Running the command again finishes an interrupted recovery.
 
-**The plan** says which groups have lost their majority, and what is left of them. The directories
-are read to the last byte before, and the other members are asked whether they are there. A group is
-to be recovered only if its majority is lost. It is left as it is if
+A group is left unchanged if:
 
-* a majority can still be had: the replicas in the directories, which are whole, and the members
-  that answer are enough voters;
-* the node is its only member already. So the command can be run again at any point;
-* no replica of it here is whole.
+* the intact replicas in the directories and the responding members form a quorum;
+* this node is already its only member, which makes the command idempotent;
+* none of its replicas in the directories is intact.
 
-The parts, in this order: the command; asking the members, and the plan; its words; carrying it out;
-the directories of nodes that join.
+``--new-node`` creates the data directories of nodes that will join the recovered groups.
 """
 
 from __future__ import annotations
@@ -60,7 +56,7 @@ from ._fsck import compare, present_members
 from ._output import FOUND, WELL, RefusedError, counted, nodes, position, progress, say, tell
 
 ASK_SECONDS: Final = 3.0
-"""How long a member may take to answer."""
+"""How long to wait for a member to respond."""
 
 GROUPS_SHOWN: Final = 50
 
@@ -103,7 +99,9 @@ async def _recover(options: Namespace) -> int:
         if lost:
             say(danger(plan))
     if lost and not options.dry_run:
-        question = f"Begin {counted(len(lost), 'group')} anew, with node {plan.node_id} alone?"
+        question = (
+            f"Re-create {counted(len(lost), 'group')} with node {plan.node_id} as the only member?"
+        )
         if not options.yes and not _agrees(question):
             raise RefusedError("nothing was changed")
         sources = {group.key.group_id: plan.reports[group.source] for group in lost}
@@ -112,7 +110,7 @@ async def _recover(options: Namespace) -> int:
     steps = next_steps(plan) if has_new else []
     lines = list[str]()
     if renewed:
-        lines.append(f"{counted(len(renewed), 'group')} begun anew. Next:")
+        lines.append(f"{counted(len(renewed), 'group')} recovered. Next:")
         lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
     is_refused = bool(plan.those("alive")) and not lost and not renewed
     code = FOUND if is_refused or plan.those("damaged") else WELL
@@ -120,13 +118,15 @@ async def _recover(options: Namespace) -> int:
 
 
 def _agrees(question: str) -> bool:
-    """Ask the operator at the terminal.
+    """Ask the operator for confirmation.
 
     Raises:
-        RefusedError: there is no terminal.
+        RefusedError: standard input is not a terminal.
     """
     if not sys.stdin.isatty():
-        raise RefusedError("nothing was changed: there is no terminal to ask at, so pass --yes")
+        raise RefusedError(
+            "nothing was changed: there is no terminal for confirmation, so pass --yes"
+        )
     progress.clear()
     sys.stderr.write(f"{question} [y/N] ")
     sys.stderr.flush()
@@ -140,31 +140,31 @@ Verdict: TypeAlias = Literal["recover", "done", "alive", "damaged"]
 
 @attrs.frozen
 class GroupPlan:
-    """What becomes of one group."""
+    """The decision for one group."""
 
     key: GroupKey
     verdict: Verdict
     text: str
     source: NodeId = 0
-    """The node whose replica has the best log; 0: none is whole."""
+    """The node with the most up-to-date log, or 0 if no replica is intact."""
     last: EntryId | None = None
     """The last entry of that log."""
     commit: Index = 0
-    """Up to here entries are known to be committed."""
+    """The highest index that is known to be committed."""
     members: tuple[NodeId, ...] = ()
 
 
 @attrs.define(eq=False)
 class Plan:
-    """What becomes of the groups of one node."""
+    """The decisions for all groups of one node."""
 
     home: DirectoryReport
-    """The directory of the node that goes on."""
+    """The directory of the surviving node."""
     reports: Mapping[NodeId, DirectoryReport]
     groups: list[GroupPlan]
     answering: Mapping[NodeId, str]
     silent: Sequence[NodeId]
-    """Members that were asked and are not there."""
+    """Members that were probed and did not respond."""
     unasked: Sequence[NodeId]
     """Members whose address is not known."""
 
@@ -176,8 +176,8 @@ class Plan:
         return [group for group in self.groups if group.verdict == verdict]
 
     def others(self) -> list[NodeId]:
-        """The other members of the groups that are begun anew. If that has happened before, they
-        are not known, and all peers are named.
+        """Return the other members of the groups to recover. After an earlier recovery they are
+        unknown, so return all peers.
         """
         members = {member for group in self.those("recover") for member in group.members}
         return sorted((members or {*self.home.peers}) - {self.node_id})
@@ -186,18 +186,18 @@ class Plan:
 def node_of(report: DirectoryReport) -> NodeRecord:
     if report.node is None:
         raise RefusedError(
-            f"{report.base_dir}: its node.toml is missing or damaged, so it is not known whose"
-            " directory this is: leave it out"
+            f"{report.base_dir}: node.toml is missing or corrupt, so the directory's node is"
+            " unknown: leave it out"
         )
     return report.node
 
 
 async def make_plan(reports: Sequence[DirectoryReport], options: Namespace) -> Plan:
-    """Look at directories and members, and decide about each group. The first directory is the one
-    that goes on.
+    """Inspect the directories, probe the members, and decide about each group. The first directory
+    is that of the surviving node.
 
     Raises:
-        RefusedError: nothing can be decided.
+        RefusedError: the directories are unusable or inconsistent.
     """
     by_node = _by_node(reports, force=options.force)
     home, found = node_of(reports[0]), _newest(by_node)
@@ -235,19 +235,20 @@ def _by_node(reports: Sequence[DirectoryReport], *, force: bool) -> dict[NodeId,
         node_of(report)
         if report.user is not None:
             raise RefusedError(
-                f"{report.base_dir} is in use by {report.user}: a node runs there. Stop it first"
+                f"{report.base_dir} is in use by {report.user}: stop that node first"
             )
     cluster = compare(reports)
     if cluster.findings:
         raise RefusedError(f"{cluster.findings[0]}. Name directories of one cluster, each once")
-    # NB: the rules for directories of one moment do not count here: an older copy of a disk is
-    # better than none.
+    # NB: ignore the invariants that assume one point in time. An old copy of a disk is better than
+    # none.
     against = [each for each in cluster.contradictions if not each[1].of_one_moment]
     if against and not force:
         key, contradiction = against[0]
         raise RefusedError(
-            f"the directories contradict each other in group {key}: {contradiction.text}. Name only"
-            " the directory that is to go on; or pass --force to take the best log all the same"
+            f"the directories contradict each other in group {key}: {contradiction.text}. Pass"
+            " only the surviving node's directory, or --force to use the most up-to-date log"
+            " anyway"
         )
     return {node_of(report).node_id: report for report in reports}
 
@@ -256,8 +257,8 @@ Replicas: TypeAlias = dict[NodeId, GroupReport]
 
 
 def _newest(reports: Mapping[NodeId, DirectoryReport]) -> dict[GroupId, tuple[GroupKey, Replicas]]:
-    """Return the newest incarnation of each group in these directories, and its replicas. Groups
-    that were removed are none.
+    """Return the newest incarnation of each group, with its replicas. Removed groups are
+    skipped.
     """
     found: dict[GroupKey, Replicas] = {}
     for node_id, report in reports.items():
@@ -270,12 +271,12 @@ def _newest(reports: Mapping[NodeId, DirectoryReport]) -> dict[GroupId, tuple[Gr
 async def ask_members(
     addresses: Mapping[NodeId, str], cluster_id: str, tls: TlsConfig | None
 ) -> dict[NodeId, str]:
-    """Ask all these nodes at the same time whether they are there. Return those that are, each with
-    what was found at its address. What does not answer as a node does may be one: with TLS, for
-    instance.
+    """Probe nodes concurrently. Return those that may be alive, with a description of each.
+
+    A listener that fails the handshake counts as alive, because it may be a node that requires TLS.
 
     Raises:
-        ConfigError: an address or a certificate is none.
+        ConfigError: an address or a certificate is invalid.
     """
     config = TcpTransportConfig(connect_timeout=ASK_SECONDS, insecure=True)
     found: dict[NodeId, str] = {}
@@ -286,10 +287,12 @@ async def ask_members(
             async with connect_node(
                 address, cluster_id=cluster_id, tls=tls, config=config
             ) as connection:
-                found[node_id] = f"node {connection.node_id} answers at {address}"
+                found[node_id] = f"node {connection.node_id} responds at {address}"
         except TransportError as error:
             if error.kind not in ("away", "wrong-cluster"):
-                found[node_id] = f"something at {address} lets no caller in ({error.kind})"
+                found[node_id] = (
+                    f"something listens at {address}, but the handshake failed ({error.kind})"
+                )
         except ConfigError as error:
             wrong.append(error)
 
@@ -304,17 +307,16 @@ async def ask_members(
 def plan_group(
     key: GroupKey, replicas: Replicas, home: NodeId, answering: Iterable[NodeId], *, force: bool
 ) -> GroupPlan:
-    """Decide what becomes of a group."""
+    """Decide whether to recover a group, and from which replica."""
     whole = {
         node_id: group
         for node_id, group in replicas.items()
         if not group.is_damaged and group.found.record and not group.found.record.awaits_number
     }
     if not whole:
-        text = "no replica here is whole: name the directory of another member as well"
+        text = "no replica here is intact: add the directory of another member"
         return GroupPlan(key, "damaged", text)
-    # The log that is most up to date (paper 5.4.1) has everything that any of them knows to be
-    # committed.
+    # The most up-to-date log (paper 5.4.1) has everything that any of them knows to be committed.
     best = max(whole, key=lambda each: (whole[each].found.durable.outline.last, each == home))
     last = whole[best].found.durable.outline.last
     commit = max(known_commit(group.found) for group in replicas.values())
@@ -327,25 +329,25 @@ def plan_group(
         voters = there & {*configuration.voter_ids()}
         verdict, text = "alive", f"{nodes(voters)} are a majority: start them, and nothing is lost"
     elif commit > last.index:
-        text = f"entries {last.index + 1} to {commit} were committed and are lost, and maybe more"
+        text = f"committed entries {last.index + 1} to {commit} are lost, and possibly more"
     else:
         text = f"known to be committed up to {commit}"
         if commit < last.index:
             text += (
-                f"; entries {commit + 1} to {last.index} may never have been acknowledged, and"
-                " count from now on"
+                f"; entries {commit + 1} to {last.index} may never have been acknowledged, but"
+                " will be committed"
             )
-        text += f"; what others had behind {last} is lost"
+        text += f"; any entries after {last} on other nodes are lost"
     return GroupPlan(key, verdict, text, best, last, commit, configuration.members())
 
 
-# --- its words ------------------------------------------------------------------------------------
+# --- printing the plan ----------------------------------------------------------------------------
 
 _VERDICTS: Final[dict[Verdict, str]] = {
     "recover": "lost its majority",
     "done": "needs nothing",
-    "alive": "LEFT AS IT IS",
-    "damaged": "DAMAGED",
+    "alive": "UNCHANGED",
+    "damaged": "CORRUPT",
 }
 
 
@@ -360,46 +362,47 @@ def plan_lines(plan: Plan) -> Iterator[str]:
         kinds = ", ".join(f"{count:,} {_VERDICTS[verdict]}" for verdict, count in rest.items())
         yield f"  and {more:,} more groups: {kinds}; --json lists them all"
     for node_id, answer in sorted(plan.answering.items()):
-        yield f"  node {node_id} is there: {answer}"
+        yield f"  node {node_id} is alive: {answer}"
     if plan.silent:
-        yield f"  {nodes(plan.silent)}: no answer"
+        yield f"  {nodes(plan.silent)}: no response"
     if plan.unasked:
         yield (
-            f"  {nodes(plan.unasked)}: not asked, because no address is known; pass --address"
+            f"  {nodes(plan.unasked)}: not probed, because no address is known; pass --address"
             f" {plan.unasked[0]}=HOST:PORT"
         )
 
 
 def danger(plan: Plan) -> str:
-    """Say what the operator has to be sure of."""
+    """Return the split-brain warning that precedes the confirmation."""
     others = plan.others()
     return (
-        "Be sure that the old replicas of these groups on"
-        f" {nodes(others) if others else 'other nodes'} never run again: the old groups could go on"
-        " there, beside the new ones, and each would take commands that the other never gets."
+        "Make sure that the old replicas of these groups on"
+        f" {nodes(others) if others else 'other nodes'} never run again. Otherwise the old and the"
+        " new groups could accept different writes (split brain)."
     )
 
 
 def next_steps(plan: Plan) -> list[str]:
-    """Return what the operator does after the recovery, in order."""
+    """Return the operator's next steps after a recovery, in order."""
     base_dir, me, others = plan.home.base_dir, plan.node_id, plan.others()
     running = [node_id for node_id in others if node_id in plan.answering]
     gone = [node_id for node_id in others if node_id not in plan.answering]
     steps = [f"Start node {me} as before. It serves these groups alone."]
     if running:
         steps.append(
-            f"On {nodes(running)}, which runs: keep a copy of its directory. Then call"
+            f"On {nodes(running)} (still running): keep a copy of the data directory. Then call"
             " remove_group(ID, force=True) for each of these groups, and add_group(ID, join=True,"
             " incarnation=NEW)."
         )
     if gone:
         rest = " ".join(f"{node_id}=NEW-DIRECTORY" for node_id in gone)
         steps.append(
-            f"Move the old directories of {nodes(gone)} away, if there are any, and what their"
-            " state machines have stored by themselves. Keep them until all is well."
+            f"Move the old directories of {nodes(gone)} away, if there are any, together with any"
+            " state that their state machines store elsewhere. Keep them until the recovery is"
+            " verified."
         )
         steps += [
-            f"Make new ones: trioraft recover {base_dir} --new-node {rest}",
+            f"Create new ones: trioraft recover {base_dir} --new-node {rest}",
             f"Start {nodes(gone)} there, as before.",
         ]
     if others:
@@ -433,14 +436,14 @@ def _document(plan: Plan, renewed: Mapping[GroupId, GroupKey], steps: Sequence[s
     }
 
 
-# --- carrying it out ------------------------------------------------------------------------------
+# --- executing the plan ---------------------------------------------------------------------------
 
 
 async def carry_out(
     home: DirectoryReport, sources: Mapping[GroupId, DirectoryReport]
 ) -> dict[GroupId, GroupKey]:
-    """Begin groups anew in a directory, each with the state that it has in another one, or in the
-    same. What an interrupted recovery has begun there is finished before. Return the new keys.
+    """Re-create groups in `home`, each from its source directory, which may be `home` itself.
+    Finish any interrupted recovery first. Return the new group keys.
     """
     storages: dict[DirectoryReport, DirectoryStorage] = {}
     async with AsyncExitStack() as stack:
@@ -456,7 +459,7 @@ async def carry_out(
             node_of(home).node_id,
             node_of(home).cluster_id,
             secrets.randbelow,
-            lambda key: progress(f"group {key} begun anew", 0),
+            lambda key: progress(f"group {key} recovered", 0),
         )
         await renewal.recover({group_id: storages[report] for group_id, report in sources.items()})
         await renewal.forget_stores()
@@ -493,11 +496,11 @@ async def make_nodes(
     purpose: str,
     fill: Callable[[NodeId, DirectoryStorage], Awaitable[None]],
 ) -> None:
-    """Make the directories of nodes that never started, as `make_directories` does.
+    """Create the data directories of new nodes; see `make_directories`.
 
     Args:
-        targets: directories by node.
-        fill: makes the groups in the storage of one node.
+        targets: the directories, by node.
+        fill: creates the groups in one node's storage.
     """
     node_ids = {path: node_id for node_id, path in targets.items()}
 
@@ -511,12 +514,12 @@ async def make_nodes(
 
 
 async def make_joining(report: DirectoryReport, targets: Mapping[NodeId, str]) -> list[GroupKey]:
-    """Make the directories of nodes that are to join the groups that were begun anew. Return these
+    """Create the directories of nodes that will join the recovered groups, and return those
     groups.
     """
     node = node_of(report)
     if node.node_id in targets:
-        raise RefusedError(f"node {node.node_id} is the one that went on: name the others only")
+        raise RefusedError(f"node {node.node_id} is the surviving node: list only the others")
     classes = {
         group.key: group.found.record.class_name if group.found.record else ""
         for group in report.groups.values()
@@ -525,10 +528,10 @@ async def make_joining(report: DirectoryReport, targets: Mapping[NodeId, str]) -
     keys = sorted(classes)
     if not keys:
         raise RefusedError(
-            "nothing was changed: a group that has its majority takes in a new node as it is, see"
-            " docs/backup.md#replace-a-lost-disk. Directories are made here for groups that were"
-            f" begun anew, and {report.base_dir} has none. Only where a majority is lost for good,"
-            " --as-only-voter begins them anew"
+            "nothing was changed: --new-node is only for groups that were recovered with"
+            f" --as-only-voter, and {report.base_dir} has none. Use that only if a majority is"
+            " permanently lost. To add a node to a group that has its majority, see"
+            " docs/backup.md#replace-a-lost-disk"
         )
 
     async def fill(node_id: NodeId, storage: DirectoryStorage) -> None:

@@ -1,28 +1,29 @@
-"""Programs that are no nodes: they use replicated objects, and call nodes, over the port that the
-nodes use.
+"""Clients: programs that use a cluster without being one of its nodes.
 
-`connect` leads to the objects of a cluster (`_cluster`). It finds the leader of each group, and
-repeats calls until there is an answer (`_group`).
-
-`connect_node` opens a connection to one node (`_connection`). Many tasks may use it at once::
+Clients connect to the same port as peers, but take no part in consensus. `connect` gives access to
+replicated objects. `connect_node` opens a connection to a single node, for the administrative
+methods that ``manager/admin/_service.py`` lists::
 
     async with connect_node("127.0.0.1:5001") as connection:
         print(await connection.call("status"))
 
-What can be asked for is in the table of `manager/admin/_service.py`. The node decides what a caller
-may
-do. A caller takes no part in consensus.
+Invariants:
 
-**Invariants:**
+1. When a connection closes, every call in flight fails immediately with an unknown outcome.
+2. A connection never resends a call. Only calls of replicated objects are retried, and their
+   sessions ensure that each command is applied once.
+3. Cancelling a call also cancels its work on the node.
+4. A connection's background tasks end with its ``async with`` block and never raise into it.
 
-1. No call of a connection waits for ever: if the connection ends, each call that is under way fails
-   at once, and its error says that the outcome is unknown. A connection sends a call once. Only
-   calls of objects are repeated, and their sessions have each command applied once.
-2. A call that is cancelled ends its work on the node.
-3. The tasks of a connection end with its block, and raise nothing in it.
+Modules:
 
-Not here: the bytes (`wire`, `_call`), the connection that both ends have (`transport`, `_calls`),
-and the calls of an object (`objects`).
+- `_cluster`: `connect` and `Cluster`, the public API.
+- `_group`: leader discovery and retries for one group.
+- `_pool`: the connections that all groups share.
+- `_connection`: one connection, with many concurrent calls and streams.
+- `_deprecated`: former members of `Cluster`.
+
+The message encoding is in `wire`, and the framing that both ends share is in `transport`.
 """
 
 from ._cluster import Cluster as Cluster, connect as connect

@@ -1,8 +1,4 @@
-"""`connect`: a program that is no member of a cluster uses the cluster's replicated objects.
-
-A `Cluster` has one connection to each node that it needs, for all objects and tasks. What belongs
-to one group is in `_group`.
-"""
+"""`connect` and `Cluster`: how a client opens the replicated objects of a cluster."""
 
 from __future__ import annotations
 
@@ -32,7 +28,7 @@ from ._pool import ConnectionPool
 T = TypeVar("T", bound=Replicated)
 
 _END_SESSIONS_TIMEOUT: Final = 0.5
-"""Seconds for which the end of a program waits until its groups have heard of it."""
+"""Seconds that a client waits for its sessions to close when it disconnects."""
 
 
 @asynccontextmanager
@@ -46,39 +42,40 @@ async def connect(
     config: TcpTransportConfig | None = None,
     network: MemoryNetwork | None = None,
 ) -> AsyncIterator[Cluster]:
-    """Use a cluster's replicated objects while the block runs, from a program that is no member::
+    """Connect to a cluster as a client, for the duration of the block::
 
         addresses = ["10.0.0.1:5001", "10.0.0.2:5001"]
         async with trioraft.connect(addresses, cluster_id="demo") as cluster:
             counter = cluster.open(7, Counter)
             await counter.add(5)
 
-    This is for programs on Trio and on asyncio. Blocking code calls `trioraft.blocking.connect`.
+    This works on Trio and on asyncio. Blocking code uses `trioraft.blocking.connect`.
 
     Args:
-        addresses: of some nodes, ``host:port`` or ``unix:/path``; one that answers is enough. The
-            client learns the others from it.
-        cluster_id: as the nodes have it.
-        tls: the files with the certificate of this program. Nodes with certificates need it, and
-            decide by its name what this program may do (`Rights`).
-        patience: seconds for which a call waits for a leader, and repeats its request.
-        calls_max: calls of one object that may be under way.
-        config: its time limits apply, and `insecure`: plain text may leave this machine. By default
-            a node that says nothing for 4 seconds is given up.
-        network: of nodes in memory, for tests. Their addresses are those that they know of each
+        addresses: seed nodes, as ``host:port`` or ``unix:/path``. One reachable node is enough: the
+            client discovers the others through it.
+        cluster_id: the id that the nodes were started with.
+        tls: the client's certificate, required if the nodes use TLS. The name in the certificate
+            determines the client's `Rights`.
+        patience: timeout in seconds. A call waits for a leader and retries for this long.
+        calls_max: the maximum number of calls in flight per object.
+        config: supplies the connection timeouts, and `insecure`, which allows remote addresses
+            without TLS. By default, a connection is dropped after 4 seconds of silence.
+        network: an in-memory network, for tests. Use the addresses that the nodes have for each
             other, or ``node-1:1`` for node 1.
 
     Raises:
-        ConfigError: an address is none, a certificate cannot be used, or plain text would leave
-            this machine.
-        TransportError: no node answers; the text says why for each address.
+        ConfigError: an address is malformed, a certificate is invalid, or a remote address is used
+            without TLS.
+        TransportError: no node is reachable. The message gives the reason for each address.
 
-    An exception of the block is raised as it is. *Cancellation:* as if the connections had broken.
+    An exception from the block propagates unchanged. *Cancellation:* has the same effect as losing
+    the connections.
     """
     LoopGuard().check("trioraft.connect")
     addresses = [addresses] if isinstance(addresses, str) else list(addresses)
     if not addresses:
-        raise ConfigError("`addresses` names no node: give at least one, such as 127.0.0.1:5001")
+        raise ConfigError("`addresses` is empty: pass at least one, such as 127.0.0.1:5001")
     if type(patience) not in (int, float) or not patience >= 0:
         raise ConfigError(f"`patience` must be a number of seconds, not {repr_of(patience)}")
     for address in addresses if network is None else ():
@@ -101,9 +98,7 @@ async def connect(
 
 
 class Cluster(DeprecatedClusterMembers):
-    """The way to the replicated objects of a cluster. Made by `connect`. Any number of tasks may
-    use it at once.
-    """
+    """A client's handle on a cluster, returned by `connect`. Tasks may share it."""
 
     def __init__(
         self,
@@ -120,73 +115,73 @@ class Cluster(DeprecatedClusterMembers):
         self._objects: dict[tuple[GroupId, type[Replicated]], Replicated] = {}
 
     def open(self, group_id: GroupId, kind: type[T]) -> T:
-        """Return the object of a group, to call its commands and queries: ``await counter.add(5)``.
+        """Return a proxy for the replicated object of a group: ``await counter.add(5)``.
 
-        The object is the same each time. It has no attributes, because the state is on the members.
-        Errors are those of `Replicated`. Besides, calls raise:
+        Repeated calls return the same proxy. It has the object's methods but not its attributes,
+        because the state lives on the replicas. Its calls raise the errors listed at `Replicated`,
+        and also:
 
-        - NotLeaderError: there was no leader for as long as `patience`. Nothing is in the log.
-        - GroupNotFoundError: no node has the group.
-        - ConfigError: the group has an object of another class.
-        - NotAllowedError: the certificate of this program does not allow the call.
+        - NotLeaderError: no leader was found within `patience`. Nothing was written to the log.
+        - GroupNotFoundError: no node hosts the group.
+        - ConfigError: the group's object is of a different class.
+        - NotAllowedError: the client's certificate does not permit the call.
 
         Raises:
-            ConfigError: `kind` is no `Replicated` class, or `group_id` is none.
+            ConfigError: `kind` is not a `Replicated` subclass, or `group_id` is invalid.
         """
         given: Any = kind
         if not (inspect.isclass(given) and issubclass(given, Replicated)):
-            raise ConfigError(f"an object is opened as a Replicated class, not {repr_of(kind)}")
+            raise ConfigError(f"expected a Replicated subclass, not {repr_of(kind)}")
         if type(group_id) is not int or group_id < 0:
-            raise ConfigError(f"a group id is a whole number, not {repr_of(group_id)}")
+            raise ConfigError(f"a group id must be a non-negative integer, not {repr_of(group_id)}")
         found = self._objects.get((group_id, kind))
         if found is None:
             found = self._objects[group_id, kind] = make_stub(kind)
             join_group(found, RemoteGroup(self._pool, group_id, found))
-        return found  # type: ignore[return-value]  # it was made as `kind`
+        return found  # type: ignore[return-value]  # created as a `kind`
 
     async def create_group(self, name: str, kind: type[T], *, replicas: int = 3) -> T:
-        """Have the cluster make a group, and return its object as `open` does. If there is a group
-        of that name, class and number of replicas, return its object.
+        """Create a named group, and return its proxy as `open` does.
 
-        Needs the right to ``operate``. See `MultiRaftManager.create_group`.
+        The call is idempotent: it succeeds if a group with the same name, class and number of
+        replicas exists. It requires the ``operate`` right. See `MultiRaftManager.create_group`.
 
         Raises:
-            PlacementError: too few nodes can take the group.
-            GroupExistsError: there is another group of that name.
-            ConfigError: an argument is impossible, or the node that was asked takes no part in
-                placement.
-            NotLeaderError: the directory of groups has not answered for as long as `patience`.
-            TransportError: no node can be reached.
+            PlacementError: too few nodes can host the group.
+            GroupExistsError: a different group has this name.
+            ConfigError: an argument is invalid, or the contacted node has no placement configured.
+            NotLeaderError: the group directory did not respond within `patience`.
+            TransportError: no node is reachable.
 
-        *Cancellation:* the group may exist, or come to exist; calling again returns it.
+        *Cancellation:* the group may still be created. Calling again returns it.
         """
         name_of_class = getattr(kind, "__name__", kind)
         found = await self._pool.call_any("create-group", name, name_of_class, replicas)
         return self.open(found["id"], kind)
 
     async def find_group(self, name: str, kind: type[T]) -> T:
-        """Return the object of the group that the cluster has placed under a name.
+        """Return the proxy of a named group.
 
         Raises:
-            GroupNotFoundError: there is none.
-            ConfigError, NotLeaderError, TransportError: as `create_group`.
+            GroupNotFoundError: no group has this name.
+            ConfigError, NotLeaderError, TransportError: see `create_group`.
 
-        *Cancellation:* nothing is left behind.
+        *Cancellation:* has no side effects.
         """
         return self.open((await self._pool.call_any("find-group", name))["id"], kind)
 
     def tail(self, group_id: GroupId, *, after: Index = 0) -> RemoteTail:
-        """Follow everything that the group applies behind the entry `after`, in order:
-        ``async for entry in cluster.tail(7, after=index)``. See `RaftGroup.tail`.
+        """Iterate over the entries that a group applies after index `after`, in log order.
 
-        If the node is lost, another one goes on, and nothing is skipped or repeated. A program that
-        keeps the last index that it has seen can go on from there later. If the group is begun anew
-        meanwhile, there is a `Reset` to index 0.
+        Use it as ``async for entry in cluster.tail(7, after=index)``; see `RaftGroup.tail`. If a
+        node fails, the iterator switches to another without skipping or repeating entries. To
+        resume later, store the last index you saw. If the group is re-created during the iteration,
+        the iterator yields a `Reset` to index 0.
         """
         return RemoteTail(RemoteGroup(self._pool, group_id, None), after)
 
     async def _end_sessions(self) -> None:
-        """Have the groups forget the sessions of this program."""
+        """Close this client's sessions, so that the groups can drop their cached results."""
         with trio.move_on_after(_END_SESSIONS_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for each in self._objects.values():

@@ -1,7 +1,4 @@
-"""One connection to one node, and the calls on it.
-
-The file has, in this order: `connect_node`, `Connection`, and `Parts`, the parts of a stream.
-"""
+"""A client's connection to one node, which multiplexes calls and response streams."""
 
 from __future__ import annotations
 
@@ -56,7 +53,7 @@ from ..wire import (
 )
 
 _WINDOW: Final = 8
-"""How many parts of a stream may wait for their reader."""
+"""The flow-control window: how many parts of a stream may be buffered for the reader."""
 
 
 @asynccontextmanager
@@ -69,24 +66,25 @@ async def connect_node(
     config: TcpTransportConfig | None = None,
     network: MemoryNetwork | None = None,
 ) -> AsyncIterator[Connection]:
-    """Open a connection to a node, and keep it while the block runs.
+    """Connect to one node for the duration of the block.
 
     Args:
         address: ``host:port`` or ``unix:/path``.
-        cluster_id: a node of another cluster refuses the connection. Empty: any cluster will do. A
-            node takes that from callers on its own machine, and from those with a certificate.
-        node_id: the node that is to answer; another one refuses the connection. 0: any node.
-        tls: the files with the certificate of this program. Nodes with certificates need it.
-        config: its time limits apply, and `insecure`: plain text may leave this machine.
-        network: in memory, for tests.
+        cluster_id: the expected cluster; a node of another cluster rejects the connection. An empty
+            string matches any cluster, but only for local clients and clients with a certificate.
+        node_id: the expected node; any other rejects the connection. 0 matches any node.
+        tls: the client's certificate, required if the node uses TLS.
+        config: supplies the timeouts, and `insecure`, which allows a remote address without TLS.
+        network: an in-memory network, for tests.
 
     Raises:
-        ConfigError: `address` is none, a certificate cannot be used, or plain text would leave this
-            machine.
-        TransportError: there is no connection. `kind` says why: ``away``, ``timeout``, ``closed``,
-            ``protocol``, ``version``, or the refusal of the node, such as ``wrong-cluster``.
+        ConfigError: the address is malformed, a certificate is invalid, or a remote address is used
+            without TLS.
+        TransportError: the connection failed. Its `kind` is ``away``, ``timeout``, ``closed``,
+            ``protocol``, ``version``, or the node's reason for rejecting it, such as
+            ``wrong-cluster``.
 
-    *Cancellation:* the connection is closed, and the node ends what it did for it.
+    *Cancellation:* closes the connection, and the node cancels the calls in flight.
     """
     config = config or TcpTransportConfig()
     parsed = parse_address(address) if network is None else address
@@ -113,9 +111,7 @@ async def _dial(
     patience: float,
     network: MemoryNetwork | None,
 ) -> tuple[trio.abc.Stream, Welcome]:
-    """Open a stream, introduce the caller, and make sure that a node answers. All errors name the
-    address.
-    """
+    """Open a stream and perform the handshake. Every error message includes the address."""
     cluster_id = hello.cluster_id or (credentials.name.cluster if credentials else "")
     stream: trio.abc.Stream | None = None
     try:
@@ -130,33 +126,35 @@ async def _dial(
                 welcome = await greet(stream, hello)
                 doubt = distrust(stream, cluster_id, welcome.sender)
                 if doubt is not None:
-                    raise TransportError(doubt[0], welcome.sender, f"refused by us: {doubt[1]}")
+                    raise TransportError(
+                        doubt[0], welcome.sender, f"rejected by this client: {doubt[1]}"
+                    )
                 return stream, welcome
             except BaseException:
-                await trio.aclose_forcefully(stream)  # noqa: ASYNC102  # waits for nothing
+                await trio.aclose_forcefully(stream)  # noqa: ASYNC102  # does not block
                 raise
     except trio.TooSlowError:
-        # NB: a machine that is off refuses no connection: it does not answer at all.
+        # NB: a host that is powered off does not refuse the connection; the attempt times out.
         kind = "away" if stream is None else "timeout"
-        text = f"{address} did not answer within {patience:g} s"
+        text = f"{address} did not respond within {patience:g} s"
     except (OSError, UnicodeError) as error:
         kind, text = "away", f"{address} cannot be reached: {_reason(error)}"
     except TlsError as error:
         kind, text = error.kind, f"{address}: {error}"
     except (trio.BrokenResourceError, trio.ClosedResourceError):
-        kind, text = "closed", f"{address} has broken the connection without an answer"
+        kind, text = "closed", f"{address} reset the connection without responding"
     except TransportError as error:
         kind, text = error.kind, f"{address}: {error}"
         if kind == "closed":
-            text = f"{address} has closed the connection without an answer"
+            text = f"{address} closed the connection without responding"
     if kind == "closed":
-        text += ": a node of an older version does so"
+        text += ": it may run an older version of trioraft"
     raise TransportError(kind, None, text)
 
 
 def _reason(error: BaseException) -> str:
-    """Return why an address could not be dialled, in the words of the system."""
-    if isinstance(error.__cause__, ExceptionGroup):  # trio has tried each IP address of a host
+    """Return the operating system's description of a failed connection attempt."""
+    if isinstance(error.__cause__, ExceptionGroup):  # Trio tried each IP address of the host
         error = error.__cause__.exceptions[-1]
     if isinstance(error, OSError) and error.errno and not isinstance(error, socket.gaierror):
         return os.strerror(error.errno)
@@ -164,33 +162,33 @@ def _reason(error: BaseException) -> str:
 
 
 class Connection:
-    """A connection to a node. Any number of tasks may call at once."""
+    """A connection to one node. Tasks may call concurrently."""
 
     def __init__(self, link: CallLink, address: str, node_id: NodeId) -> None:
         self.address: Final = address
         self.node_id: Final = node_id
-        """The node that answers."""
+        """The id of the node at the other end."""
         self._link = link
         self._replies: dict[int, Reply] = {}
-        """Take the answers, by the numbers of the requests."""
+        """The receivers of pending responses, by request number."""
         self._newest = 0
         self.ended: Final = trio.Event()
 
     async def call(self, method: str, *arguments: Any) -> Any:
-        """Ask the node to do something, and return its answer.
+        """Call a method on the node, and return its result.
 
         Args:
-            arguments: plain values: None, bool, int, float, str, bytes, lists and dicts of them.
+            arguments: None, bool, int, float, str, bytes, and lists and dicts of those.
 
         Raises:
-            RaftError: the error that the node has raised, as the same class.
-            NotAllowedError: this caller may not do that.
-            BusyError: too much is under way. Nothing has happened.
-            WireError: an argument is no such value. Nothing has happened.
-            TransportError: the connection has ended before. Nothing has happened.
-            OutcomeUnknownError: the connection has ended since.
+            RaftError: the node raised this error; its class is preserved.
+            NotAllowedError: the client lacks the required right.
+            BusyError: too many calls are in flight. The call was not executed.
+            WireError: an argument is not serializable. Nothing was sent.
+            TransportError: the connection was already closed. Nothing was sent.
+            OutcomeUnknownError: the connection closed while the call was in flight.
 
-        *Cancellation:* the node is told to end the work. It may be done all the same.
+        *Cancellation:* asks the node to cancel the call, which may still complete.
         """
         waiter = Waiter()
         async with self._request(method, arguments, 0, waiter):
@@ -198,30 +196,32 @@ class Connection:
 
     @asynccontextmanager
     async def stream(self, method: str, *arguments: Any) -> AsyncIterator[Parts]:
-        """Ask the node for a stream: ``async with connection.stream("backup") as parts``, and then
-        ``async for part in parts``. At the end of the block the node ends its work.
+        """Call a streaming method, and yield an iterator over the parts of its response.
+
+        Use it as ``async with connection.stream("backup") as parts``, then ``async for part in
+        parts``. Leaving the block cancels the work on the node.
 
         Raises:
-            RaftError: as `call`; all but `TransportError` come where the parts are read.
+            RaftError: see `call`. Errors other than `TransportError` are raised by the iteration.
         """
         parts = Parts(self._link)
         async with self._request(method, arguments, _WINDOW, parts) as parts.number:
             yield parts
 
     async def ask(self, group: GroupKey, kind: RequestKind, payload: bytes, reply: Reply) -> int:
-        """Pass a request on to a group, and return its number. `reply` gets the answer later.
+        """Send a request to a group, and return its number. The response goes to `reply`.
 
         Raises:
-            EntryTooLargeError, TransportError: as `call`. Nothing has happened.
+            EntryTooLargeError, TransportError: see `call`. Nothing was sent.
 
-        *Cancellation:* nothing has happened.
+        *Cancellation:* nothing was sent.
         """
         await self._link.wait_room()
         self._send(Ask(self._newest + 1, group, kind, payload), reply)
         return self._newest
 
     def cancel(self, number: int) -> None:
-        """Tell the node that nobody waits for the answer to a request, unless it has come."""
+        """Ask the node to cancel a request, unless its response has already arrived."""
         if self._replies.pop(number, None) is not None:
             self._link.put(encode_call(Cancel(number)))
 
@@ -233,9 +233,7 @@ class Connection:
     async def _request(
         self, method: str, arguments: tuple[Any, ...], window: int, reply: Reply
     ) -> AsyncIterator[int]:
-        """Send a request. If there is no answer by the end of the block, tell the node to end its
-        work.
-        """
+        """Send a request, and cancel it if the block exits before the response arrives."""
         await trio.lowlevel.checkpoint_if_cancelled()
         await self._link.wait_room()
         self._send(Request(self._newest + 1, method, arguments, window), reply)
@@ -246,21 +244,21 @@ class Connection:
             self.cancel(number)
 
     def _send(self, request: Request | Ask, reply: Reply) -> None:
-        """Send a request with the next number."""
+        """Assign the next request number, and queue the request."""
         link = self._link
         if link.end is not None:
-            text = f"the connection with node {self.node_id} at {self.address} has ended"
+            text = f"the connection to node {self.node_id} at {self.address} was closed"
             raise TransportError(link.end.kind, self.node_id, f"{text}: {link.end}")
         frame = encode_call(request)
         if (size := len(frame) - FRAME_HEADER_SIZE) > link.frame_bytes_max:
-            text = f"the request has {size} bytes, and node {self.node_id} reads up to"
+            text = f"the request is {size} bytes, but node {self.node_id} accepts at most"
             raise EntryTooLargeError(f"{text} {link.frame_bytes_max}")
         self._newest += 1
         link.put(frame)
         self._replies[self._newest] = reply
 
     async def run(self, ping_interval: float) -> None:
-        """Carry the calls until the connection ends. `connect_node` calls this."""
+        """Send and receive frames until the connection closes. `connect_node` runs this."""
         try:
             await self._link.run(self._read, partial(self._link.ping, ping_interval))
         finally:
@@ -272,7 +270,7 @@ class Connection:
     async def _read(self, _nursery: trio.Nursery) -> None:
         while (body := await self._link.receive()) is not None:
             match decode_call(body):
-                # NB: a caller that has left takes no answer.
+                # NB: a cancelled call has no receiver, so its response is dropped.
                 case Answer(number, value):
                     if (reply := self._replies.pop(number, None)) is not None:
                         reply.succeed(value)
@@ -283,21 +281,21 @@ class Connection:
                     if isinstance(reply := self._replies.get(number), Parts):
                         reply.add(data)
                 case _:
-                    raise WireError("a node answers, and does not ask")
+                    raise WireError("the node sent a request instead of a response")
 
     def _lost(self) -> OutcomeUnknownError:
-        text = f"the connection with node {self.node_id} at {self.address} has ended"
+        text = f"the connection to node {self.node_id} at {self.address} was closed"
         return OutcomeUnknownError(
-            f"{text} while the node had the request ({self._link.end})",
-            advice="it may or may not have been carried out",
+            f"{text} while the request was in flight ({self._link.end})",
+            advice="it may or may not have been executed",
         )
 
 
 class Parts:
-    """The parts of a stream, for one task: ``async for part in parts``.
+    """An asynchronous iterator over the parts of a streamed response, for a single task.
 
-    The iteration ends when the node has sent everything. If the stream is cut off before, or the
-    node fails, the iteration raises.
+    It stops when the node has sent everything, and raises if the connection breaks or the node
+    fails first.
     """
 
     begun = math.inf
@@ -305,7 +303,7 @@ class Parts:
     def __init__(self, link: CallLink) -> None:
         self._link = link
         self.number = 0
-        """That of the request."""
+        """The number of the request."""
         self._parts = deque[bytes]()
         self._end: Exception | None = None
         self._news: Final = Wakeup()
@@ -313,7 +311,7 @@ class Parts:
 
     def add(self, data: bytes) -> None:
         if len(self._parts) >= _WINDOW:
-            raise WireError("the node sends more than there is room for")
+            raise WireError("the node exceeded the stream's flow-control window")
         self._parts.append(data)
         self._news.set()
 
@@ -328,10 +326,10 @@ class Parts:
         return self
 
     async def __anext__(self) -> bytes:
-        """Return the next part, as the node has sent it.
+        """Return the next part, exactly as the node sent it.
 
         Raises:
-            RaftError: the error of the node, or `OutcomeUnknownError` if the connection has ended.
+            RaftError: the node's error, or `OutcomeUnknownError` if the connection closed.
 
         *Cancellation:* no part is lost.
         """

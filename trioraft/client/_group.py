@@ -1,13 +1,11 @@
-"""A group, as a program sees it that is no member: `RemoteGroup` carries the calls of one object to
-the leader, and repeats them until there is an answer.
+"""A client's view of one group: finds the leader, sends calls there, and retries them.
 
-**The way to the leader.** Each node passes requests on to the leader, so any node that has the
-group will do. Asking the leader's node saves a hop. So the client asks the members who leads,
-prefers that node, and asks again when a request was refused, when the connection broke, and now and
-then.
+Every member forwards requests to the leader, so any of them can serve a call, but talking to the
+leader directly saves a hop. The client therefore asks the members who leads. It asks again after a
+rejected request, after a lost connection, and periodically.
 
-**Exactly once** is what a `Session` does, here as on a member: a command keeps its name when it is
-sent again, also over another connection.
+Commands are applied exactly once because they go through a `Session`, as they do on a member: a
+retried command keeps its sequence number, even on a different connection.
 """
 
 from __future__ import annotations
@@ -59,38 +57,38 @@ _REFUSALS: Final = (
     GroupNotFoundError,
     TransportError,
 )
-"""Errors after which another attempt, maybe at another node, is worthwhile."""
+"""Errors that are worth a retry, possibly on another node."""
 
 _PAUSE_MIN: Final = 0.01
 _PAUSE_MAX: Final = 0.25
-"""Seconds between two attempts of a call. Each pause is twice as long as the one before."""
+"""Bounds of the exponential backoff between retries, in seconds."""
 
 _TOLD: Final = frozenset(
     {"class", "entry_bytes_max", "incarnation", "leader", "members", "version"}
 )
-"""What a node must tell of an object before it can be called."""
+"""The fields that a node must report about an object before a client can call it."""
 
 _LOOK_INTERVAL: Final = 10.0
-"""Seconds after which a client that is in use asks again who leads, and which version is in use."""
+"""Seconds after which an active client refreshes the leader and the version in use."""
 
 _TOLD_AFTER: Final = 3.0
-"""Seconds without an answer after which the log says so."""
+"""Seconds of failed attempts before a warning is logged, or a missing group is reported."""
 
 
 @attrs.frozen
 class Way:
-    """How a group can be reached."""
+    """The connection through which a group is reached, and what that node reported about it."""
 
     connection: Connection
     key: GroupKey
     members: dict[NodeId, str]
     entry_bytes_max: int
     knows_versions: bool = False
-    """The node has the method ``code-versions``."""
+    """Whether the node supports the ``code-versions`` method."""
 
 
 class RemoteGroup:
-    """Implements `ObjectGroup` for one object of a client. Without an object, it finds members."""
+    """Implements `ObjectGroup` for one proxy. Without a proxy, it only locates members."""
 
     def __init__(self, pool: ConnectionPool, group_id: GroupId, stub: Replicated | None) -> None:
         self.id: Final = group_id
@@ -99,42 +97,43 @@ class RemoteGroup:
         self._way: Way | None = None
         self._members: dict[NodeId, str] = {}
         self.key: GroupKey | None = None
-        """Of the group that was found last."""
+        """The key of the incarnation that was found most recently."""
         self._seeking = trio.Lock()
         self._refusal: tuple[float, RaftError] | None = None
-        """When the last search for a way has failed, and why."""
+        """The time and the error of the last failed search for a route."""
         self._look_at = 0.0
         self._turns = count()
         self._seen: Index = 0
-        """A read from another replica never shows an older state than this one."""
+        """The highest index observed. Reads from other replicas never return an older state."""
         self._seen_before: Index = 0
-        """The same for the group as it was before it was begun anew."""
+        """The highest index observed in earlier incarnations of the group."""
         self._ahead = trio.current_time() - time.perf_counter()
-        """Trio's clock may be a mock. What it runs ahead from now on counts as time."""
+        """The initial offset of Trio's clock. If a mock clock jumps ahead, `time` jumps too."""
         self._calls = 0
         self._is_delay_told = False
 
-    # --- what the object calls --------------------------------------------------------------------
+    # --- ObjectGroup
+    # ----------------------------------------------------------------------------------
 
     def begin_session(self) -> Session:
         """See `RaftGroup.begin_session`."""
-        # The node that gets the opening says how many sessions there may be.
+        # The node that receives this request fills in the session limit.
         return Session(0, 1, encode=self._encode, retries=_Asking(self), opening=encode_open(1))
 
     async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Repeat `attempt` until it has an answer, within the client's `patience`.
+        """Retry `attempt` until it succeeds, for at most the client's `patience`.
 
         Raises:
-            NotLeaderError: there was no answer; the text says why.
-            BusyError: too many calls wait.
-            Exception: what `attempt` raises, if another attempt is of no use.
+            NotLeaderError: the timeout expired. The message includes the last error.
+            BusyError: too many calls are in flight.
+            Exception: a non-retryable error from `attempt`.
         """
         pool = self._pool
         if self._calls >= pool.calls_max:
             await trio.sleep(_PAUSE_MIN)
             raise BusyError(
-                f"{self._calls} calls of group {self.id} have no answer yet, and calls_max allows"
-                " no more: call more slowly"
+                f"{self._calls} calls to group {self.id} are in flight, which is the calls_max"
+                " limit: reduce the concurrency"
             )
         begun, pause = trio.current_time(), _PAUSE_MIN
         missing_since = begun
@@ -150,13 +149,13 @@ class RemoteGroup:
                     raise refusal
                 now = trio.current_time()
                 waited = now - begun
-                # NB: a node that has just started answers before it has opened its groups.
+                # NB: a node that has just started accepts calls before it has opened its groups.
                 if not isinstance(refusal, GroupNotFoundError):
                     missing_since = now
                 elif now >= missing_since + _TOLD_AFTER:
                     raise refusal
                 if waited >= pool.patience:
-                    text = f"group {self.id} has given no answer for {waited:.1f} s: {refusal}"
+                    text = f"group {self.id} has not responded for {waited:.1f} s: {refusal}"
                     raise NotLeaderError(None, text) from refusal
                 self._tell_delay(waited, refusal)
                 if way is self._way and not isinstance(refusal, BusyError):
@@ -169,11 +168,11 @@ class RemoteGroup:
     def _tell_delay(self, waited: float, refusal: RaftError) -> None:
         if waited >= _TOLD_AFTER and not self._is_delay_told:
             self._is_delay_told = True
-            logger.warning("calls of group %d have no answer yet: %s", self.id, refusal)
+            logger.warning("calls to group %d are still being retried: %s", self.id, refusal)
 
     async def read(self, query: Any, *, level: ReadLevel = "linearizable") -> Any:
-        """See `RaftGroup.read`. The levels ``follower`` and ``stale`` are spread over the members,
-        and what a client sees never goes back.
+        """See `RaftGroup.read`. ``follower`` and ``stale`` reads are spread over the members, and
+        are monotonic for this client.
         """
         if level == "linearizable":
             return await self.ask(await self.find(), RequestKind.QUERY, encode_value(query))
@@ -191,7 +190,7 @@ class RemoteGroup:
         return value, index
 
     async def read_barrier(self) -> Index:
-        """Learn which version is in use."""
+        """Refresh the version in use, and return the highest index observed."""
         if self._way is None:
             await self.find()
         else:
@@ -199,7 +198,7 @@ class RemoteGroup:
         return self._seen
 
     async def code_versions(self) -> dict[NodeId, int | None]:
-        """Return the newest version in the code of each member; None if it is unknown."""
+        """Return the newest version that each member's code supports, or None if unknown."""
 
         async def ask() -> dict[NodeId, int | None]:
             way = await self.find()
@@ -210,22 +209,22 @@ class RemoteGroup:
         return await self.insist(ask)
 
     async def wait_applied(self, index: Index) -> Index:
-        """See `RaftGroup.wait_applied`. Reads of the client show the entry from then on.
+        """See `RaftGroup.wait_applied`. Later reads by this client reflect the entry.
 
-        A group may be idle for long. So only the search for a node that answers has a time limit,
-        and the node that leads by then is asked from time to time.
+        A group can be idle indefinitely, so the wait has no timeout; only the search for a
+        responsive node has one. The request is reissued periodically, to follow leader changes.
         """
         while True:
             if self._seen + 1 < index <= self._seen_before + 1:
-                index = 0  # the caller has yet to see the group that was begun anew
+                index = 0  # the group was re-created, so the caller's index no longer applies
             with trio.move_on_after(_LOOK_INTERVAL):
                 try:
                     return await self._wait_applied(index)
                 except _REFUSALS as error:
-                    logger.debug("the wait for an entry of group %d: %s", self.id, error)
+                    logger.debug("waiting for an entry of group %d failed: %s", self.id, error)
                     self._way = None
                     await trio.sleep(_PAUSE_MAX)
-            await self.insist(partial(self._wait_applied, 0))  # is there a node that answers?
+            await self.insist(partial(self._wait_applied, 0))  # raises if no node responds
 
     async def _wait_applied(self, index: Index) -> Index:
         way = await self.find()
@@ -238,12 +237,13 @@ class RemoteGroup:
         return time.time() + trio.current_time() - time.perf_counter() - self._ahead
 
     def log_failure(self, failure: CommandFailedError, error: Exception) -> None:
-        """Do nothing: no body runs in a client."""
+        """Do nothing: method bodies never run in a client."""
 
-    # --- the way to the group ---------------------------------------------------------------------
+    # --- routing
+    # --------------------------------------------------------------------------------------
 
     async def ask(self, way: Way, kind: RequestKind, payload: bytes) -> Any:
-        """Send a request to the leader once, and return the answer."""
+        """Send a request to the leader, without retries, and return the response."""
         waiter = Waiter()
         number = await way.connection.ask(way.key, kind, payload, waiter)
         try:
@@ -259,23 +259,24 @@ class RemoteGroup:
         payload = CallCodec().encode(command)
         if self._way is not None and len(payload) > self._way.entry_bytes_max:
             raise EntryTooLargeError(
-                f"the command has {len(payload)} bytes; entry_bytes_max of group {self.id} is"
+                f"the command is {len(payload)} bytes, but entry_bytes_max of group {self.id} is"
                 f" {self._way.entry_bytes_max}: split it"
             )
         return payload
 
     async def find(self) -> Way:
-        """Return the way to the group, and look for one if need be. No checkpoint if there is one.
+        """Return the route to the group, searching if necessary. Not a checkpoint if cached.
 
         Raises:
-            NotLeaderError: no node that can be reached has the group, or knows a leader.
-            RaftError: another attempt is of no use: see `_check`.
+            NotLeaderError: no reachable node hosts the group and knows its leader.
+            RaftError: a non-retryable error; see `_check`.
         """
         begun = trio.current_time()
+        # Check before locking: even a free trio.Lock admits only one task per event-loop pass.
         if self._way is None or self._way.connection.has_ended:
             async with self._seeking:
                 if self._refusal is not None and self._refusal[0] >= begun:
-                    raise self._refusal[1]  # one search is enough for all that wait
+                    raise self._refusal[1]  # concurrent callers share one search
                 if self._way is None or self._way.connection.has_ended:
                     self._way = await self._seek()
         elif begun >= self._look_at:
@@ -284,7 +285,7 @@ class RemoteGroup:
         return self._way
 
     async def _look(self) -> None:
-        """Ask again who leads, and which version is in use."""
+        """Refresh the leader and the version in use."""
         async with self._seeking:
             try:
                 self._way = await self._seek()
@@ -292,7 +293,7 @@ class RemoteGroup:
                 logger.debug("group %d: %s", self.id, error)
 
     async def _seek(self) -> Way:
-        """Ask the nodes that may have the group, and return the way to its leader."""
+        """Query the nodes that may host the group, and return a route to its leader."""
         self._look_at = trio.current_time() + _LOOK_INTERVAL
         reasons: dict[str, RaftError] = {}
         for addresses in self._pool.candidates(self._members.values()):
@@ -305,14 +306,14 @@ class RemoteGroup:
             text = f"no node of the cluster has group {self.id}"
             refusal: RaftError = GroupNotFoundError(f"{text}: {texts}")
         else:
-            refusal = NotLeaderError(None, f"no leader of group {self.id} can be asked: {texts}")
+            refusal = NotLeaderError(None, f"no leader of group {self.id} is reachable: {texts}")
         self._refusal = trio.current_time(), refusal
         raise refusal
 
     async def _ask_nodes(
         self, addresses: list[str], reasons: dict[str, RaftError]
     ) -> tuple[Connection, dict[str, Any]] | None:
-        """Ask some nodes at once, and return the first good answer."""
+        """Query several nodes concurrently, and return the first response that names a leader."""
         found: tuple[Connection, dict[str, Any]] | None = None
         failure: RaftError | None = None
 
@@ -331,8 +332,8 @@ class RemoteGroup:
                     reasons[address] = TransportError(
                         "version",
                         connection.node_id,
-                        f"{address} is of another version, and says too little of its groups:"
-                        " upgrade the node, or use the client of its version",
+                        f"{address} runs an incompatible version of trioraft: upgrade the node, or"
+                        " use a client of the same version",
                     )
                     return
                 if about["leader"] is None:
@@ -349,13 +350,13 @@ class RemoteGroup:
             raise failure
         if scope.cancelled_caught:
             for address in addresses:
-                text = f"{address} has not answered within {self._pool.reach_timeout:g} s"
+                text = f"{address} did not respond within {self._pool.reach_timeout:g} s"
                 reasons.setdefault(address, TransportError("timeout", None, text))
         return found
 
     async def _prefer_leader(self, connection: Connection, about: dict[str, Any]) -> Way:
-        """Connect to the leader's node if that is possible. If not, the node that has answered
-        passes the requests on.
+        """Connect to the leader if possible. Otherwise keep `connection`, whose node forwards
+        requests.
         """
         address = about["members"].get(about["leader"], "")
         if about["leader"] != connection.node_id and address:
@@ -365,9 +366,9 @@ class RemoteGroup:
                     about = await leader.call("object", self.id)
                     connection = leader
                 except RaftError as error:
-                    logger.debug("the leader of group %d: %s", self.id, error)
+                    logger.debug("cannot connect to the leader of group %d: %s", self.id, error)
         key = GroupKey(self.id, about["incarnation"])
-        if key != self.key:  # the group was begun anew, and what was known of it is over
+        if key != self.key:  # the group was re-created, so cached indexes and versions are invalid
             self.key, self._seen, self._seen_before = key, 0, max(self._seen, self._seen_before)
             if self._stub is not None:
                 calls = calls_of(self._stub)
@@ -379,25 +380,25 @@ class RemoteGroup:
         )
 
     def _check(self, about: dict[str, Any]) -> None:
-        """Take what a node says of the object.
+        """Check a node's description of the object, and record its version and feature level.
 
         Raises:
-            ConfigError: the group has an object of another class.
+            ConfigError: the group's object is of a different class.
         """
         if self._stub is None:
             return
         own = type(self._stub).__name__
         if about["class"] != own:
             raise ConfigError(
-                f"group {self.id} has a {about['class']}, and this program has opened it as"
-                f" {own}: open it as the class that the nodes have given to add_group"
+                f"group {self.id} has a {about['class']}, but was opened as {own}: use the class"
+                " that the nodes pass to add_group"
             )
         calls = calls_of(self._stub)
         calls.version = max(calls.version, about["version"])
         calls.level = max(calls.level, about.get("feature_level", 0))
 
     async def member(self) -> Connection:
-        """Return a connection to one of the members, each in its turn."""
+        """Return a connection to a member, chosen round-robin."""
         way = await self.find()
         addresses = [address for address in way.members.values() if address]
         if not addresses:
@@ -406,37 +407,37 @@ class RemoteGroup:
             try:
                 return await self._pool.connection(addresses[next(self._turns) % len(addresses)])
             except (TransportError, ConfigError):
-                pass  # it is away: the others can answer
+                pass  # unreachable: fall back to the current route
         return way.connection
 
 
 class _Asking:
-    """Implements `Asking` for one session: see there."""
+    """Sends the requests of one `Session`, and retries them."""
 
     def __init__(self, group: RemoteGroup) -> None:
         self._group = group
         self.insist: Final = group.insist
         self._opened: tuple[GroupKey, int] | None = None
-        """The group that has the session, and the number of the session there."""
+        """The incarnation in which the session was opened, and the session id."""
 
     async def ask(self, payload: bytes) -> Any:
-        """Have the leader replicate an entry of the session; send the request once.
+        """Send one session entry to the leader, without retries.
 
         Raises:
-            SessionExpiredError: the group was begun anew. By now, the session of another client may
-                have the same number there.
+            SessionExpiredError: the group was re-created, so the session id may now belong to
+                another client.
         """
         way = await self._group.find()
         if self._opened is not None and self._opened[0] != way.key:
             raise SessionExpiredError(self._opened[1])
         answer = await self._group.ask(way, RequestKind.SESSION, payload)
-        if self._opened is None:  # the first answer is the number of the session
+        if self._opened is None:  # the first response is the session id
             self._opened = way.key, answer
         return answer
 
 
 class RemoteTail:
-    """An endless iterator over the entries of a group, for one task. It needs no closing."""
+    """An endless iterator over a group's applied entries, for one task. It needs no closing."""
 
     def __init__(self, group: RemoteGroup, after: Index) -> None:
         self._group, self._after = group, after
@@ -447,12 +448,12 @@ class RemoteTail:
         return self
 
     async def __anext__(self) -> AppliedEntry | Reset:
-        """Return the next entry, or a `Reset`. Waits until the entry is applied.
+        """Wait for the next applied entry, and return it or a `Reset`.
 
         Raises:
-            RaftError: no node could go on for as long as `patience`.
+            RaftError: no node could serve the request within `patience`.
 
-        *Cancellation:* nothing is skipped.
+        *Cancellation:* no entry is skipped.
         """
         self._group.home.check("Cluster.tail")
         if self._ready:
@@ -466,9 +467,9 @@ class RemoteTail:
     async def _fetch(self) -> list[AppliedEntry | Reset]:
         connection, rows = await self._group.member(), []
         before, self._key = self._key, self._group.key
-        if before not in {None, self._key}:  # the group was begun anew, with its first entry
+        if before not in {None, self._key}:  # the group was re-created: start over
             return [Reset(EntryId(0, 0))]
-        # NB: a member that is cut off from the others gets no entries. Then the next one goes on.
+        # NB: a partitioned member receives no entries, so time out and try the next one.
         with trio.move_on_after(_LOOK_INTERVAL):
             key = self._key or GroupKey(self._group.id)
             rows = await connection.call("tail", key.group_id, self._after, key.incarnation)
@@ -483,4 +484,4 @@ def _read_entry(row: Any) -> AppliedEntry | Reset:
             return AppliedEntry(index, term, True, CallCodec().decode(command))
         case [int(index), int(term)]:
             return Reset(EntryId(term, index))
-    raise WireError("the node has sent something else than an entry")
+    raise WireError("the node sent a malformed log entry")

@@ -18,7 +18,7 @@ from .._errors import (
 from ._connection import Connection
 
 _ASKED_AT_ONCE: Final = 8
-"""So many nodes are asked at once who leads a group."""
+"""How many nodes are asked concurrently for the leader of a group."""
 
 
 class ConnectionPool:
@@ -35,7 +35,7 @@ class ConnectionPool:
     ) -> None:
         self.patience, self.calls_max = patience, calls_max
         self.reach_timeout = reach_timeout
-        """Seconds for which one node may take to say who leads a group."""
+        """Seconds that a node may take to report the leader of a group."""
         self._addresses, self._dial = addresses, dial
         self._known: list[str] = []
         self._connections: dict[str, Connection] = {}
@@ -50,21 +50,21 @@ class ConnectionPool:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the block of `connect` has ended."""
+        """Whether the `connect` block has exited."""
         return self._nursery is None
 
     def candidates(self, first: Iterable[str]) -> Iterator[list[str]]:
-        """Yield the addresses of all known nodes, some at a time, and `first` before others."""
+        """Yield all known addresses in batches, starting with those in `first`."""
         rest = [each for each in dict.fromkeys([*first, *self._addresses, *self._known]) if each]
         while rest:
             yield rest[:_ASKED_AT_ONCE]
             del rest[:_ASKED_AT_ONCE]
 
     async def connection(self, address: str) -> Connection:
-        """Return the connection to a node; open it if need be.
+        """Return the connection to a node, opening it if necessary.
 
         Raises:
-            TransportError, ConfigError: as `connect_node`.
+            TransportError, ConfigError: see `connect_node`.
         """
         found = self._connections.get(address)
         if found is not None and not found.has_ended:
@@ -73,7 +73,7 @@ class ConnectionPool:
             found = self._connections.get(address)
             if found is None or found.has_ended:
                 if self._nursery is None:
-                    raise TransportError("closed", None, "the block of `connect` has ended")
+                    raise TransportError("closed", None, "the `connect` block has exited")
                 found = await self._nursery.start(self._keep, address)
                 self._connections[address] = found
         return found
@@ -84,7 +84,7 @@ class ConnectionPool:
             await connection.ended.wait()
 
     async def call_any(self, method: str, *arguments: Any) -> Any:
-        """Ask the first node that answers. To ask twice must do no harm."""
+        """Call a method on the first reachable node. The method must be idempotent."""
         reasons = dict[str, RaftError]()
         with trio.move_on_after(self.patience):
             for address in chain.from_iterable(self.candidates(self._connections)):
@@ -95,11 +95,11 @@ class ConnectionPool:
                     reasons[address] = error
             raise _unreachable(reasons)
         raise NotLeaderError(
-            None, f"the directory of groups has not answered within {self.patience:g} s"
+            None, f"the group directory did not respond within {self.patience:g} s"
         )
 
     async def run(self) -> None:
-        """Keep the connections until cancelled."""
+        """Host the connection tasks until cancelled."""
         try:
             async with trio.open_nursery() as self._nursery:
                 self._is_running.set()
@@ -108,7 +108,7 @@ class ConnectionPool:
             self._nursery = None
 
     async def discover(self) -> None:
-        """Connect to the first node that answers, and learn the addresses of all."""
+        """Connect to the first seed node that responds, and fetch the addresses of all nodes."""
         await self._is_running.wait()
         reasons: dict[str, RaftError] = {}
 

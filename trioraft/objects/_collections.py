@@ -20,11 +20,11 @@ from ..replicated import (
 V = TypeVar("V")
 
 PAGE_MAX: Final = 1000
-"""Keys or changes that a page may have, and that are looked at for one."""
+"""The maximum number of keys or changes in a page, and of those scanned to fill it."""
 PAGE_BYTES: Final = 1 << 20
-"""A page ends when its items have about this many bytes."""
+"""The approximate maximum size of a page."""
 _ENVELOPE_BYTES: Final = 4096
-"""Room in a frame for what is put around a page."""
+"""Bytes of a frame that are reserved for the envelope around a page."""
 KEY_BYTES_MAX: Final = (8 << 20) - _ENVELOPE_BYTES
 """A page may hold a key twice, as an item and as the cursor, and must fit a default frame."""
 
@@ -32,14 +32,14 @@ KEY_BYTES_MAX: Final = (8 << 20) - _ENVELOPE_BYTES
 def check_key_size(key: object) -> None:
     if type(key) is str and len(key) > KEY_BYTES_MAX // 4 and logical_size(key) > KEY_BYTES_MAX:
         raise ConfigError(
-            f"a key has up to {KEY_BYTES_MAX} bytes, and this one has {logical_size(key)}: use a"
-            " hash of it as the key"
+            f"a key is limited to {KEY_BYTES_MAX} bytes, but this one has {logical_size(key)}: use"
+            " a hash of it as the key"
         )
 
 
 class ChangesLostError(RaftError):
-    """The changes after this version are no longer kept. Read what you need of the map again, and
-    watch it from the version that it had before.
+    """The requested changes are no longer retained. Read the map's version, read the keys again,
+    and watch from that version.
     """
 
 
@@ -47,24 +47,24 @@ class Change(NamedTuple, Generic[V]):
     """A change of one key."""
 
     version: int
-    """Pass it to `Map.watch` to go on after this change."""
+    """Pass this to `Map.watch` to resume after this change."""
     key: str
     value: V | None
-    """None: the key was deleted, or has expired."""
+    """None if the key was deleted or has expired."""
 
 
 def check_key(key: object) -> None:
-    """Refuse what is no key of a replicated object.
+    """Validate a key.
 
     Raises:
-        ConfigError: the text says what a key is.
+        ConfigError: it is not a non-empty string.
     """
     if type(key) is not str or not key:
         raise ConfigError(f"a key is a text, and not empty; this one is {repr_of(key)}")
 
 
 def page_bytes_max(machine: Replicated) -> int:
-    """Return the size that a page of several items never exceeds, so that it fits into a frame."""
+    """Return the size limit that makes a page of several items fit into one frame."""
     group = machine._trioraft.group
     # A frame holds the largest entry of the group, and is never smaller than 1 MiB.
     frame = max(group.config.entry_bytes_max, 1 << 20) if isinstance(group, LocalGroup) else 8 << 20
@@ -79,11 +79,11 @@ def take_page(
     limit: int,
     is_shown: Callable[[V], bool] = lambda _: True,
 ) -> tuple[list[tuple[str, V]], str | None]:
-    """Return the first items behind the key `after` whose keys begin with `prefix`; and the key
-    after which the next page begins, None if there is none. Takes a bounded time.
+    """Return the first items after the key `after` that start with `prefix`, and the cursor for the
+    next page, or None if there is none. Takes bounded time.
 
     Raises:
-        ConfigError: the limit is not possible.
+        ConfigError: `limit` is out of range.
     """
     check_whole("limit", limit, 1, PAGE_MAX)
     page: list[tuple[str, V]] = []
@@ -94,7 +94,7 @@ def take_page(
         if key == after:
             continue
         item_size = logical_size((key, value)) if is_shown(value) else 0
-        # Any key may become the cursor, which travels with the page.
+        # Any key may become the cursor, which is sent with the page.
         if page and size + item_size + logical_size(key) > size_max:
             return page, page[-1][0]
         if item_size:

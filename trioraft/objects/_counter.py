@@ -15,7 +15,7 @@ COUNT_MAX: Final = 2**63 - 1
 
 
 class Counter(Replicated):
-    """A whole number that many count with.
+    """A replicated 64-bit integer.
 
     .. code-block:: python
 
@@ -31,11 +31,11 @@ class Counter(Replicated):
 
     @command
     def add(self, amount: int = 1) -> int:
-        """Add to the value, and return the new one. A negative amount subtracts.
+        """Add `amount`, which may be negative, and return the new value.
 
         Raises:
-            ConfigError: the amount is no whole number, or the value would need more than 64 bits.
-                The value stays as it is.
+            ConfigError: `amount` is not an integer, or the sum would overflow 64 bits. The value is
+                unchanged.
         """
         if type(amount) is not int or not -COUNT_MAX <= self._value + amount <= COUNT_MAX:
             raise ConfigError(f"cannot add {repr_of(amount)} to {self._value}")
@@ -44,7 +44,7 @@ class Counter(Replicated):
 
     @command
     def reset(self) -> int:
-        """Begin at 0 again, and return the value that was reached."""
+        """Reset the value to 0, and return the previous value."""
         value, self._value = self._value, 0
         return value
 

@@ -1,9 +1,9 @@
 """`ReplicatedDatabase`: a replicated object whose state is an SQLite database.
 
-It is a `Replicated` object, with the same commands, queries, answers and versions. It differs in
-where the state is: the database stores each batch of commands in one transaction, together with the
-index and with what the group knows of its clients (`StateMachine.store_state`). Commands run in one
-thread, and queries in others, each with a connection of its own. `_sqlite` has the rest.
+Commands, queries, results and versions work as for any `Replicated` object, but the state is
+persistent: each batch of commands is committed in one transaction, together with the applied index
+and the client sessions (`StateMachine.store_state`). Commands run in one thread. Queries run in
+others, each with its own connection. The SQLite layer is in `_sqlite`.
 """
 
 from __future__ import annotations
@@ -65,15 +65,15 @@ _MARKS: Final = (
     encode_value([UPGRADE, 0, {}])[:2],
     f"{LIBRARY_PREFIX}_trioraft_".encode(),
 )
-"""One of these is in the entry of each such command. Finding one elsewhere only costs a commit."""
+"""The entry of each such command contains one of these. A false positive only costs a commit."""
 
 _PIECE_BYTES: Final = 512 << 10
-"""Bytes of an imported file in one entry, unless the group's entries are smaller."""
+"""The size of an import chunk, unless the group's entry size limit is smaller."""
 
 
 class ReplicatedDatabase(Replicated, is_base=True):
-    """An SQLite database that is equal on all members of a group: derive from it, and mark methods
-    with `command` and `query`.
+    """Base class for an SQLite database that is replicated on all members of a group. Mark its
+    methods with `command` and `query`.
 
     .. code-block:: python
 
@@ -94,41 +94,40 @@ class ReplicatedDatabase(Replicated, is_base=True):
                 )
                 return found.fetchone()[0] or 0
 
-    ``await manager.add_group(7, Orders(), members={1, 2, 3})`` keeps the state in the directory of
-    the node. It may be larger than the memory. After a restart, only the commands are applied that
-    it does not have.
+    ``await manager.add_group(7, Orders(), members={1, 2, 3})`` stores the database in the node's
+    data directory. It may be larger than memory. After a restart, only the commands that it lacks
+    are replayed.
 
-    Calls, their errors and their guarantees are those of `Replicated`. These are the differences:
+    Calls have the errors and guarantees of `Replicated`, with these differences:
 
-    - **The tables are the state**, and attributes are not. A body finds the database in `db`, a
-      `sqlite3.Connection`. A command changes it, and a query reads it.
-    - **A command that raises changes nothing.**
-    - Queries run beside the commands, in other threads. Each sees one state from its beginning to
-      its end.
-    - The event loop never waits for the database.
+    - **The tables are the state**, not the attributes. Method bodies use `db`, a
+      `sqlite3.Connection`, which is read-only in queries.
+    - **A command that raises is rolled back.**
+    - Queries run concurrently with commands, in other threads. Each sees a consistent snapshot.
+    - The database never blocks the event loop.
 
     **A command behaves as in SQLite, or is rejected with a reason.** `datetime('now')` and
-    ``CURRENT_TIMESTAMP`` are the time of the command (`ApplyContext.time`). What would differ
-    between replicas is rejected: `random()`, most pragmas, ``ATTACH``, temporary objects, and
-    changes of the connection. Use ``ORDER BY`` where the order of rows counts, and one version of
-    SQLite on all nodes.
+    ``CURRENT_TIMESTAMP`` return the command's timestamp (`ApplyContext.time`). Anything that could
+    differ between replicas is rejected: `random()`, most pragmas, ``ATTACH``, temporary objects,
+    and changes to the connection. Use ``ORDER BY`` where row order matters, and run the same SQLite
+    version on all nodes.
 
     **Class keywords**, which subclasses inherit:
 
-    - ``on_connect``: a function that gets each new `sqlite3.Connection`, to register deterministic
-      functions and collations. Those of base classes run first.
-    - ``result_bytes_max``: the limit for one value, and for the rows of one statement in memory.
-      The default is 64 MiB. It must be equal on all nodes.
+    - ``on_connect``: called with each new `sqlite3.Connection`, to register deterministic functions
+      and collations. Those of base classes run first.
+    - ``result_bytes_max``: the size limit for one value, and for the rows of one statement in
+      memory. The default is 64 MiB. It must be equal on all nodes.
 
-    **Versions.** `schema` has the statements that bring the database to each version: 1 makes the
-    tables, and higher versions change them when ``await orders.upgrade()`` is called. Never change
-    the statements of a version that is in use. See `Replicated` for the versions of commands.
+    **Versions.** `schema` maps each version to its SQL script. Version 1 creates the tables, and
+    later ones run at ``await orders.upgrade()``. Never change the script of a version that is in
+    use. See `Replicated` for versioned commands.
     """
 
     blocking = True
 
     schema: ClassVar[Mapping[int, str]] = {}
-    """SQL statements by the version that they lead to, from 1."""
+    """The SQL script that leads to each version, from 1."""
 
     _trioraft_options: ClassVar[Options] = Options()
 
@@ -139,7 +138,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         result_bytes_max: int | None = None,
         **arguments: Any,
     ) -> None:
-        # `attrs` and `dataclass` with slots make the class again, with its attributes.
+        # With slots, `attrs` and `dataclass` re-create the class and copy its attributes.
         if (options := vars(cls).get("_trioraft_options")) is None:
             options = _inherit_options(cls)
         else:
@@ -156,26 +155,26 @@ class ReplicatedDatabase(Replicated, is_base=True):
         for version, script in cls.schema.items():
             if type(version) is not int or version < 1 or not isinstance(script, str):
                 raise TypeError(
-                    f"{cls.__name__}.schema has statements by version, from 1 on, not"
+                    f"{cls.__name__}.schema must map versions, from 1, to SQL scripts, not"
                     f" {repr_of(version)}: {repr_of(script)}"
                 )
         cls._trioraft_newest = max(cls._trioraft_newest, *cls.schema, 1)
 
     def __new__(cls, *_: Any, **__: Any) -> ReplicatedDatabase:  # noqa: PYI034  # as in `Replicated`
         machine = cast(ReplicatedDatabase, super().__new__(cls))
-        # NB: the `__init__` of a class may not call this one.
+        # NB: a subclass's `__init__` may not call this one.
         ReplicatedDatabase.__init__(machine)
         return machine
 
     def __init__(self, directory: str | os.PathLike[str] | None = None) -> None:
         """
         Args:
-            directory: of this replica alone; ``~`` is expanded. It is made if it is missing. None:
-                the node keeps the files in its own directory, and removes them with the group.
+            directory: a directory for this replica only, created if missing; ``~`` is expanded. By
+                default, the files are in the node's data directory, and are removed with the group.
         """
         given = None if directory is None else absolute_path(directory, "the database's directory")
         self._trioraft_database = Database(given, self.schema.get(1, ""), self._trioraft_options)
-        # Of an object that answers queries. It is there for one connection.
+        # Set only on the copies of this object that serve queries, one per connection.
         self._trioraft_reader: Connection | None = None
         # The commands in the open transaction, to run them again if a later one rolls it back.
         self._trioraft_batch = list[tuple[Call, ApplyContext]]()
@@ -189,10 +188,10 @@ class ReplicatedDatabase(Replicated, is_base=True):
 
     @property
     def db(self) -> sqlite3.Connection:
-        """The database, for the bodies of commands and queries.
+        """The database connection, for use in command and query bodies.
 
         Raises:
-            RuntimeError: none of them runs in this thread.
+            RuntimeError: accessed outside a method body.
         """
         if self._trioraft.running is None:
             raise RuntimeError(
@@ -203,9 +202,9 @@ class ReplicatedDatabase(Replicated, is_base=True):
 
     @property
     def database_path(self) -> Path:
-        """The file of the database at this moment. Other programs may read it, and must not write
-        to it. It changes its name after a snapshot from another replica, an import or a vacuum. To
-        get a consistent copy, call `copy_to`.
+        """The current database file. Other programs may read it, but must not write to it. The path
+        changes after a received snapshot, an import or a vacuum. For a consistent copy, use
+        `copy_to`.
         """
         return self._trioraft_database.path
 
@@ -258,13 +257,13 @@ class ReplicatedDatabase(Replicated, is_base=True):
         self.db.execute("ANALYZE main")
 
     async def vacuum(self) -> None:
-        """Give free pages back to the file system, on all replicas. Rowids stay as they are.
+        """Return free pages to the file system, on all replicas. Rowids are preserved.
 
-        Each replica writes a compact copy, and commands wait meanwhile. A replica that has no space
-        for the copy skips it, and reports that in its status. An unfinished import is discarded.
+        Each replica writes a compacted copy while commands wait. A replica without enough disk
+        space skips it, and reports that in its status. An unfinished import is discarded.
 
         Raises:
-            VersionError: a member of the group runs a release of trioraft that cannot do this.
+            VersionError: a member of the group runs a release of trioraft without this feature.
 
         *Cancellation:* it may still run. Calling again is harmless.
         """
@@ -357,7 +356,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
             _import.finish(self._trioraft_database, token, size, replace=replace)
 
     def _trioraft_upgrade_level(self, version: int) -> int:
-        # At level 0, dropping a table deletes the rows that refer to it, also in a table rebuild.
+        # At level 0, dropping a table deletes the rows that refer to it, even in a table rebuild.
         scripts = _pending_scripts(self, version)
         return int(any(re.search(r"\bdrop\s+table\b", script, re.IGNORECASE) for script in scripts))
 
@@ -441,7 +440,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         try:
             return super().apply(command, context)
         except Exception:
-            # The body may have turned an error of the disk into another one.
+            # The body may have converted a disk error into another exception.
             database.guard.raise_local()
             raise
 
@@ -481,14 +480,14 @@ class ReplicatedDatabase(Replicated, is_base=True):
     def _trioraft_query_stored(
         self, query: Any, on_leave: Callable[[Callable[[], None] | None], None]
     ) -> tuple[bytes, Index]:
-        # The body runs on an object like this one, which only this thread has, with a connection
-        # of its own. Both are kept for further queries.
+        # The body runs on a copy of this object with its own connection, which this thread uses
+        # exclusively. Both are pooled for later queries.
         database = self._trioraft_database
         reader = database.take_reader()
         try:
             twin = reader.owner = reader.owner or self._make_reader(reader.db)
             with reader.lent(on_leave) as shown:
-                # The version of this object rises before the migration is committed.
+                # Use the reader's version: this object's changes before the migration commits.
                 twin._trioraft.version, twin._trioraft.level = reader.version, self._trioraft.level
                 return twin.query(query), shown
         finally:
@@ -542,7 +541,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
         return database.view().digest if database.size <= DIGESTED_BYTES_MAX else {}
 
 
-# These came after the first release, so subclasses remain free to use their names.
+# These were added after the first release, so subclasses may still use their names.
 ReplicatedDatabase._trioraft_taken -= {"vacuum", "import_file", "copy_to"}
 
 
@@ -622,14 +621,14 @@ async def _send_pieces(machine: ReplicatedDatabase, token: str, path: Path) -> i
 def place_database(
     group_id: GroupId, machine: ReplicatedDatabase, directory: str | None, *, is_new: bool
 ) -> None:
-    """Tell a database where its files are, if the program has not chosen a place.
+    """Assign a directory to a database, unless the application has chosen one.
 
     Args:
-        directory: for this group, in the directory of the node. None: there is no such place.
-        is_new: the replica has nothing yet, so what is in the directory is of an earlier one.
+        directory: the group's directory on this node, or None if the storage has none.
+        is_new: the replica is empty, so any files there belong to an earlier replica.
 
     Raises:
-        ConfigError: there is no place for the files.
+        ConfigError: the database has no directory.
     """
     machine._trioraft_database.has_history = not is_new
     if machine._trioraft_database.given is not None:
@@ -637,8 +636,8 @@ def place_database(
     if directory is None:
         name = type(machine).__name__
         raise ConfigError(
-            f"the {name} of group {group_id} has no place for its files, because the storage of"
-            f" this node is not on a real disk: pass a directory, {name}(directory)"
+            f"the {name} of group {group_id} has no directory, because this node's storage is not"
+            f" on a real disk: pass one, as in {name}(directory)"
         )
     machine._trioraft_database.directory = Path(directory).absolute()
     machine._trioraft_database.begins_anew = is_new

@@ -1,43 +1,35 @@
-"""What a process has for a time: a *lease*, which it renews. `Lock`, `Semaphore` and `Election` are
-for what only one process may do at a time, or only a few. `Queue` is made of leases, too.
+"""`Lock`, `Semaphore` and `Election`, and the lease handling that `Queue` shares with them.
 
-**A lease** ends by itself, so a process that crashes blocks the others only for a while. A process
-that is cut off does not hear that its lease has ended. So it counts by itself, and by two rules:
+**Leases** expire unless renewed, so a crashed holder blocks the others only temporarily. A
+partitioned holder is not told that its lease has expired, so it tracks the deadline itself:
 
-- Time is a span on one process's own monotonic clock. What wall clocks say does not matter.
-- The span begins when a renewal was *sent*. The others see the renewal later than that, so their
-  spans end later.
+- Durations are measured on each process's monotonic clock. Wall clocks are not used, and neither is
+  log time, which can jump when the leader changes.
+- The holder counts from when it *sent* a renewal. Others see the renewal later, so their timers
+  expire later.
 
-**Locks, semaphores and elections** are one machine. A name has places, and a holder has one of
-them: a lock is a name with one place, and a leadership is a lock, too. The state is a record for
-each place that is taken. Its *stamp* is the index of the command that has written it last, so no
-record has the stamp of another one, or of its own past.
+**State.** The three classes share one state machine. Each name has a number of *slots* (``places``
+in the API): one for a lock or an election, several for a semaphore. Each occupied slot has a
+record, whose *stamp* is the log index of the command that last wrote it, and so is unique.
 
-**Two bodies never run at once**, as long as their processes get to run:
+**Mutual exclusion** holds as long as the processes get CPU time:
 
-1. A holder renews its record. It cancels its body when `ttl` has passed since it sent the last
-   renewal that succeeded (`keep_lease`).
-2. A caller that waits looks at the record. When it has seen the same stamp for `ttl` and a quarter
-   more, it asks for the place, and names the stamp. The command replaces the record only if the
-   stamp is still the same.
+1. A holder cancels its block when `ttl` has passed since it sent the last successful renewal
+   (`keep_lease`).
+2. A waiter that has seen the same stamp for 1.25 * `ttl` requests the slot and names that stamp.
+   The command evicts the holder only if the stamp is unchanged.
 
-The stamp was in the log before anyone could see it, and the renewal was sent before that. So the
-first span ends before the second one, even if the two processes' clocks run apart by a fifth. All
-this needs no wall clock: the time of the log may leap when another node leads.
+The renewal was sent before its stamp became visible, so the holder's deadline comes first, even if
+the clock rates differ by 20 %.
 
-**When something goes wrong**
+**Failures**
 
-- An answer is lost: the command is repeated and applied once, as all commands of a `Replicated`.
-- A caller is cancelled while it asks for a place: it may have got the place, so it gives it back,
-  by the key that it has drawn for this purpose.
-- A holder cannot give its place back: the place stays taken until others have seen its stamp for
-  long enough.
-- Holders have crashed, and their names are not asked for again: their records stay. When there are
-  `NAMES_MAX` names, callers take the place of those that were renewed longest ago, by the same
-  rule.
-
-The file has what a holder of a lease needs (`keep_lease`), then what those need that wait (`News`),
-then what both need in the end (`give_back`), and then the locks.
+- A lost response: the command is retried and applied once, like any other.
+- A caller is cancelled while acquiring: it may already own the slot, so it releases it, using the
+  random key that it sent with the request.
+- A release fails: the slot stays occupied until a waiter evicts it.
+- Holders crash, and nobody requests their names again: the records remain. At `NAMES_MAX` names,
+  waiters evict the least recently renewed ones, by rule 2.
 """
 
 from __future__ import annotations
@@ -68,38 +60,38 @@ from ..replicated import Replicated, checked, command, query
 
 LEASE_MIN: Final = 1.0
 LEASE_MAX: Final = 86_400.0
-"""Seconds."""
+"""The range of a lease duration, in seconds."""
 
 TEXT_MAX: Final = 256
-"""Characters of a name."""
+"""The maximum length of a name, in characters."""
 
 _RENEWALS: Final = 3
-"""A lease is renewed when this part of it has passed, so two renewals may fail."""
+"""Renewals per lease duration, so two may fail."""
 
 _RETRIES: Final = 10
-"""After an error, the next attempt comes when this part of the lease has passed."""
+"""After an error, a renewal is retried after the lease duration divided by this."""
 
 GRACE: Final = 1.0
-"""Seconds that a caller may take to give back what it has, if it was cancelled or has lost it."""
+"""Seconds that a caller spends on a release after it was cancelled or lost its lease."""
 
 _SPREAD_MAX: Final = 0.1
-"""Seconds within which all callers have looked that wait for the same thing."""
+"""The maximum jitter, in seconds, before a waiter checks again."""
 
 _QUIET: Final = 1.0
-"""Seconds without a change, after which callers look at once again."""
+"""Seconds without a change after which the jitter is reset."""
 
 _RANDOM: Final = random.Random()
 
 
 class LeaseLostError(RaftError):
-    """A lease ended before the work that needed it. Another process may do the same work by now."""
+    """A lease expired before the work finished. Another process may now be doing the same work."""
 
 
 def check_text(name: str, value: Any) -> None:
-    """Check a short text that a caller has given.
+    """Validate a short string argument.
 
     Raises:
-        ConfigError: it is no text, or too long.
+        ConfigError: it is not a string, or is too long.
     """
     if type(value) is not str or len(value) > TEXT_MAX:
         raise ConfigError(
@@ -108,12 +100,12 @@ def check_text(name: str, value: Any) -> None:
 
 
 def check_holder_key(key: Any) -> None:
-    """Raise a `ConfigError` if this is not a key that the holder of a lease could have drawn."""
+    """Raise `ConfigError` unless this is a valid holder key."""
     check_whole("key", key, 0, 2**63 - 1)
 
 
 def check_lease(seconds: Any) -> None:
-    """Raise a `ConfigError` if this is not the length of a lease."""
+    """Raise `ConfigError` unless this is a valid lease duration."""
     check_seconds("a lease", seconds, LEASE_MIN, LEASE_MAX)
 
 
@@ -121,18 +113,18 @@ def check_lease(seconds: Any) -> None:
 async def keep_lease(
     what: str, seconds: float, sent: float, renew: Callable[[], Awaitable[object]]
 ) -> AsyncIterator[None]:
-    """Renew a lease while the block runs. Cancel the block as soon as the lease may have ended.
+    """Renew a lease while the block runs, and cancel the block as soon as it may have expired.
 
     Args:
-        what: has the lease, for the error.
-        sent: when the request was sent that began the lease, on Trio's clock.
-        renew: returns False, or raises `LeaseLostError`, if the lease does not go on.
+        what: describes the leased resource in the error message.
+        sent: when the request that acquired the lease was sent, on Trio's clock.
+        renew: returns False or raises `LeaseLostError` if the lease is lost.
 
     Raises:
-        LeaseLostError: the block was cancelled, or it ended when the lease was no longer certain.
+        LeaseLostError: the block was cancelled, or finished after the lease may have expired.
     """
     scope = trio.CancelScope(deadline=sent + seconds)
-    silence = reason = f"no renewal was answered for {seconds:g} s"
+    silence = reason = f"no renewal succeeded for {seconds:g} s"
 
     async def keep() -> None:
         nonlocal reason
@@ -161,15 +153,14 @@ async def keep_lease(
             yield
             is_certain = not scope.cancel_called
     if not is_certain:
-        raise LeaseLostError(f"{what} was lost before the block had ended: {reason}")
+        raise LeaseLostError(f"{what} was lost before the block finished: {reason}")
 
 
 class News:
-    """Tells a caller that waits for its turn when to look again: after a change of the object.
+    """Wakes a waiter when the object changes, with jitter.
 
-    Many callers may wait for one thing, and what each of them does is a change, too. So where
-    changes come quickly, each caller looks at a moment of its own, and most of them find that the
-    thing is gone and do nothing.
+    Many callers may wait for the same resource, and each attempt is itself a change. Under
+    contention, the jitter grows, so that most waiters find the resource taken and propose nothing.
     """
 
     def __init__(self, machine: Replicated) -> None:
@@ -178,8 +169,8 @@ class News:
         self._spread = 0.0
 
     async def wait(self, until: float = math.inf) -> None:
-        """Wait for a change since the last call, or for a moment on Trio's clock. The first call
-        returns at once: look again after it, because a change may have come before.
+        """Wait for a change since the last call, or until `until` on Trio's clock. The first call
+        returns immediately, because the caller may have missed an earlier change.
         """
         began = trio.current_time()
         with trio.move_on_at(until):
@@ -191,9 +182,8 @@ class News:
 
 
 async def give_back(call: Callable[[], Awaitable[object]], patience: float) -> None:
-    """Tell the group that a lease is no longer needed, by a call that may be repeated. If there is
-    no answer within `patience`, or within a second if the caller is cancelled, the lease has to end
-    by itself.
+    """Release a lease with an idempotent call, on a best-effort basis. After `timeout` seconds, or
+    one second if cancelled, give up and let the lease expire.
     """
     try:
         with trio.move_on_after(patience), suppress(RaftError):
@@ -207,50 +197,51 @@ async def give_back(call: Callable[[], Awaitable[object]], patience: float) -> N
 # --- locks ----------------------------------------------------------------------------------------
 
 NAMES_MAX: Final = 10_000
-"""Names of one object that can be taken at once. Each holder renews its place, and a group carries
-out some ten thousand commands a second. NB: commands go by this number, so another number needs
-another version of them.
+"""The maximum number of names held at once. Each holder sends renewals, and a group applies tens of
+thousands of commands per second at best. NB: commands depend on this value, so changing it requires
+new versions of them.
 """
 
 PLACES_MAX: Final = 1_000
 _PATIENCE: Final = 1.25
-"""How long a stamp must have been seen, in terms of the holder's `ttl`."""
+"""How long a waiter must see the same stamp before evicting, as a multiple of the holder's `ttl`.
+"""
 
 _KEYS: Final = random.SystemRandom()
 
 
 class Grant(NamedTuple):
-    """A place that a process has."""
+    """A slot that a process holds."""
 
     token: int
-    """Higher than the token of each earlier holder. What the place protects must refuse a lower
-    token than the highest that it has seen.
+    """A fencing token, greater than that of every earlier holder. The protected resource must
+    reject tokens lower than the highest it has seen.
     """
     place: int
-    """From 0 on. Of those who hold a semaphore at the same time, each has another place. Tokens are
-    compared only with those of the same place.
+    """The slot number, from 0. Concurrent holders of a semaphore have different slots. Compare
+    tokens only within one slot.
     """
 
 
 class Holder(NamedTuple):
-    """What the state has of a place that is taken: a plain tuple of these."""
+    """The record of an occupied slot. The state stores it as a plain tuple."""
 
     token: int
     owner: str
     key: int
-    """Drawn by the caller."""
+    """A random id, chosen by the caller."""
     ttl: float
     stamp: int
 
 
 class _Places(Replicated):
-    """Names with places: the state and the commands of `Lock`, `Semaphore` and `Election`."""
+    """The state machine behind `Lock`, `Semaphore` and `Election`: names with slots."""
 
     def __init__(self, places: int) -> None:
         check_whole("places", places, 1, PLACES_MAX)
         self._places = places
         self._taken: dict[str, dict[int, tuple[Any, ...]]] = {}
-        """The holders by name and place. The name that was renewed longest ago comes first."""
+        """Holders by name and slot. The least recently renewed name comes first."""
 
     @checked(
         name=partial(check_text, "a name"),
@@ -262,10 +253,10 @@ class _Places(Replicated):
     def _take(
         self, name: str, owner: str, key: int, ttl: float, overdue: list[tuple[str, int, int]]
     ) -> tuple[int, int] | None:
-        """Take a place, and return token and place; None: all places are taken.
+        """Acquire a slot, and return the token and slot number, or None if all are occupied.
 
         Args:
-            overdue: name, place and stamp of holders that have not renewed in time.
+            overdue: the name, slot and stamp of holders to evict.
         """
         for other, at, stamp in overdue:
             holder = self._taken.get(other, {}).get(at)
@@ -281,7 +272,7 @@ class _Places(Replicated):
 
     @command
     def _renew(self, name: str, key: int) -> bool:
-        """Renew the place that `key` has; return False if it has none."""
+        """Renew the slot that `key` holds. Return False if it holds none."""
         place = self._place_of(name, key)
         if place is None:
             return False
@@ -291,7 +282,7 @@ class _Places(Replicated):
 
     @command
     def _leave(self, name: str, key: int) -> None:
-        """Free the place that `key` has, if it has one."""
+        """Release the slot that `key` holds, if any."""
         place = self._place_of(name, key)
         if place is not None:
             self._free(name, place)
@@ -303,7 +294,7 @@ class _Places(Replicated):
     def _write(self, name: str, place: int, holder: Holder) -> None:
         holders = self._taken.pop(name, {})
         holders[place] = tuple(holder)
-        self._taken[name] = holders  # at the end
+        self._taken[name] = holders  # moves the name to the end
 
     def _free(self, name: str, place: int) -> None:
         del self._taken[name][place]
@@ -312,8 +303,8 @@ class _Places(Replicated):
 
     @query
     def _in_the_way(self, name: str) -> list[tuple[str, int, int, float]]:
-        """Return name, place, stamp and `ttl` of the holders one of which must go before a caller
-        can have a place; none: there is room.
+        """Return the name, slot, stamp and `ttl` of the holders that block an acquisition; one of
+        them must go. The list is empty if a slot is free.
         """
         names = [name]
         if name not in self._taken and len(self._taken) >= NAMES_MAX:
@@ -328,15 +319,15 @@ class _Places(Replicated):
 
     @query
     def holders(self, name: str = "") -> dict[int, str]:
-        """Return who has the places of a name: the owners by token. A process that has crashed is
-        in here until another one takes its place.
+        """Return the owners that hold a name, by token. A crashed holder is listed until another
+        process takes its slot.
         """
         holders = [Holder(*each) for each in self._taken.get(name, {}).values()]
         return {holder.token: holder.owner for holder in holders}
 
     @asynccontextmanager
     async def _hold(self, name: str, ttl: float, owner: str) -> AsyncIterator[Grant]:
-        """Hold a place of a name while the block runs."""
+        """Hold a slot while the block runs."""
         check_text("a name", name)
         check_text("an owner", owner)
         check_seconds("ttl", ttl, LEASE_MIN, LEASE_MAX)
@@ -350,12 +341,14 @@ class _Places(Replicated):
                 yield grant
             patience = ttl
         finally:
-            await give_back(partial(self._leave, name, key), patience)  # noqa: ASYNC102  # it shields
+            await give_back(partial(self._leave, name, key), patience)  # noqa: ASYNC102  # shielded
 
     async def _wait_for_place(
         self, name: str, owner: str, key: int, ttl: float
     ) -> tuple[float, Grant]:
-        """Return a place, and when the request was sent that took or renewed it."""
+        """Acquire a slot. Return when the request that took or renewed it was sent, and the
+        grant.
+        """
         news, seen = News(self), dict[int, float]()
         overdue: list[tuple[str, int, int]] = []
         while True:
@@ -365,28 +358,28 @@ class _Places(Replicated):
                 while taken is not None:
                     if trio.current_time() < sent + ttl / 2:
                         return sent, Grant(*taken)
-                    # The answer took long, so the place must be renewed before it is used.
+                    # The response was slow, so renew the lease before relying on it.
                     sent = trio.current_time()
                     if not await self._renew(name, key):
                         taken = None
             except (trio.Cancelled, OutcomeUnknownError):
-                await give_back(partial(self._leave, name, key), ttl)  # noqa: ASYNC102  # it shields
+                await give_back(partial(self._leave, name, key), ttl)  # noqa: ASYNC102  # shielded
                 raise
             overdue = await self._wait_for_room(name, news, seen)
 
     async def _wait_for_room(
         self, name: str, news: News, seen: dict[int, float]
     ) -> list[tuple[str, int, int]]:
-        """Wait until a place may be free, or until holders have not renewed in time; return these.
+        """Wait until a slot may be free or holders are overdue, and return the overdue ones.
 
         Args:
-            seen: since when this caller has seen each stamp, on Trio's clock.
+            seen: when this caller first saw each stamp, on Trio's clock.
         """
         until = math.inf
         while True:
             await news.wait(until)
             in_the_way = await self._in_the_way(name)
-            # NB: the span begins after the answer, and so after the stamp was in the log.
+            # NB: start the timer after the response, when the stamp is certainly in the log.
             now = trio.current_time()
             since = {stamp: seen.get(stamp, now) for _, _, stamp, _ in in_the_way}
             seen.clear()
@@ -402,15 +395,15 @@ class _Places(Replicated):
 
 
 class Lock(_Places):
-    """Locks by name. A lock has one holder at a time, and becomes free if its holder crashes.
+    """Named distributed locks. A lock has one holder at a time, and is freed if that crashes.
 
     .. code-block:: python
 
         async with lock.hold("printer") as token:
-            await printer.write(token, text)  # refuses a token that is lower than one it has seen
+            await printer.write(token, text)  # must reject tokens older than the newest seen
 
-    One object has any number of locks, of which 10,000 can be held at a time. `Semaphore` says more
-    about what holds for all three classes.
+    One object provides any number of locks, of which 10,000 can be held at once. `Semaphore`
+    describes the guarantees.
     """
 
     def __init__(self) -> None:
@@ -420,65 +413,64 @@ class Lock(_Places):
     async def hold(
         self, name: str = "", *, ttl: float = 10.0, owner: str = ""
     ) -> AsyncIterator[int]:
-        """Wait for the lock, hold it while the block runs, and return its fencing token.
+        """Acquire the lock, hold it while the block runs, and yield its fencing token.
 
-        Arguments, errors and cancellation are those of `Semaphore.hold`.
+        See `Semaphore.hold` for arguments, errors and cancellation.
         """
         async with self._hold(name, ttl, owner) as grant:
             yield grant.token
 
 
 class Semaphore(_Places):
-    """Locks by name that several processes can hold at once, each in a place of its own.
+    """Named distributed semaphores. Each name has a fixed number of slots.
 
-    **While the block runs**, the place is renewed, three times within `ttl`. If that fails for as
-    long as `ttl`, the block is cancelled, and `LeaseLostError` is raised. Another process can have
-    the place a quarter of `ttl` later, so the clean-up of the block must be quicker than that. No
-    clock needs to be right. If two clocks run apart, that quarter is shorter: it is used up if they
-    do so by a fifth.
+    **While the block runs**, its lease is renewed three times per `ttl`. If no renewal succeeds for
+    `ttl`, the block is cancelled and `LeaseLostError` is raised. Another process can take the slot
+    a quarter of `ttl` later, so cleanup must finish within that time. Clocks need not be
+    synchronized, but drift reduces the margin, to zero if their rates differ by 20 %.
 
-    **A process that does not get to run** cannot be cancelled: one that is stopped or suspended, a
-    thread, code without `await`. It may go on when another process has the place. So what the place
-    protects must compare tokens.
+    **A paused process cannot be cancelled**, and neither can a thread or code without `await`. It
+    may continue after another process has taken the slot, so the protected resource must check the
+    fencing token.
 
-    Those who wait get the place in no particular order. A process that holds a lock and asks for it
-    again waits for itself.
+    Waiters are served in no particular order. Locks are not reentrant: a process that acquires a
+    lock it already holds waits for itself.
     """
 
     def __init__(self, places: int) -> None:
         """
         Args:
-            places: how many holders each name can have at a time, up to 1,000. Alike on all nodes.
+            places: the number of slots per name, up to 1,000. Must be equal on all nodes.
         """
         super().__init__(places)
 
     def hold(
         self, name: str = "", *, ttl: float = 10.0, owner: str = ""
     ) -> AbstractAsyncContextManager[Grant]:
-        """Wait for a place, and hold it while the block runs. At the end, wait until the group has
-        heard that the place is free, for `ttl` at most.
+        """Acquire a slot, and hold it while the block runs. On exit, wait up to `ttl` for the
+        release to commit.
 
         Args:
-            name: of up to 256 characters.
-            ttl: seconds from 1 to 86,400. A new leader of the group is elected in some 3 s, so a
-                much shorter time than the default is lost whenever a node fails.
-            owner: what `holders` shows; by default, the name of this machine and the number of this
-                process.
+            name: up to 256 characters.
+            ttl: the lease duration, from 1 to 86,400 seconds. Electing a new leader takes about 3
+                s, so a lease much shorter than the default is lost whenever a node fails.
+            owner: the label that `holders` returns. Defaults to the host name and process id.
 
         Raises:
-            LeaseLostError: the block was cancelled, or ended too late, because the place could not
-                be renewed.
+            LeaseLostError: the lease could not be renewed, so the block was cancelled or finished
+                too late.
             ConfigError: an argument is out of range.
             RaftError: as for any command.
 
-        *Cancellation:* the place is given back. If the group does not answer within a second, the
-        place becomes free as if this process had crashed.
+        *Cancellation:* releases the slot. If the group does not respond within a second, the lease
+        expires as if this process had crashed.
         """
         return self._hold(name, ttl, owner)
 
 
 class Election(_Places):
-    """Tasks that run in one process at a time, by name, and move on when that process fails.
+    """Leader election for application tasks: each named task runs in one process at a time, and
+    fails over to another.
 
     .. code-block:: python
 
@@ -487,7 +479,7 @@ class Election(_Places):
                 async with election.lead("reports") as term:
                     await send_reports(term.token)
 
-    The rules are those of `Semaphore`, with a single place.
+    It has the guarantees of a `Semaphore` with one slot.
     """
 
     def __init__(self) -> None:
@@ -496,8 +488,8 @@ class Election(_Places):
     def lead(
         self, name: str = "", *, ttl: float = 10.0, owner: str = ""
     ) -> AbstractAsyncContextManager[Grant]:
-        """Wait until no other process leads, and lead while the block runs.
+        """Wait to become the leader, and stay the leader while the block runs.
 
-        Arguments, errors and cancellation are those of `Semaphore.hold`.
+        See `Semaphore.hold` for arguments, errors and cancellation.
         """
         return self._hold(name, ttl, owner)

@@ -1,18 +1,15 @@
-"""`Map`: keys and values that expire and can be watched; `ShardedMap`: the same over many groups;
-`Set` and `Counter`, the smallest replicated objects. This is how a map works:
+"""`Map`, a sorted key-value store with expiry and watches, and `ShardedMap`, which spans groups.
 
-**Versions** number the changes of a map from 1 on. Each key has the version of its last change. The
-last changes are kept in the state, so a watcher on any replica finds what follows the version that
-it has seen.
+**Versions** count the changes of a map, from 1. Each key carries the version of its last change.
+Recent changes are part of the state, so a watcher can resume on any replica.
 
-**Time** is that of the log: each command brings the time that the leader gave it. A key has expired
-when a command with a later time was applied. So all replicas agree on it, and a read shows the
-state in which the last command left it. If nothing writes to the map, something must let the time
-go on. The readers and watchers do that: when a key is due by their own clock, they call the command
-`expire` before they look again.
+**Expiry** uses log time, the timestamp that the leader assigns to each command. A key has expired
+once a command with a later timestamp is applied, so all replicas agree. Log time stands still in an
+idle map, so readers and watchers advance it: when a key is due by their own clock, they call
+`expire` and read again.
 
-**Each command takes a bounded time.** It removes `EXPIRED_MAX` expired keys at most. The others are
-not shown, and stay in memory until later commands remove them.
+**Commands take bounded time.** Each removes at most `EXPIRED_MAX` expired keys. The rest are
+hidden, and stay in memory until later commands remove them.
 """
 
 from __future__ import annotations
@@ -53,14 +50,15 @@ T = TypeVar("T")
 V = TypeVar("V")
 
 EXPIRED_MAX: Final = 50
-"""Expired keys that a command removes."""
+"""The maximum number of expired keys that one command removes."""
 CHANGES_MAX: Final = 4096
 CHANGES_BYTES_MAX: Final = 4 << 20
-"""About how many of the last changes are kept for watchers."""
+"""Approximate limits on the change history that is retained for watchers."""
 
 
 class Map(WithQuota, Generic[V]):
-    """Values by key, ordered by key. Keys are texts, and values are plain values other than None.
+    """A key-value store, sorted by key. Keys are non-empty strings, and values are any serializable
+    value except None.
 
     .. code-block:: python
 
@@ -69,9 +67,8 @@ class Map(WithQuota, Generic[V]):
         await users.put("ada", {"name": "Ada"})
         print(await users.get("ada"))
 
-    A key may expire: ``await sessions.put(token, user, ttl=3600)``. The clock of the leader's node
-    decides when. Each read after that moment shows the key no longer, as long as the reader's clock
-    is not behind.
+    Keys can expire: ``await sessions.put(token, user, ttl=3600)``. The leader's clock sets the
+    deadline. Reads after it do not return the key, provided that the reader's clock is not behind.
     """
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (ChangesLostError, ConfigError)
@@ -79,15 +76,15 @@ class Map(WithQuota, Generic[V]):
 
     def __init__(self) -> None:
         self._items: SortedDict[str, tuple[V, int, float]] = SortedDict()
-        """Value, version, and the time at which the key expires."""
+        """Value, version and expiry time, by key."""
         self._due: SortedDict[str, str] = SortedDict()
-        """The keys that expire, by time and key."""
+        """The keys with a TTL, sorted by expiry time."""
         self._changes: SortedDict[int, tuple[str, V | None]] = SortedDict()
-        """Key and value by version."""
+        """The change history: key and value, by version."""
         self._changes_bytes = 0
         self._version = 0
         self._time = 0.0
-        """The time of the last command."""
+        """The timestamp of the last command."""
 
     # --- commands ---------------------------------------------------------------------------------
 
@@ -97,10 +94,10 @@ class Map(WithQuota, Generic[V]):
         """Store a value, and return its version.
 
         Args:
-            ttl: seconds after which the key expires. None: it does not expire.
+            ttl: seconds until the key expires, or None for no expiry.
 
         Raises:
-            QuotaExceededError: the map would grow beyond its quota. The key stays as it was.
+            QuotaExceededError: the map would exceed its quota. The key is unchanged.
         """
         self._begin()
         return self._store(key, value, ttl)
@@ -108,12 +105,12 @@ class Map(WithQuota, Generic[V]):
     @checked(key=check_key_size)
     @command
     def put_if(self, key: str, value: V, version: int, ttl: float | None = None) -> int | None:
-        """Store a value if the key still has this version, and return the new version. None: the
-        key has another version, and nothing was changed.
+        """Compare and set: store a value only if the key has the given version. Return the new
+        version, or None if the versions did not match.
 
         Args:
-            version: 0: store the value if there is no such key.
-            ttl: as for `put`.
+            version: the expected version. 0 means that the key must not exist.
+            ttl: see `put`.
         """
         self._begin()
         if self._version_of(key) != version:
@@ -122,10 +119,10 @@ class Map(WithQuota, Generic[V]):
 
     @command
     def delete(self, key: str, version: int | None = None) -> bool:
-        """Delete a key, and return whether there was one.
+        """Delete a key, and return whether it was deleted.
 
         Args:
-            version: delete the key only if it still has this version.
+            version: if given, delete the key only if it has this version.
         """
         self._begin()
         found = self._version_of(key)
@@ -136,14 +133,14 @@ class Map(WithQuota, Generic[V]):
 
     @command
     def expire(self) -> float:
-        """Remove keys that have expired, and return the time of the log. There is usually no need
-        to call this: all commands do it, and readers and watchers call it when a key is due.
+        """Remove expired keys, and return the log time. You rarely need this: every command does
+        it, and readers and watchers call it when a key is due.
         """
         self._begin()
         return self._time
 
     def _begin(self) -> None:
-        """Let the time go on."""
+        """Advance to the command's timestamp, and remove a batch of expired keys."""
         self._time = self.context.time
         for _ in range(EXPIRED_MAX):
             first = self._due.first()
@@ -152,7 +149,7 @@ class Map(WithQuota, Generic[V]):
             self._remove(first[1])
 
     def _version_of(self, key: str) -> int:
-        """Return the version of a key; 0: there is no such key."""
+        """Return the version of a key, or 0 if it is absent or expired."""
         check_key(key)
         _, version, expires = self._items.get(key, (None, 0, math.inf))
         return version if expires > self._time else 0
@@ -183,7 +180,7 @@ class Map(WithQuota, Generic[V]):
             del self._due[_place(expires, key)]
 
     def _note(self, key: str, value: V | None) -> int:
-        """Count a change, keep it for watchers, and return its version."""
+        """Record a change for watchers, and return its version."""
         self._version += 1
         self._changes[self._version] = key, value
         is_deep = limits_at(self._trioraft.level).weighs_sorted_dicts
@@ -199,19 +196,19 @@ class Map(WithQuota, Generic[V]):
     # --- reads ------------------------------------------------------------------------------------
 
     async def get(self, key: str) -> V | None:
-        """Return the value of a key. None: there is no such key."""
+        """Return the value of a key, or None if it does not exist."""
         found = await self.find(key)
         return None if found is None else found[0]
 
     async def find(self, key: str) -> tuple[V, int] | None:
-        """Return the value of a key, and its version. None: there is no such key."""
+        """Return the value and version of a key, or None if it does not exist."""
         return await self._read(self._find, key)
 
     async def scan(
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[tuple[str, V, int]], str | None]:
-        """Return a page of keys in their order, each with its value and version; and the key after
-        which the next page begins. None: this was the last page.
+        """Return a page of ``(key, value, version)`` in key order, and the cursor for the next
+        page. The cursor is None after the last page.
 
         .. code-block:: python
 
@@ -219,24 +216,24 @@ class Map(WithQuota, Generic[V]):
             while after is not None:
                 page, after = await users.scan("admin/", after)
 
-        A page may have fewer keys than `limit`, or none, although others follow. Each page shows
-        one state of the map, and the next page a later one.
+        A page can be short or even empty although more keys follow. Each page is consistent in
+        itself, but later pages reflect later states.
 
         Args:
-            prefix: return only keys that begin with it.
-            limit: how many keys to return at most, from 1 to 1000.
+            prefix: return only keys with this prefix.
+            limit: the maximum number of keys, from 1 to 1000.
         """
         return await self._read(self._scan, prefix, after, limit)
 
     async def _read(
         self, ask: Callable[P, Awaitable[tuple[T, float]]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Call a query that also tells when the first key that it shows expires. If that time has
-        come, let it expire, and ask again.
+        """Run a query that also returns the earliest expiry time of its keys. If that has passed,
+        expire the keys and query again.
         """
         answer, expires = await ask(*args, **kwargs)
         if expires <= self._trioraft.time():
-            with suppress(NotAllowedError):  # a client that may only read sees the last state
+            with suppress(NotAllowedError):  # a read-only client gets the stale result
                 await self.expire()
                 answer, _ = await ask(*args, **kwargs)
         return answer
@@ -260,32 +257,31 @@ class Map(WithQuota, Generic[V]):
 
     @query
     def count(self) -> int:
-        """Return how many keys there are. Some that have just expired may be among them."""
+        """Return the number of keys, which may include some that have just expired."""
         return len(self._items)
 
     @query
     def version(self) -> int:
-        """Return the version of the last change. 0: nothing was changed yet."""
+        """Return the version of the last change, or 0 if there was none."""
         return self._version
 
     # --- changes ----------------------------------------------------------------------------------
 
     def watch(self, prefix: str = "", after: int | None = None) -> Watch[V]:
-        """Return the changes of the map, in their order and without end:
-        ``async for change in users.watch("admin/")``.
+        """Return an endless iterator over the map's changes, in order: ``async for change in
+        users.watch("admin/")``.
 
-        To follow the map from a known state on, read the version first, then the keys, and then
-        watch from that version. Changes between the two come again, which does no harm.
+        To mirror the map, read `version`, then the keys, and then watch from that version. Changes
+        between the two reads are delivered again, which is harmless.
 
         Args:
-            prefix: only changes of keys that begin with it.
-            after: begin with the change that follows this version. None: begin with the next
-                change.
+            prefix: report only keys with this prefix.
+            after: start after this version. None starts with the next change.
 
         Raises:
-            ChangesLostError: the changes after this version are no longer kept: the watcher was too
-                slow, or away for too long.
-            ConfigError: the map has never had this version.
+            ChangesLostError: the watcher fell so far behind that the changes are no longer
+                retained.
+            ConfigError: `after` is greater than the map's version.
             RaftError: as for any query.
         """
         return Watch(self, prefix, after)
@@ -294,8 +290,8 @@ class Map(WithQuota, Generic[V]):
     def _changes_after(
         self, version: int, prefix: str
     ) -> tuple[list[tuple[int, str, V | None]], int, int, float]:
-        """Return a page of changes, the version up to which it goes, that of the last change, and
-        when the next key expires.
+        """Return a page of changes, the last version scanned, the map's version, and the next
+        expiry time.
         """
         if version < self._version - len(self._changes):
             oldest = self._version - len(self._changes) + 1
@@ -321,24 +317,24 @@ class Map(WithQuota, Generic[V]):
 
 
 def _place(expires: float, key: str) -> str:
-    """Return the place of a key among those that expire."""
+    """Return a key's sort key in the expiry index."""
     return f"{expires:015.3f}{key}"
 
 
 class Watch(Generic[V]):
-    """The changes of a `Map`: an asynchronous iterator for one task."""
+    """An asynchronous iterator over the changes of a `Map`, for a single task."""
 
     def __init__(self, watched: Map[V], prefix: str, after: int | None) -> None:
         self._map, self._prefix, self._after = watched, prefix, after
         self._ready: deque[tuple[int, str, V | None]] = deque()
         self._has_begun = False
         self._newest = 0
-        """The last change that a replica has shown."""
+        """The map's version in the most recent response."""
         self._shown = 0
-        """The index up to which entries were waited for."""
+        """The log index that `wait_change` last returned."""
         self._expires = math.inf
         self._ahead = 0.0
-        """How far the clock of this node is ahead of the log, as far as known."""
+        """The estimated lead of the local clock over log time, in seconds."""
 
     def __aiter__(self) -> Self:
         return self
@@ -352,7 +348,7 @@ class Watch(Generic[V]):
             newest = await self._map.version()
             if self._after is not None and self._after > newest:
                 text = f"the last change of the map has version {newest}"
-                raise ConfigError(f"{text}: it cannot be watched from version {self._after} on")
+                raise ConfigError(f"{text}: cannot watch from version {self._after}")
             self._after, self._has_begun = newest if self._after is None else self._after, True
         while not self._ready:
             if self._after >= self._newest:
@@ -372,13 +368,13 @@ class Watch(Generic[V]):
                 log_time = await self._map.expire()
                 self._ahead = clock.time() - log_time
             except NotAllowedError:
-                self._ahead = math.inf  # a client that may only read leaves it to others
+                self._ahead = math.inf  # a read-only client leaves expiry to others
             self._shown = await self._map.wait_change(self._shown)
 
 
 class ShardedMap(Generic[V]):
-    """One map over many groups, which commit side by side and have their leaders on different
-    nodes.
+    """A map that is partitioned over several groups. They commit in parallel, and their leaders can
+    be on different nodes.
 
     .. code-block:: python
 
@@ -387,22 +383,21 @@ class ShardedMap(Generic[V]):
             await manager.add_group(group_id, shard, members={1, 2, 3})
         store = ShardedMap(shards)
 
-    A client passes what it has opened: ``ShardedMap([cluster.open(100 + n, Map) for n in
-    range(16)])``.
+    A client passes proxies: ``ShardedMap([cluster.open(100 + n, Map) for n in range(16)])``.
 
-    **The number of shards is chosen once**, and so is their order: they decide where each key lies.
-    Leaders and replicas of the groups may move. Each shard has versions of its own, and there is no
-    order between changes of keys in different shards.
+    **Never change the number or order of the shards**: they determine where each key is stored.
+    Leaders and replicas may move freely. Each shard has its own versions, and changes in different
+    shards are not ordered.
     """
 
     def __init__(self, shards: Sequence[Map[V]]) -> None:
         if not shards:
-            raise ConfigError("a sharded map needs one shard or more")
+            raise ConfigError("a sharded map needs at least one shard")
         self.shards: Final = tuple(shards)
 
     def shard(self, key: str) -> Map[V]:
-        """Return the map that has this key, for all that `Map` can do."""
-        # NB: a checksum, because `hash` of a text differs from process to process.
+        """Return the shard that owns a key, for access to the full `Map` API."""
+        # NB: CRC32, because `hash` of a string differs between processes.
         given: object = key
         if not isinstance(given, str):
             check_key(given)
@@ -442,10 +437,10 @@ class ShardedMap(Generic[V]):
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[tuple[str, V, int]], str | None]:
         """Return a page of the keys of all shards; see `Map.scan`."""
-        # One after the other, without a nursery: so this also runs on asyncio.
+        # Sequential, because a nursery would not work on asyncio.
         pages = [await shard.scan(prefix, after, limit) for shard in self.shards]
-        # Some shards may have more keys than they have shown. What is behind the first place where
-        # one of them stopped comes with the next page.
+        # Some shards may have more keys than they returned. Everything after the smallest cursor is
+        # left for the next page.
         end = min((stop for _, stop in pages if stop is not None), default=None)
         rows = sorted(row for page, _ in pages for row in page if end is None or row[0] <= end)
         return (rows[:limit], rows[limit - 1][0]) if len(rows) > limit else (rows, end)

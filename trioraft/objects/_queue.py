@@ -1,14 +1,12 @@
-"""`Queue`: jobs, each of which a worker has for a time, until one of them has done it.
+"""`Queue`: a job queue with leases and at-least-once delivery.
 
-A job is *due* from some moment on: at once, or after its delay. A worker that takes a job gets a
-*lease*: until that ends, the job is not due. So a job whose worker has crashed comes back by
-itself, and there is one rule for delays, retries and leases. A job that was tried too often is a
-*dead letter*, and waits for an operator.
+Every job has a *due time*. Taking a job moves that to the end of the worker's lease, so the job of
+a crashed worker becomes due again automatically, and delays, retries and leases share one
+mechanism. A job that runs out of attempts becomes a *dead letter*, and waits for an operator.
 
-Times are those of the log (`ApplyContext.time`), because a lease may last for longer than any
-process runs that could watch it. If the next leader's clock is ahead, jobs come back too early, and
-two workers may have one job. So what a job changes must be safe to be done twice, or must compare
-the jobs' tokens.
+Due times are in log time (`ApplyContext.time`), because a lease can outlast any process that could
+watch it. If a new leader's clock is ahead, leases expire early, and two workers may hold the same
+job. Jobs must therefore be idempotent, or check their fencing tokens.
 """
 
 from __future__ import annotations
@@ -47,24 +45,24 @@ from ._lock import (
 )
 from ._quota import WithQuota, check_room
 
-# NB: commands go by these numbers, so other numbers need other versions of the commands.
+# NB: commands depend on these values, so changing one requires new versions of the commands.
 DELAY_MAX: Final = 10 * 365 * 86_400.0
-"""Seconds."""
+"""The maximum delay, in seconds."""
 
 SIZE_MAX: Final = 1_000_000
 REASON_MAX: Final = 1_000
-"""Characters that are kept of the reason why a job has failed."""
+"""Failure reasons are truncated to this many characters."""
 
 REMEMBERED: Final = 10_000
-"""Ids of finished jobs that are remembered at least."""
+"""At least this many ids of finished jobs are remembered, for deduplication."""
 
 ATTEMPTS_MAX: Final = 1_000
 
 _NAMELESS: Final = "#"
-"""What the ids begin with that the queue makes."""
+"""The prefix of generated job ids."""
 
 _BURIED_MAX: Final = 100
-"""Jobs that one command declares dead at most."""
+"""The maximum number of jobs that one command turns into dead letters."""
 
 _KEYS: Final = random.SystemRandom()
 
@@ -72,38 +70,38 @@ V = TypeVar("V")
 
 
 class QueueFullError(RaftError):
-    """The queue has as many jobs as it may have. The new one is not in it."""
+    """The queue is at its maximum size. The job was not added."""
 
 
 class Job(NamedTuple, Generic[V]):
-    """A job that a worker has."""
+    """A job that is leased to a worker."""
 
     id: str
     body: V
     attempt: int
-    """1 for the first time that a worker has the job."""
+    """The number of this attempt, from 1."""
     token: int
-    """Higher than the token of each earlier attempt, of this job and of others."""
+    """A fencing token, greater than that of every earlier attempt of any job."""
     key: int
-    """By this the worker tells the queue what became of the job."""
+    """Identifies the lease in `Queue.extend`, `Queue.done`, `Queue.fail` and `Queue.put_back`."""
 
 
 class Record(NamedTuple):
-    """What the state has of a job: a plain tuple of these."""
+    """The state of a job, stored as a plain tuple."""
 
     body: Any
     attempts: int
     place: str
-    """In the schedule."""
+    """The job's key in the schedule."""
     key: int
-    """Of the worker that has the job; 0: none has it."""
+    """The key of the current lease, or 0."""
     reason: str
-    """Why the last attempt has failed."""
+    """Why the last attempt failed."""
 
 
 class Queue(WithQuota, Generic[V]):
-    """Jobs for any number of workers. Each job is done at least once, and those that have been due
-    for longest come first.
+    """A job queue for any number of workers. Each job is delivered at least once, in order of due
+    time.
 
     .. code-block:: python
 
@@ -115,14 +113,14 @@ class Queue(WithQuota, Generic[V]):
             async with mails.work() as job:
                 await send_mail(job.body)
 
-    A worker has a job for the time of its lease, and `work` renews it. If the worker crashes, or is
-    cut off, another worker gets the job after that time. **So a job may be done twice**, also at
-    the same time: a worker that was stopped goes on, and does not know. The lease runs by the time
-    of the log, so it may also end early when another node leads whose clock is ahead. Where that
-    does harm, what the job changes must compare `Job.token`.
+    A worker holds a lease on its job, which `work` renews. If the worker crashes or is partitioned,
+    another one gets the job when the lease expires. **So a job may run twice**, even concurrently:
+    a paused worker can resume without knowing that it lost the lease. Leases use log time, so they
+    can also expire early if a new leader's clock is ahead. Where that matters, the job's side
+    effects must check `Job.token`.
 
-    A job that has failed is tried again, until it has had its last attempt and is a dead letter:
-    `dead_letters` lists them, `retry` and `remove` settle them.
+    A failed job is retried until it runs out of attempts and becomes a dead letter. List those with
+    `dead_letters`, and resolve them with `retry` or `remove`.
     """
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (
@@ -133,25 +131,26 @@ class Queue(WithQuota, Generic[V]):
     _trioraft_counted = ("_jobs", "_dead")
 
     def __init__(self, size: int = 10_000, attempts: int = 5) -> None:
-        """
+        """Both arguments must be equal on all nodes.
+
         Args:
-            size: the number of jobs that the queue may have, dead letters included: up to a
-                million. All of them are in memory. Alike on all nodes, as the next one.
-            attempts: how often a job is tried, up to 1,000 times.
+            size: the maximum number of jobs including dead letters, up to a million. All are kept
+                in memory.
+            attempts: the maximum number of attempts per job, up to 1,000.
         """
         check_whole("size", size, 1, SIZE_MAX)
         check_whole("attempts", attempts, 1, ATTEMPTS_MAX)
         self._size, self._attempts = size, attempts
         self._jobs: SortedDict[str, tuple[Any, ...]] = SortedDict()
         self._dead: SortedDict[str, tuple[Any, ...]] = SortedDict()
-        """Jobs by id; those that are due, taken or delayed, and the dead letters."""
+        """Jobs by id: `_jobs` has the due, leased and delayed ones, and `_dead` the rest."""
         self._schedule: SortedDict[str, tuple[float, str]] = SortedDict()
-        """When each job is due, and its id. The first one is due next."""
+        """The due time and id of each job, earliest first."""
         self._taken: SortedDict[int, str] = SortedDict()
-        """The ids of the jobs that workers have, by the workers' keys."""
+        """The ids of leased jobs, by lease key."""
         self._finished: SortedDict[str, None] = SortedDict()
         self._finished_before: SortedDict[str, None] = SortedDict()
-        """The ids of jobs that were done lately, and of those before them."""
+        """The ids of recently finished jobs, in two generations."""
 
     # --- producers --------------------------------------------------------------------------------
 
@@ -160,16 +159,15 @@ class Queue(WithQuota, Generic[V]):
         """Add a job, and return its id.
 
         Args:
-            body: any plain value.
-            delay: seconds until a worker may have the job, up to ten years.
-            id: a text of up to 256 characters that does not begin with ``#``. If the queue has a
-                job of this id, or had one lately, nothing is added: so a producer that does not
-                know whether it has put the job puts it again. The last 10,000 jobs that were done
-                count. Empty: the queue makes an id.
+            body: any serializable value.
+            delay: seconds until the job is due, up to ten years.
+            id: an idempotency key of up to 256 characters, not starting with ``#``. Nothing is
+                added if a job with this id is in the queue or among the last 10,000 finished, so a
+                producer can retry safely. If empty, an id is generated.
 
         Raises:
-            QueueFullError: the queue has no room.
-            QuotaExceededError: the queue would grow beyond its quota.
+            QueueFullError: the queue is full.
+            QuotaExceededError: the queue would exceed its quota.
             ConfigError: an argument is out of range.
         """
         check_seconds("delay", delay, 0, DELAY_MAX)
@@ -195,20 +193,23 @@ class Queue(WithQuota, Generic[V]):
 
     @asynccontextmanager
     async def work(self, lease: float = 60.0) -> AsyncIterator[Job[V]]:
-        """Wait for a job, and have it while the block runs. When the block ends, the job is done;
-        if it raises, the job has failed, and the exception goes on.
+        """Wait for a job, and hold its lease while the block runs.
+
+        The job is marked done when the block finishes. If the block raises, the attempt is marked
+        as failed, and the exception propagates.
 
         Args:
-            lease: seconds from 1 to 86,400. It is renewed three times within that time, however
-                long the job takes. After a crash, another worker gets the job that much later.
+            lease: the lease duration, from 1 to 86,400 seconds. It is renewed three times per
+                duration for as long as the job runs. After a crash, the job is redelivered this
+                much later.
 
         Raises:
-            LeaseLostError: the lease could not be renewed, so the block was cancelled; or another
-                worker had the job before the block ended.
+            LeaseLostError: the lease could not be renewed and the block was cancelled, or another
+                worker took the job before the block finished.
 
-        *Cancellation:* the job is put back, and the attempt does not count. If the block had ended
-        already, the job is done. If the group does not answer within a second, the job comes back
-        when its lease ends.
+        *Cancellation:* the job is put back without counting the attempt, or marked done if the
+        block had finished. If the group does not respond within a second, the job is redelivered
+        when its lease expires.
         """
         sent, job = await self._wait_for_job(lease)
         renew, has_ended = partial(self.extend, job.key, lease), False
@@ -226,26 +227,26 @@ class Queue(WithQuota, Generic[V]):
             else:
                 settle = partial(self.put_back, job.key)
             patience = GRACE if isinstance(error, LeaseLostError) else lease
-            await give_back(settle, patience)  # noqa: ASYNC102  # it shields
+            await give_back(settle, patience)  # noqa: ASYNC102  # shielded
             raise
 
     async def take(self, lease: float = 60.0) -> Job[V]:
-        """Wait for a job, and return it. Tell the queue by `done`, `fail` or `put_back` what became
-        of it, and call `extend` before the lease ends. `work` does all that.
+        """Wait for a job, and return it. Call `extend` before the lease expires, and report the
+        outcome with `done`, `fail` or `put_back`. `work` does all of this for you.
 
         Args:
-            lease: seconds from 1 to 86,400, after which another worker may have the job.
+            lease: seconds until another worker may take the job, from 1 to 86,400.
 
-        *Cancellation:* no job is taken. If the group does not answer within a second, a job may be
-        taken all the same, and comes back when its lease ends.
+        *Cancellation:* no job is taken. If the group does not respond within a second, a job may
+        stay leased until the lease expires.
         """
         return (await self._wait_for_job(lease))[1]
 
     async def _wait_for_job(self, lease: float) -> tuple[float, Job[V]]:
-        """Return a job, and when the request was sent that got it."""
+        """Lease a job. Return when the request was sent, and the job."""
         check_seconds("lease", lease, LEASE_MIN, LEASE_MAX)
         key, news = _KEYS.getrandbits(63), News(self)
-        # By how much the time of the log is ahead of Trio's clock.
+        # The offset of log time from Trio's clock.
         ahead: float | None = None
         while True:
             due = await self._next_due()
@@ -254,7 +255,7 @@ class Queue(WithQuota, Generic[V]):
                 try:
                     answer = await self._take(key, lease)
                 except (trio.Cancelled, OutcomeUnknownError):
-                    await give_back(partial(self.put_back, key), lease)  # noqa: ASYNC102  # it shields
+                    await give_back(partial(self.put_back, key), lease)  # noqa: ASYNC102  # shielded
                     raise
                 if isinstance(answer, tuple):
                     return sent, Job(*answer, key)
@@ -263,16 +264,14 @@ class Queue(WithQuota, Generic[V]):
 
     @query
     def _next_due(self) -> float | None:
-        """Return when a job is due next, by the time of the log; None: there is no job."""
+        """Return the earliest due time, in log time, or None if there are no jobs."""
         first = self._schedule.first()
         return None if first is None else first[1][0]
 
     @checked(key=check_holder_key, lease=check_lease)
     @command
     def _take(self, key: int, lease: float) -> tuple[str, V, int, int] | float:
-        """Give a worker the job that has been due for longest, and return it. If no job is due,
-        return the time of the log.
-        """
+        """Lease and return the job that has been due longest, or the log time if none is due."""
         now = self.context.time
         for _ in range(_BURIED_MAX):
             first = self._schedule.first()
@@ -289,10 +288,10 @@ class Queue(WithQuota, Generic[V]):
 
     @command
     def extend(self, key: int, lease: float = 60.0) -> None:
-        """Let the lease of a job end in `lease` seconds from now.
+        """Renew a job's lease for `lease` seconds from now.
 
         Raises:
-            LeaseLostError: the worker with this `Job.key` does not have the job.
+            LeaseLostError: this `Job.key` no longer holds the job.
         """
         check_seconds("lease", lease, LEASE_MIN, LEASE_MAX)
         id = self._find(key)
@@ -300,10 +299,10 @@ class Queue(WithQuota, Generic[V]):
 
     @command
     def done(self, key: int) -> None:
-        """Remove a job that is done.
+        """Mark a job as done, and remove it.
 
         Raises:
-            LeaseLostError: as `extend`. Another worker may do the job, too.
+            LeaseLostError: see `extend`. Another worker may run the job again.
         """
         id = self._find(key)
         self._remove(id)
@@ -314,15 +313,15 @@ class Queue(WithQuota, Generic[V]):
 
     @command
     def fail(self, key: int, reason: str = "", delay: float = 0.0) -> bool:
-        """Say that an attempt has failed. Return whether there will be another one: if not, the job
-        is a dead letter.
+        """Report a failed attempt. Return True if the job will be retried, and False if it is now a
+        dead letter.
 
         Args:
-            reason: for operators. Its first 1,000 characters are kept.
+            reason: a message for operators, truncated to 1,000 characters.
             delay: seconds until the next attempt.
 
         Raises:
-            LeaseLostError: as `extend`.
+            LeaseLostError: see `extend`.
         """
         if type(reason) is not str:
             raise ConfigError(f"a reason must be a text, not {repr_of(reason)}")
@@ -337,10 +336,10 @@ class Queue(WithQuota, Generic[V]):
 
     @command
     def put_back(self, key: int) -> None:
-        """Let another worker have a job at once. The attempt does not count.
+        """Make a job available to other workers immediately, without counting the attempt.
 
         Raises:
-            LeaseLostError: as `extend`.
+            LeaseLostError: see `extend`.
         """
         id = self._find(key)
         record = self._remove(id)
@@ -350,20 +349,17 @@ class Queue(WithQuota, Generic[V]):
 
     @query
     def counts(self) -> dict[str, int]:
-        """Return the number of jobs that wait (``waiting``), that workers have (``taken``), and
-        that are dead letters (``dead``).
-        """
+        """Return the number of jobs that are ``waiting``, leased (``taken``) and ``dead``."""
         taken = len(self._taken)
         return {"waiting": len(self._jobs) - taken, "taken": taken, "dead": len(self._dead)}
 
     @query
     def dead_letters(self, after: str = "", limit: int = 100) -> list[tuple[str, V, str]]:
-        """Return dead letters in the order of their ids: each with its id, its body, and why its
-        last attempt has failed.
+        """Return dead letters as ``(id, body, reason)``, sorted by id.
 
         Args:
-            after: the id of the last one that was seen.
-            limit: how many to return at most, up to 1,000. Large ones are fewer.
+            after: the last id of the previous page.
+            limit: the maximum number, up to 1,000. Fewer are returned if they are large.
         """
         page, _ = take_page(self, self._dead, "", after, limit)
         letters = [(id, Record(*one)) for id, one in page]
@@ -371,9 +367,7 @@ class Queue(WithQuota, Generic[V]):
 
     @command
     def retry(self, id: str) -> bool:
-        """Have a dead letter tried again, as often as a new job. Return whether there is one with
-        this id.
-        """
+        """Requeue a dead letter with a fresh set of attempts. Return whether it existed."""
         if id not in self._dead:
             return False
         self._plan(id, Record(*self._dead.pop(id))._replace(attempts=0, key=0), 0.0)
@@ -381,8 +375,8 @@ class Queue(WithQuota, Generic[V]):
 
     @command
     def remove(self, id: str) -> bool:
-        """Remove a job, be it a dead letter or not. Return whether there was one with this id. A
-        worker that has the job gets a `LeaseLostError`.
+        """Remove a job or dead letter, and return whether it existed. A worker that holds the job
+        gets a `LeaseLostError`.
         """
         if id in self._jobs:
             self._remove(id)
@@ -392,7 +386,7 @@ class Queue(WithQuota, Generic[V]):
     # --- the state --------------------------------------------------------------------------------
 
     def _find(self, key: int) -> str:
-        """Return the id of the job that a worker has."""
+        """Return the id of the job that is leased under `key`."""
         if key not in self._taken:
             raise LeaseLostError(
                 "this worker does not have the job: its lease ended and another worker took it, or"
@@ -401,7 +395,7 @@ class Queue(WithQuota, Generic[V]):
         return self._taken[key]
 
     def _plan(self, id: str, record: Record, delay: float) -> None:
-        """Add a job that is due after some seconds."""
+        """Schedule a job to become due after `delay` seconds."""
         due = self.context.time + delay
         place = _place(due, self.context.index)
         self._jobs[id] = tuple(record._replace(place=place))

@@ -1,8 +1,8 @@
 """Size limits for the built-in collections.
 
-The limit is replicated state: a command sets it, and the head of a snapshot carries it. The usage
-is not stored. It is a function of the contents (`SortedDict._logical_bytes`), so all replicas
-agree on it, whichever snapshot they restored.
+The limit is replicated state: a command sets it, and the snapshot header stores it. The usage is
+not stored. It is computed from the contents (`SortedDict._logical_bytes`), so all replicas agree on
+it, whichever snapshot they restored.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class WithQuota(Replicated, is_base=True):
 
     def _trioraft_usage(self) -> tuple[int, int] | None:
         limit = self._trioraft.quota
-        # Only counts that exist are read: the body of a blocking class may be changing the items.
+        # Read only cached counts: with `blocking = True`, a command may be modifying the items.
         used = sum(items._bytes or 0 for items in _counted(self))
         return None if limit is None else (used, limit)
 

@@ -20,7 +20,7 @@ from ._quota import WithQuota, check_room
 
 
 class Set(WithQuota):
-    """Texts, each there once, in their order.
+    """A sorted set of non-empty strings.
 
     .. code-block:: python
 
@@ -38,10 +38,10 @@ class Set(WithQuota):
     @checked(item=check_key_size)
     @command
     def add(self, item: str) -> bool:
-        """Add an item. Return False if it was there already.
+        """Add an item. Return False if it was already present.
 
         Raises:
-            QuotaExceededError: the set would grow beyond its quota.
+            QuotaExceededError: the set would exceed its quota.
         """
         check_key(item)
         check_room(self, self._items, item, None)
@@ -51,7 +51,7 @@ class Set(WithQuota):
 
     @command
     def discard(self, item: str) -> bool:
-        """Remove an item. Return False if it was not there."""
+        """Remove an item. Return False if it was not present."""
         check_key(item)
         is_there = item in self._items
         if is_there:
@@ -60,19 +60,19 @@ class Set(WithQuota):
 
     @query
     def contains(self, item: str) -> bool:
-        """Return whether an item is there."""
+        """Return whether an item is in the set."""
         check_key(item)
         return item in self._items
 
     @query
     def count(self) -> int:
-        """Return how many items there are."""
+        """Return the number of items."""
         return len(self._items)
 
     @query
     def scan(
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[str], str | None]:
-        """Return a page of items, and the item after which the next page begins: see `Map.scan`."""
+        """Return a page of items, and the cursor for the next page; see `Map.scan`."""
         page, end = take_page(self, self._items, prefix, after, limit)
         return [item for item, _ in page], end

@@ -1,4 +1,44 @@
-"""The framework for replicated objects."""
+"""The framework for replicated objects: classes whose methods are Raft commands and queries.
+
+`Replicated` is an ordinary state machine, and its docstring is the contract for users. This package
+runs no tasks: a method call is a request to the object's group. The built-in types in `objects` are
+built on it.
+
+The path of a command, ``await counter.add(5)``:
+
+1. `Command` checks that the object is in a group and that the arguments match the signature.
+2. `Calls.propose` selects the method body for the version in use, and packs the arguments into a
+   `Call`.
+3. `Calls.carry_out` proposes the call through a session, which retries it and lets the group
+   deduplicate it. `CallCodec` encodes the log entry.
+4. Once the entry is committed, `Replicated.apply` runs the body on every replica.
+5. The return value or exception is encoded as bytes.
+6. The leader's result goes back to the caller, where `open_answer` returns or raises it.
+
+A query writes no entry: `Calls.ask` reads from the group, and one replica runs the body in
+`Replicated.query`.
+
+Invariants:
+
+- The object's attributes are the state. Only `__init__`, commands and migrations change them.
+- Method bodies are deterministic, so an exception is a result too. That excludes an error that
+  is local to the process, such as `MemoryError`.
+- Arguments, results and attributes are serializable values. They are always copied, and keep their
+  exact types.
+- A call that is rejected at the caller never reaches the log.
+- A replica whose code is too old for an entry stops before it changes anything.
+- The version in use is replicated state: a log entry raises it, and snapshots include it.
+
+Modules:
+
+- `_replicated`: the `Replicated` base class, with its class checks and snapshots.
+- `_methods`: `@command`, `@query`, and the path from a call to the group.
+- `_results`: the encoding of return values and exceptions.
+- `_state`: serializable values, `SortedDict`, snapshot records and digests.
+- `_upgrade` and `_migrations`: the caller's and the replica's side of a version upgrade.
+- `_unknown`: detects snapshot attributes that the class no longer sets.
+- `_limits`: nesting limits, by feature level.
+"""
 
 from ._limits import limits_at as limits_at
 from ._methods import (

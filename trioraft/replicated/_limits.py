@@ -7,11 +7,11 @@ from typing import Final, NamedTuple
 from ..wire import VALUE_DEPTH_MAX
 
 DEPTH_MAX: Final = 56
-"""How deep an argument may nest."""
+"""The maximum nesting depth of an argument."""
 
 STORED_DEPTH_MAX: Final = VALUE_DEPTH_MAX - 2
-"""How deep attributes and results may nest. The difference to `DEPTH_MAX` is room for the
-containers that a class puts around an argument. A snapshot record takes the last two levels.
+"""The maximum nesting depth of attributes and results. The margin above `DEPTH_MAX` lets a class
+store an argument inside its own containers. A snapshot record uses the last two levels.
 """
 
 

@@ -1,11 +1,10 @@
-"""`@command` and `@query`: they make methods of a class commands and queries of a group.
+"""`@command` and `@query`, and the path from a method call to the object's group.
 
-The body of a method runs on replicas. What the caller calls is an awaitable that brings the
-arguments there. A command may have several bodies, one for each version of the program that must
-still be understood (`Command.version`).
+The decorators replace a method by a descriptor. Calling it returns an awaitable that sends the
+arguments to the group; the original function, the *body*, runs on the replicas. A command keeps one
+body for each version that can still appear in the log (`Command.version`).
 
-The file follows a call: the methods (`Body`, `Command`, `Query`), and the way between an object and
-its group (`Call`, `Calls`). What comes back is in `_results`.
+`Calls` is the per-object state behind this. `_results` encodes what comes back.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Body:
-    """A function that runs on replicas, and the parameters that a caller's arguments must fit."""
+    """A function that runs on replicas, with the signature that calls are checked against."""
 
     __slots__ = ("_is_plain", "_signature", "_where", "checks", "function", "name", "names")
 
@@ -84,28 +83,28 @@ class Body:
             or inspect.isasyncgenfunction(function)
         ):
             raise TypeError(
-                f"{self.name}() must be a plain function: its body waits for nothing; calling it is"
-                " what is awaited"
+                f"{self.name}() must be a regular function, not async or a generator: only its"
+                " callers use await"
             )
         self._signature = inspect.signature(function)
         if not self._signature.parameters:
             raise TypeError(f"{self.name}() must take the object, `self`, as its first parameter")
         _, *self.names = self._signature.parameters
-        """The parameters behind ``self``."""
+        """The names of the parameters after ``self``."""
         self._where: Final = {name: f"argument {name!r} of {self.name}()" for name in self.names}
         self.checks: dict[str, Callable[[Any], None]] = {}
-        """By parameter, what its packed argument must pass before it gets into the log."""
-        # NB: most bodies are plain. Binding arguments by a signature takes longer than everything
-        # else that is done with the arguments.
+        """Validators for packed arguments, by parameter. They run before the call is proposed."""
+        # NB: most bodies have only positional-or-keyword parameters. They can skip
+        # `Signature.bind`, which costs more than all other argument handling.
         self._is_plain: Final = all(
             one.kind is one.POSITIONAL_OR_KEYWORD for one in self._signature.parameters.values()
         )
 
     def check(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Refuse arguments that do not fit the parameters.
+        """Check arguments against the signature.
 
         Raises:
-            TypeError: the same error that a call would raise.
+            TypeError: they do not match, as in an ordinary call.
         """
         if self._are_in_order(args, kwargs):
             return
@@ -115,12 +114,12 @@ class Body:
             raise TypeError(f"{self.name}(): {error}") from None
 
     def pack(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Make the arguments ready to travel: by name, and with the defaults of this node's code,
-        because other nodes may have other defaults.
+        """Pack arguments by name. Defaults are filled in here, because other nodes may have
+        different ones.
 
         Raises:
-            TypeError: the arguments do not fit.
-            WireError: an argument cannot travel; the text names it.
+            TypeError: the arguments do not match the signature.
+            WireError: an argument is not serializable. The message names it.
             ConfigError: an argument fails one of `checks`.
         """
         if self._are_in_order(args, kwargs):
@@ -139,10 +138,10 @@ class Body:
         return packed
 
     def check_packed(self, arguments: dict[str, Any]) -> None:
-        """Check arguments that a client has packed. Its code may be older, or not this library.
+        """Validate arguments packed by a client, which may be an older or a foreign implementation.
 
         Raises:
-            WireError, ConfigError: as `pack`.
+            WireError, ConfigError: see `pack`.
         """
         for name, where in self._where.items():
             check_depth(arguments[name], where)
@@ -161,7 +160,7 @@ class Body:
         return arguments.keys() == self._where.keys()
 
     def run(self, machine: object, arguments: dict[str, Any]) -> Any:
-        """Run the body with arguments that were packed."""
+        """Unpack the arguments, and run the body."""
         values = [unpack(arguments[name]) for name in self.names]
         if self._is_plain:
             return self.function(machine, *values)
@@ -172,20 +171,20 @@ class Body:
 
 
 class Blocking:
-    """Tells a type checker that a class is used by blocking code, where a call of a command or
-    query returns the result: ``class BlockingCounter(Blocking, Counter): ...``, to be given to
-    `trioraft.blocking.Portal.open`. At run time, it changes nothing.
+    """A marker for type checkers: in blocking code, commands and queries return their results
+    directly. Define ``class BlockingCounter(Blocking, Counter): ...`` and pass it to
+    `trioraft.blocking.Portal.open`. It has no effect at run time.
     """
 
     __slots__ = ()
 
 
 class Method(Generic[P, R]):
-    """The common part of `Command` and `Query`."""
+    """The base class of `Command` and `Query`."""
 
     def __init__(self, function: Callable[Concatenate[Any, P], R], version: int) -> None:
         self.body: Final = Body(function)
-        """The body whose parameters the caller's arguments must fit."""
+        """The newest body. Calls are checked against its signature."""
         self.name = self.body.function.__name__
         """The name in the log and on the wire."""
         self.feature_level = 0
@@ -193,7 +192,7 @@ class Method(Generic[P, R]):
         check_version(version)
         self.newest: Final = version
         self.bodies: Final[dict[int, Body]] = {version: self.body}
-        """By the version in which each body came."""
+        """All bodies, by the version that introduced them."""
         self.__doc__ = function.__doc__
 
     @overload
@@ -213,8 +212,8 @@ class Method(Generic[P, R]):
     def _call(
         self, machine: Replicated, /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, R]:
-        # NB: this is not a coroutine function. Inside a body, a coroutine would not be awaited, and
-        # the errors of these checks would never be raised.
+        # NB: deliberately not `async`. A call from inside a method body is never awaited, so these
+        # checks would not run.
         calls = machine._trioraft
         calls.check(self.name)
         self.body.check(args, kwargs)
@@ -223,12 +222,12 @@ class Method(Generic[P, R]):
         return calls.ask(cast("Query[P, R]", self), args, kwargs)
 
     def version(self, version: int) -> Callable[[F], F]:
-        """Keep what the method did from `version` on, under a name of its own, for logs and nodes
-        that still have that version.
+        """Register an older body that was introduced in `version`, for old log entries and for
+        groups that are not upgraded yet. Give the decorated function a name of its own.
 
         Raises:
-            TypeError: `version` is not below the version of the method, or has a body already; or
-                the older body of a query has other parameters than the newest.
+            TypeError: `version` is not below the method's version or already has a body, or an
+                older query body has different parameters than the newest.
         """
         check_version(version)
         if version >= self.newest or version in self.bodies:
@@ -239,7 +238,7 @@ class Method(Generic[P, R]):
 
         def keep(function: F) -> F:
             body = Body(function)
-            # The replica that answers chooses the body of a query, after the arguments were packed.
+            # The replica selects the query body after the caller has packed the arguments.
             if isinstance(self, Query) and body.names != self.body.names:
                 raise TypeError(
                     f"{body.name}() must have the parameters of the query {self.name}{self.body}"
@@ -250,8 +249,8 @@ class Method(Generic[P, R]):
         return keep
 
     def in_use(self, version: int) -> int | None:
-        """The version of the body that a group uses while it is at `version`; None: the method came
-        later.
+        """Return the version of the body that a group at `version` uses, or None if the method did
+        not exist yet.
         """
         if version >= self.newest:
             return self.newest
@@ -259,11 +258,11 @@ class Method(Generic[P, R]):
 
 
 class Command(Method[P, R]):
-    """A method that changes the state: applied on every replica, in the order of the log."""
+    """A method that changes the state. Every replica applies it, in log order."""
 
 
 class Query(Method[P, R]):
-    """A method that reads the state and changes nothing."""
+    """A read-only method."""
 
     def __init__(
         self, function: Callable[Concatenate[Any, P], R], level: ReadLevel, version: int = 1
@@ -271,15 +270,16 @@ class Query(Method[P, R]):
         super().__init__(function, version)
         if level not in {"linearizable", "lease", "follower", "stale"}:
             raise TypeError(
-                f"a level of reads is linearizable, lease, follower or stale, not {repr_of(level)}"
+                "the read level must be linearizable, lease, follower or stale, not"
+                f" {repr_of(level)}"
             )
         self.level: Final = level
 
 
 def check_version(version: object) -> None:
-    """Raise a `TypeError` if `version` is not the number of a version."""
+    """Raise `TypeError` unless `version` is a positive integer."""
     if type(version) is not int or version < 1:
-        raise TypeError(f"versions are whole numbers from 1 on, not {repr_of(version)}")
+        raise TypeError(f"a version must be a positive integer, not {repr_of(version)}")
 
 
 @overload
@@ -291,15 +291,15 @@ def command(*, version: int = 1) -> Callable[[Callable[Concatenate[Any, P], R]],
 
 
 def command(function: Callable[..., Any] | None = None, /, *, version: int = 1) -> Any:
-    """Make a method of a `Replicated` class a command: ``await counter.add(5)`` has every replica
-    run it, and returns its result.
+    """Mark a method of a `Replicated` class as a command. ``await counter.add(5)`` then runs it on
+    every replica, and returns its result.
 
     Args:
-        version: the version of the program in which the command came, or in which it was changed to
-            what it does now; see `Replicated`.
+        version: the application version that introduced the command or last changed it; see
+            `Replicated`.
 
     Raises:
-        TypeError: the function is no plain method, or the version is none.
+        TypeError: the function is not a regular synchronous method, or the version is invalid.
     """
     return partial(Command, version=version) if function is None else Command(function, version)
 
@@ -321,16 +321,17 @@ def query(
     level: ReadLevel = "linearizable",
     version: int = 1,
 ) -> Any:
-    """Make a method of a `Replicated` class a query: ``await counter.get()`` has one replica run
-    it, and returns its result.
+    """Mark a method of a `Replicated` class as a query. ``await counter.get()`` then runs it on one
+    replica, and returns its result.
 
     Args:
-        level: which replica answers, and how new its state is: see `RaftGroup.read`.
-        version: the version of the state that the body reads; see `migration`. Until the group is
-            upgraded to it, an older body answers, which is kept as for a command.
+        level: the consistency level; see `RaftGroup.read`.
+        version: the state version that the body expects; see `migration`. Until the group reaches
+            it, an older body runs, which is registered as for a command.
 
     Raises:
-        TypeError: the function is no plain method, or the level or the version is none.
+        TypeError: the function is not a regular synchronous method, or the level or version is
+            invalid.
     """
     if function is None:
         return partial(Query, level=level, version=version)
@@ -338,17 +339,17 @@ def query(
 
 
 LIBRARY_PREFIX: Final = "trioraft."
-"""Begins the logged names of methods that the library added to its classes. No identifier does."""
+"""The prefix for the logged names of library methods. No Python identifier can collide with it."""
 
 M = TypeVar("M", bound=Method[..., Any])
 
 
 def of_library(feature_level: int) -> Callable[[M], M]:
-    """Mark a command or query that the library adds to a released class.
+    """Mark a command or query that the library adds to an already released class.
 
-    The method travels under a name of its own, so a subclass may use its Python name for anything
-    else. It is rejected while the group is below `feature_level`, because older replicas do not
-    know it. A client needs the right ``operate`` for such a command.
+    The method is logged under a prefixed name, so subclasses remain free to reuse its Python name.
+    It is rejected while the group is below `feature_level`, because older replicas do not know it.
+    Clients need the ``operate`` right for such a command.
     """
 
     def mark(method: M) -> M:
@@ -359,11 +360,11 @@ def of_library(feature_level: int) -> Callable[[M], M]:
 
 
 def checked(**checks: Callable[[Any], None]) -> Callable[[M], M]:
-    """Have arguments of a built-in command checked before they get into the log: at the caller, and
-    at the node that a client asks. Unlike a new check in the body, this needs no feature level.
+    """Validate arguments of a built-in command before it is proposed, both at the caller and on the
+    node that a client contacts. Unlike a new check in the body, this needs no feature level.
 
     Args:
-        checks: by parameter. Each gets the packed argument, and raises `ConfigError`.
+        checks: validators by parameter. Each takes the packed argument and raises `ConfigError`.
     """
 
     def mark(method: M) -> M:
@@ -374,39 +375,38 @@ def checked(**checks: Callable[[Any], None]) -> Callable[[M], M]:
 
 
 UPGRADE: Final = ""
-"""Stands in the place of a command's name in the entry that raises the version in use."""
+"""The command name of the entry that raises the version in use."""
 
 TRIAL: Final = "trial"
-"""The argument of an upgrade entry that runs the migrations and undoes them. Such an entry precedes
-the real one, which is logged only if the trial succeeds. A failed real entry would succeed when it
-is replayed with a corrected migration, and the commands after it would meet another state.
+"""The argument that makes an upgrade entry a dry run: the migrations run and are rolled back.
+
+The real entry is proposed only if the trial succeeds. If a real entry could fail, it would succeed
+when replayed with a corrected migration, and later commands would see a different state.
 """
 
 
 class Call(NamedTuple):
-    """A command as it stands in the log."""
+    """A command as it is stored in the log."""
 
     name: str
     version: int
-    """The version of the body that is to be run. For an upgrade: the version in use from then
-    on.
-    """
+    """The version of the body to run. For an upgrade, the target version."""
     arguments: dict[str, Any]
 
 
 class CallCodec:
-    """Calls as bytes; the log of a replicated object has no other commands."""
+    """Encodes calls, the only commands in the log of a replicated object."""
 
     def encode(self, command: Any) -> bytes:
         """Encode a call.
 
         Raises:
-            TypeError: this is no call of a method.
+            TypeError: `command` is not a `Call`.
             WireError: an argument cannot be encoded.
         """
         if type(command) is not Call:
             raise TypeError(
-                "the group of a replicated object takes calls of its methods only, not"
+                "the group of a replicated object accepts only calls of its methods, not"
                 f" {type(command).__name__}"
             )
         try:
@@ -418,13 +418,11 @@ class CallCodec:
         call = decode_value(payload)
         if type(call) is list and [*map(type, call)] == [str, int, dict]:
             return Call(*call)
-        raise WireError("this entry is no call of a replicated object's method")
+        raise WireError("this entry is not a method call of a replicated object")
 
 
 class ObjectGroup(Protocol):
-    """The group of an object, as its callers use it: a replica on this node (`RaftGroup`), or the
-    way there from a program that is no member (`client`).
-    """
+    """What an object needs from its group, whether that is a local replica or a client's proxy."""
 
     @property
     def id(self) -> GroupId: ...
@@ -439,15 +437,15 @@ class ObjectGroup(Protocol):
     async def read(self, query: Any, *, level: ReadLevel) -> Any: ...
 
     async def read_barrier(self) -> Index:
-        """As `RaftGroup.read_barrier`. The object then knows its version and feature level."""
+        """See `RaftGroup.read_barrier`. Also refreshes the object's version and feature level."""
 
     async def wait_applied(self, index: Index) -> Index: ...
 
     async def code_versions(self) -> dict[NodeId, int | None]:
-        """Return the newest version in the code of each member; None if it is unknown."""
+        """Return the newest version that each member's code supports, or None if unknown."""
 
     def time(self) -> float:
-        """Return the present time as `ApplyContext.time` counts it, by the clock of this node."""
+        """Return the local wall-clock time, on the scale of `ApplyContext.time`."""
 
     def log_failure(self, failure: CommandFailedError, error: Exception) -> None: ...
 
@@ -458,7 +456,7 @@ _LEVEL_INTERVAL: Final = 0.05
 
 
 class Running(NamedTuple):
-    """The body that runs at the moment; without a context, it is a query's."""
+    """The method body that is executing. `context` is None for a query."""
 
     thread: int
     method: str
@@ -466,9 +464,7 @@ class Running(NamedTuple):
 
 
 class Calls:
-    """What the library keeps for one replicated object, apart from the object's attributes, which
-    belong to the user.
-    """
+    """The library's state for one replicated object, kept apart from the user's attributes."""
 
     def __init__(self, machine: Replicated) -> None:
         self._machine = machine
@@ -476,14 +472,14 @@ class Calls:
         self.group: ObjectGroup | None = None
         self._session: Session | None = None
         self.version = 1
-        """The version in use, as far as this replica has heard. 0: a client has not heard yet."""
+        """The version in use, as known to this replica. 0 in a client that has not learned it."""
         self.level: int = _features.FEATURE_LEVEL
         """The group's feature level, as of the entry that is being applied."""
         self.initial: dict[str, Any] = {}
         """The object's attributes as `__init__` left them, packed."""
         self.migrating_from = 0
-        """The version of the state that the running migration converts; 0: none runs. Callers in
-        other threads must not see it, because the upgrade may still fail.
+        """The source version of the running migration, or 0. Callers in other threads must not see
+        it, because the upgrade may still fail.
         """
         self.quota: int | None = None
         """The size limit of a built-in collection, in logical bytes. It is replicated state."""
@@ -493,11 +489,11 @@ class Calls:
     # --- on replicas ------------------------------------------------------------------------------
 
     def run(self, body: Body, arguments: dict[str, Any], context: ApplyContext | None) -> bytes:
-        """Run a body and return its answer; without a `context`, the body is a query's.
+        """Run a body and return its encoded result. `context` is None for a query.
 
         Raises:
-            BaseException: what the body raised, if that is no answer: it tells of this process, or
-                a query does not declare it.
+            BaseException: the body raised a process-local error, or a query raised an undeclared
+                one.
         """
         retired = self._machine._trioraft_migrations.retired.get(body)
         if retired is not None and retired <= self.version:
@@ -509,7 +505,7 @@ class Calls:
         self._running = Running(threading.get_ident(), body.name, context)
         try:
             result = body.run(self._machine, arguments)
-        except Exception as error:  # noqa: BLE001  # `_answer` decides, outside of this block
+        except Exception as error:  # noqa: BLE001  # classified below, outside this block
             raised = error
         else:
             if context is None:
@@ -520,10 +516,10 @@ class Calls:
         try:
             return self._answer(body, raised, context)
         finally:
-            del raised  # otherwise the error and its traceback would keep each other alive
+            del raised  # avoid a reference cycle through the traceback
 
     def _answer(self, body: Body, error: Exception, context: ApplyContext | None) -> bytes:
-        """Make the answer for an error, or raise the error if it is no answer."""
+        """Encode an exception as a result, or re-raise it if it is not one."""
         declared = self._machine.declared_errors
         if context is not None and not is_result(error, self._machine._trioraft_is_local):
             raise error
@@ -539,23 +535,22 @@ class Calls:
 
     @property
     def running(self) -> Running | None:
-        """The body that runs in this thread; None: there is none."""
-        # NB: the bodies of a blocking object run in worker threads, while the thread of the event
-        # loop makes calls.
+        """The body that is executing in this thread, if any."""
+        # NB: with `blocking = True`, bodies run in worker threads while the event loop makes calls.
         running = self._running
         return running if running is not None and running.thread == threading.get_ident() else None
 
     # --- at callers -------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """Return the present time in seconds since 1970, by the clock of the caller's node."""
+        """Return the caller's wall-clock time, in seconds since the epoch."""
         return self.check("time").time()
 
     def check(self, method: str) -> ObjectGroup:
-        """Return the group that a call goes to.
+        """Return the object's group.
 
         Raises:
-            RuntimeError: the object is in no group yet, or the call is made inside of a body.
+            RuntimeError: the object is not in a group yet, or the caller is a method body.
         """
         running, name = self.running, type(self._machine).__name__
         if running is not None:
@@ -570,14 +565,14 @@ class Calls:
     async def propose(
         self, method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
-        """Carry out a command for a caller on this node; see `Replicated` for the errors."""
+        """Execute a command and return its result. `Replicated` lists the errors."""
         group = self.group or self.check(method.name)
         group.home.check(method.body.name)
         if method.feature_level > self.level:
             await self.require_level(group, method.feature_level, method.body.name)
         call = self._fit(method, args, kwargs)
         if call is None:
-            # A replica that has just started may not have heard yet which version is in use.
+            # A replica that has just started may not know the version in use yet.
             await group.insist(group.read_barrier)
             call = self._fit(method, args, kwargs)
         if call is None:
@@ -605,8 +600,8 @@ class Calls:
             raise
 
     async def wait_level(self, group: ObjectGroup, level: int) -> bool:
-        """Return whether the group has a feature level, after a short wait if need be: this caller
-        may be behind, or a new leader about to raise it.
+        """Return whether the group has reached a feature level. Waits briefly, because this caller
+        may lag, or a new leader may be about to raise the level.
         """
         for attempt in range(_LEVEL_CHECKS):
             if self.level >= level:
@@ -619,7 +614,7 @@ class Calls:
         """Check that the group has the feature level that the method `name` needs.
 
         Raises:
-            VersionError: it stays below it.
+            VersionError: the group stays below that level.
         """
         if await self.wait_level(group, level):
             return
@@ -630,9 +625,9 @@ class Calls:
         )
 
     async def _mention_upgrade(self, error: Exception, group: ObjectGroup) -> None:
-        """Add a hint to the error of a method body, which may expect state of a newer version."""
+        """Add a hint to a method's error if the body may expect the state of a newer version."""
         newest = self._machine._trioraft_newest
-        if self.version < newest:  # as far as this caller has heard
+        if self.version < newest:  # this caller's view may be stale
             with trio.move_on_after(_LEVEL_CHECKS * _LEVEL_INTERVAL), suppress(RaftError):
                 await group.read_barrier()
         if 0 < self.version < newest:
@@ -643,12 +638,12 @@ class Calls:
             error.args = (f"{error} ({hint})",)
 
     async def carry_out(self, group: ObjectGroup, call: Call) -> bytes:
-        """Have a command applied exactly once; return its answer.
+        """Apply a command exactly once, and return its encoded result.
 
-        The commands of this process go in one session. If the group has forgotten the session, the
-        commands that are in no log go in a new one.
+        All commands of this object share one session. If it has expired, commands that are known
+        not to be in the log are retried in a new one.
         """
-        while True:  # noqa: ASYNC913  # each call waits for its answer
+        while True:  # noqa: ASYNC913  # `propose` is a checkpoint
             if self._session is None:
                 self._session = group.begin_session()
             session = self._session
@@ -661,15 +656,15 @@ class Calls:
                 return answer
 
     async def end_session(self) -> None:
-        """Have the group forget the session of this process, if there is one."""
+        """Close this object's session, if it has one."""
         if self._session is not None and self._session.id:
             await self._session.aclose()
 
     def _fit(
         self, method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Call | None:
-        """Make the call in the version in use; None: that version has no such command, or not with
-        these arguments.
+        """Build the call for the version in use. Return None if that version lacks the command or
+        does not accept these arguments.
         """
         version = method.in_use(self.version)
         if version is None:
@@ -683,7 +678,7 @@ class Calls:
     async def ask(
         self, method: Query[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
-        """Carry out a query for a caller on this node."""
+        """Execute a query and return its result."""
         group = self.group or self.check(method.name)
         group.home.check(method.body.name)
         question = [method.name, method.body.pack(args, kwargs)]

@@ -1,7 +1,8 @@
-"""`@migration`: changes of the in-memory state that run at the entry that upgrades a group.
+"""`@migration`: state conversions that run at the log entry that upgrades a group.
 
-`__init__` builds the state of version 1, and migrations lead from there to each later version. So a
-replica that replays an empty log and one that restores a snapshot of any version end up equal.
+`__init__` builds the state of version 1, and migrations convert it to each later version. A replica
+that replays the whole log therefore reaches the same state as one that restores a snapshot of any
+version.
 """
 
 from __future__ import annotations
@@ -31,10 +32,10 @@ class MigrationError(Exception):
 
 
 def migration(*, version: int) -> Callable[[F], F]:
-    """Make a method of a `Replicated` class convert the state when the group reaches `version`.
+    """Mark a method of a `Replicated` class that converts the state to `version`.
 
-    The method runs once on every replica, at the log entry of `Replicated.upgrade`, and follows the
-    rules for the bodies of commands. It may rename, convert, add and delete attributes:
+    The method runs once on every replica, at the log entry of `Replicated.upgrade`, under the same
+    rules as a command body. It may rename, convert, add and delete attributes:
 
     .. code-block:: python
 
@@ -46,9 +47,10 @@ def migration(*, version: int) -> Callable[[F], F]:
             self.balances = self.money
             del self.money
 
-    An upgrade over several versions runs their migrations in order. If one raises, or leaves state
-    that no snapshot could hold, `upgrade` raises `CommandFailedError`, and state and version stay
-    as they were. Never add or change a migration for a version that a group has reached.
+    An upgrade across several versions runs their migrations in order. If one raises or leaves state
+    that cannot be snapshotted, `upgrade` raises `CommandFailedError`, and both the state and the
+    version stay unchanged. Never add or change a migration for a version that a group has already
+    reached.
 
     Raises:
         TypeError: `version` is below 2, or the method has parameters other than ``self``.
@@ -76,16 +78,16 @@ class Migrations(NamedTuple):
     """The migrations of a class, and the command bodies that they make obsolete."""
 
     steps: list[tuple[int, Callable[[Any], None]]]
-    """Version and function, in the order in which they run."""
+    """Pairs of version and function, in execution order."""
     retired: dict[Body, int]
-    """For each older body, the version from which the state has a layout that it does not know."""
+    """For each old method body, the first version whose state it can no longer handle."""
 
 
 def find_migrations(cls: type[Replicated], commands: Iterable[Command[..., Any]]) -> Migrations:
     """Collect the migrations of a class. Within a version, those of base classes come first.
 
     Raises:
-        TypeError: the class stores its state by itself.
+        TypeError: the class persists its own state.
     """
     members = {name: value for base in reversed(cls.__mro__) for name, value in vars(base).items()}
     steps = [(getattr(value, _MARK), value) for value in members.values() if is_migration(value)]
@@ -104,13 +106,13 @@ def find_migrations(cls: type[Replicated], commands: Iterable[Command[..., Any]]
 
 
 def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
-    """Run the migrations up to `version`, all or none. Return the version in use.
+    """Atomically run the migrations up to `version`, and return the version in use.
 
     Args:
-        is_trial: undo them even if they succeed; see `TRIAL`.
+        is_trial: roll back even on success; see `TRIAL`.
 
     Raises:
-        MigrationError: one has failed. It is the cause of this error.
+        MigrationError: a migration failed. Its exception is the cause.
     """
     calls, before = machine._trioraft, machine._trioraft.version
     steps = [step for step in machine._trioraft_migrations.steps if before < step[0] <= version]
@@ -142,11 +144,11 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
 
 
 UPGRADE_BODY: Final = Body(_upgrade)
-"""What replicas run for an upgrade entry. Its errors are results by the rules for any command."""
+"""The body that replicas run for an upgrade entry. It fails like any other command."""
 
 
 def logged_bodies(cls: type[Replicated]) -> dict[tuple[str, int], Body]:
-    """Return all that a log entry can run, by name and version: commands, and the upgrade."""
+    """Return every body that a log entry can invoke, by name and version, including the upgrade."""
     return {(UPGRADE, 1): UPGRADE_BODY} | {
         (name, version): body
         for name, method in cls._trioraft_methods.items()
@@ -156,21 +158,21 @@ def logged_bodies(cls: type[Replicated]) -> dict[tuple[str, int], Body]:
 
 
 def _keep_state(machine: Replicated) -> Callable[[], None]:
-    """Copy the state, and return a function that puts the copy in its place."""
+    """Copy the state, and return a function that restores the copy."""
     if not machine._trioraft_saves_attributes():
         records = [encode_value(record) for record in machine.save()]
         return lambda: machine.load(map(decode_value, records))
     attributes = read_attributes(machine)
-    # The values in a `SortedDict` never change, so its cheap copy is enough.
+    # Values in a `SortedDict` are never mutated, so its shallow copy is enough.
     copies = {id(value): value.copy() for value in attributes.values() if type(value) is SortedDict}
     return partial(write_attributes, machine, copy.deepcopy(attributes, copies))
 
 
 def _check_state(machine: Replicated) -> None:
-    """Check that a snapshot would bring back the state as it is.
+    """Check that the state would survive a snapshot and restore unchanged.
 
     Raises:
-        WireError: it would not; the text names the attribute.
+        WireError: it would not. The message names the attribute.
     """
     if not machine._trioraft_saves_attributes():
         for record in machine.save():

@@ -1,19 +1,8 @@
-"""A replicated object: a class whose methods are commands and queries of a group.
+"""`Replicated`, the base class of replicated objects.
 
-How a call of a command reaches the replicas: the caller's arguments are fitted to the body of the
-version in use, packed, and proposed as a `Call`. Every replica unpacks them and runs exactly that
-body. Its result or error goes back to the caller as bytes.
-
-Rules:
-
-- The version in use is state: an entry of the log raises it, and snapshots carry it.
-- Checks come before the log: a call that is refused at the caller is in no log.
-- A replica that cannot apply an entry, because its code is too old, stops its group on its node
-  before anything is changed. With the newer code it goes on from that same entry.
-
-The file has the class `Replicated` first, whose docstring is the contract for users. Then come the
-versions, the checks of a class when it is defined, and what other parts of the library call: nodes,
-clients and testing tools.
+The class docstring is the contract for users, and the package docstring traces a call. After the
+class come the handling of upgrade entries, the checks that run when a subclass is defined, and the
+functions that nodes, clients and the testing tools use.
 """
 
 from __future__ import annotations
@@ -69,67 +58,69 @@ _log = logging.getLogger("trioraft.node")
 _SNAPSHOT_MARK: Final = "replicated object"
 _SNAPSHOT_FORMAT: Final = 1
 _QUOTA_FORMAT: Final = 2
-"""Of a snapshot whose head ends with a quota. Objects without one keep writing format 1."""
+"""The format of a snapshot whose header ends with a quota. Without a quota, format 1 is used."""
 
 
 class Replicated(StateMachine):
-    """An object that is equal on all members of a group: derive from it, and mark methods with
+    """Base class for an object that is replicated on all members of a group. Mark its methods with
     `command` and `query`.
 
-    ``await counter.add(5)`` has the body of `add` run on every replica, in the order of the log,
-    and returns what the body returned, on whichever member it is called. ``await counter.get()``
-    has the body run on one replica. Both can be awaited once the object is in a group
-    (`MultiRaftManager.add_group`).
+    ``await counter.add(5)`` runs the body of `add` on every replica, in log order, and returns its
+    result. ``await counter.get()`` runs on one replica. Both work on any member, once the object
+    has been passed to `MultiRaftManager.add_group`.
 
-    **Calls wait for a leader, and for room, as long as their caller does**, and repeat their
-    requests by themselves: bring a `trio.fail_after`. Each command is applied exactly once, however
-    often its request is repeated. A cancelled command may be applied all the same, once. Errors:
+    **Calls have no timeout.** They wait for a leader and for capacity, and retry automatically, so
+    wrap them in `trio.fail_after`. Each command is applied exactly once, however often it is
+    retried. A cancelled command may still be applied, at most once.
 
-    - TypeError: the arguments do not fit; WireError: an argument is no plain value; VersionError:
-      see below. Nothing is in the log.
-    - BusyError: `GroupConfig.calls_max` calls wait on this node already. Nothing is in the log.
-    - GroupStoppedError, NotLeaderError: this replica does not run, or was removed from the group.
-      Nothing is in the log.
-    - OutcomeUnknownError: the command may have been applied. This replica stopped or was removed,
-      or the group has forgotten this object's calls, after an answer had been lost.
-    - ResultError: the command was applied, once. Its result is no plain value, or was lost and is
-      too large to be kept for a repeated request.
-    - What the body raised, if its class is in `declared_errors`.
-    - CommandFailedError: the body of a command raised any other error. It has the class and the
-      text of that error.
+    These errors mean that nothing was written to the log:
 
-    **Check before you change.** All replicas run the same body on the same state and raise alike,
-    so an exception is a result, and what the body changed before it stays changed. Only an error
-    that tells of this process, and not of the command, stops this replica (`group.failure` says
-    why): a `MemoryError`, a `RecursionError`, an `ImportError`, an `OSError` with an `errno`,
-    whether declared or not. The same holds if the body turned such an error into another exception.
-    The replica runs the command again when the node starts. An `OSError` that reports a number out
-    of range (``EOVERFLOW``, ``ERANGE`` or ``EDOM``) and names no file can only come from the
-    arguments, as in `datetime.fromtimestamp`, so it is a result.
+    - TypeError: the arguments do not match the signature.
+    - WireError: an argument is not serializable.
+    - VersionError: the version in use does not support the call; see below.
+    - BusyError: `GroupConfig.calls_max` calls are already waiting on this node.
+    - GroupStoppedError, NotLeaderError: this replica has stopped, or was removed from the group.
 
-    Plain values are None, bool, int of 64 bits, float, str, bytes, and lists, tuples and dicts of
-    them; no container is a key of a dict. An argument nests up to 56 containers deep, and an
-    attribute or a result up to 62.
+    After these, the command was or may have been applied:
 
-    **Bodies are deterministic.** They depend on the arguments and the attributes, and on nothing
-    else: no clock, no randomness, no files, no globals that change, no order of a set. Pass such
-    things as arguments. A body calls no command or query (put what they share into a plain method),
-    and waits for nothing. `context` tells it where the command stands in the log, and the time.
+    - OutcomeUnknownError: a response was lost, and then this replica stopped or was removed, or the
+      session expired.
+    - ResultError: the command was applied, but its result is not serializable, or was lost and was
+      too large to cache for a retry.
+    - An exception from the body, if its class is in `declared_errors`.
+    - CommandFailedError: the body raised any other exception. Includes its class name and message.
 
-    **The attributes are the state.** They are plain values, and only `__init__` and commands set
-    them: `add_group` refuses an object that was changed since `__init__`. No list or dict is in two
-    places of the state: keep it in one place, and its key in the other. As long as one is in two
-    places, no snapshot can be taken.
+    **Validate before you mutate.** All replicas raise the same exception, so it counts as a result,
+    and earlier changes by the body are not rolled back. Only process-local errors stop the replica
+    (see `group.failure`): `MemoryError`, `RecursionError`, `ImportError`, and `OSError` with an
+    `errno`. That holds even if they are declared, or if the body converts them to another
+    exception. The replica retries the command when the node restarts. An `OSError` with
+    ``EOVERFLOW``, ``ERANGE`` or ``EDOM`` and no file name is a result, because only arguments can
+    cause it, as in `datetime.fromtimestamp`.
 
-    A snapshot copies what could change while the event loop waits: about 10 ms for 100,000 texts or
-    numbers, several times that for as many lists. A class with more state than that keeps it in a
-    `trioraft.objects.SortedDict`, which is copied at once. Or it has ``blocking = True``, which has
-    everything run in worker threads, or `save` and `load` of its own. A class whose attributes are
-    no plain values needs `save` and `load` of its own, too.
+    **Serializable values** are None, bool, 64-bit int, float, str, bytes, and lists, tuples and
+    dicts of those. Dict keys cannot be containers. Arguments may nest 56 levels deep, and
+    attributes and results 62.
 
-    **Versions.** While a program is upgraded node by node, the upgraded nodes must not do what the
-    others cannot do yet, and they must understand what the log already has. So a command whose body
-    or parameters change gets a version, and keeps its older bodies:
+    **Method bodies must be deterministic.** They may depend only on their arguments and the
+    attributes: no clocks, randomness, files, mutable globals or set iteration order. Pass such
+    inputs as arguments. A body must not wait, and cannot call a command or query; put shared code
+    in a regular method. `context` provides the command's log index and timestamp.
+
+    **The attributes are the state.** They must be serializable, and only `__init__` and commands
+    may change them: `add_group` rejects an object that was modified after `__init__`. A list or
+    dict must not be referenced twice in the state, or snapshots fail. Store it once, and refer to
+    it by key.
+
+    A snapshot blocks the event loop while it copies the mutable containers: about 10 ms for 100,000
+    strings or numbers, and several times that for as many lists. For larger state, use
+    `trioraft.objects.SortedDict`, which is copy-on-write; or set ``blocking = True`` to run
+    everything in worker threads; or override `save` and `load`. Attributes that are not
+    serializable also need a custom `save` and `load`.
+
+    **Versions.** During a rolling upgrade, new code must not propose what old code cannot apply,
+    and must still understand the existing log. So when a command's body or parameters change, give
+    it a new version and keep the old body:
 
     .. code-block:: python
 
@@ -137,18 +128,15 @@ class Replicated(StateMachine):
         def add(self, amount: int, note: str = "") -> int: ...
 
         @add.version(1)
-        def _add_1(self, amount: int) -> int: ...  # as it was
+        def _add_1(self, amount: int) -> int: ...  # unchanged
 
-    `add_group` begins a group at version 1, and `create_group` at the newest version of all nodes.
-    The group stays there until ``await counter.upgrade()``, which is called once all nodes run the
-    new code.
-    Until then a call runs the older body; a call that
-    the older body cannot serve raises a `VersionError` at the caller. A member that has not heard
-    of the upgrade may propose an older body for a moment longer, so older bodies must cope with the
-    state that newer ones leave. A replica whose code is too old for an entry stops with a
-    `VersionError` as the cause, and goes on when it is started with the newer code. Attributes that
-    a version adds get their first value in `__init__`. To rename, convert or drop an attribute,
-    write a `migration`.
+    `add_group` starts a group at version 1, and `create_group` at the newest version that all nodes
+    support. Once all nodes run the new code, call ``await counter.upgrade()``. Until then, calls
+    use the old body, and those that it cannot serve raise `VersionError`. A lagging member may
+    briefly propose the old version after the upgrade, so old bodies must tolerate the state that
+    new ones produce. A replica whose code is too old for an entry stops with a `VersionError` as
+    the cause, and resumes when restarted with the new code. Initialize new attributes in
+    `__init__`. To rename, convert or drop one, write a `migration`.
     """
 
     __slots__ = ("_trioraft",)
@@ -156,7 +144,7 @@ class Replicated(StateMachine):
     codec: ClassVar[Codec | None] = CallCodec()
     """:meta private:"""
 
-    # NB: a call asks again until it has an answer. It would begin a long query anew for ever.
+    # NB: calls retry until they succeed, so a timeout would restart a long query forever.
     _trioraft_is_patient: ClassVar[bool] = True
 
     _trioraft_has_levels: ClassVar[bool] = True
@@ -169,7 +157,7 @@ class Replicated(StateMachine):
     _trioraft: Calls
 
     # NB: this returns a `cls`, but the annotation `Self` would hide the parameters of `__init__`.
-    def __new__(cls, *_: Any, **__: Any) -> Replicated:  # noqa: PYI034  # as above
+    def __new__(cls, *_: Any, **__: Any) -> Replicated:  # noqa: PYI034  # see above
         if getattr(cls.__init__, "noting", None) is not cls:
             _note_beginnings(cls)
         machine = super().__new__(cls)
@@ -179,7 +167,7 @@ class Replicated(StateMachine):
     def __init_subclass__(cls, *, is_base: bool = False, **arguments: Any) -> None:
         """
         Args:
-            is_base: a class of the library, which needs the names that it defines for itself.
+            is_base: the class belongs to the library, and reserves the names that it defines.
         """
         super().__init_subclass__(**arguments)
         if is_base:
@@ -200,16 +188,18 @@ class Replicated(StateMachine):
         versions += [version for version, _ in cls._trioraft_migrations.steps]
         cls._trioraft_newest = max(versions, default=1)
 
-    # --- what users call --------------------------------------------------------------------------
+    # --- public API
+    # -----------------------------------------------------------------------------------
 
     @property
     def context(self) -> ApplyContext:
-        """Where the command that runs stands in the log, and its time. `index` only ever rises, so
-        it can serve as a fencing token. `time` is the same on all replicas and never goes back, so
-        things can expire by it.
+        """The log position and timestamp of the running command.
+
+        `index` increases strictly, so it can serve as a fencing token. `time` is equal on all
+        replicas and never decreases, so it can drive expiry.
 
         Raises:
-            RuntimeError: no command runs.
+            RuntimeError: accessed outside a command body.
         """
         running = self._trioraft.running
         if running is None or running.context is None:
@@ -218,94 +208,96 @@ class Replicated(StateMachine):
 
     @property
     def version_in_use(self) -> int:
-        """The version in which this replica proposes commands, as far as it has heard. In a body,
-        it is the version of the state, and equal on all replicas.
+        """The version that this replica uses for new commands; it may lag behind the group. Inside
+        a method body, it is the version of the state, and equal on all replicas.
         """
         calls = self._trioraft
         return calls.migrating_from if calls.migrating_from and calls.running else calls.version
 
     async def upgrade(self, *, force: bool = False) -> int:
-        """Raise the version in use to the newest one in this code, and return it.
+        """Upgrade the group to the newest version in this code, and return that version.
 
-        A replica with older code stops at the upgrade. So call this when **all** members run this
-        code. Members that are up are asked, and for a member that is down its last announcement
-        counts. A member of which neither is known is not checked.
+        A replica with older code stops at the upgrade, so call this only when **all** members run
+        the new code. Live members are asked for their version. For a member that is down, its last
+        announcement is used, and without one it is not checked.
 
         Args:
-            force: upgrade even if a member is known to run older code, or an older trioraft keeps
-                the group from running a migration safely.
+            force: upgrade even if a member is known to run older code, or runs a trioraft release
+                that cannot migrate safely.
 
         Raises:
-            VersionError: members run older code; the text names them. Nothing is in the log.
-            RuntimeError: the object is in no group, or the call is made inside a body.
+            VersionError: the members named in the message run older code. Nothing was written to
+                the log.
+            RuntimeError: the object is not in a group, or the caller is a method body.
             RaftError: as for any command.
 
-        *Cancellation:* the version may be raised all the same. Calling again is harmless.
+        *Cancellation:* the upgrade may still happen. The call is idempotent.
         """
         check_flag("force", force)
         return await upgrade_to(self, self._trioraft_newest, force=force)
 
     async def wait_change(self, after: Index) -> Index:
-        """Wait until the group has an entry after the index `after`, and return the newest index
-        that the caller's replica has applied. A query of the level ``stale`` shows that state from
-        then on, or a later one.
+        """Wait until an entry after index `after` is applied, and return the applied index.
 
-        A method that follows the object asks in a loop, and begins with 0:
+        From then on, the caller's ``stale`` queries see that state or a later one. To follow an
+        object, call it in a loop, starting with 0:
 
         .. code-block:: python
 
             shown = 0
             while True:
                 shown = await self.wait_change(shown)
-                ...  # a stale query, for what is new since the last one
+                ...  # a stale query for what has changed
 
-        The index only says when to ask again: not each entry changes the object, and one answer may
-        show many of them. What is new is for the state to say, in a form that is the same on all
-        replicas, such as a number that counts the changes. Then nothing is missed or repeated when
-        the leader changes, or when the caller goes on at another replica.
+        Treat the index only as a wake-up signal: some entries change nothing, and one wake-up may
+        cover many entries. Track what is new in the replicated state, for example with a change
+        counter. Then nothing is missed or repeated when the leader changes or the caller switches
+        replicas.
 
         Raises:
-            ConfigError: `after` is no index.
-            GroupStoppedError, NotLeaderError: this replica does not run, or was removed from the
+            ConfigError: `after` is not a valid index.
+            GroupStoppedError, NotLeaderError: this replica has stopped, or was removed from the
                 group.
 
-        *Cancellation:* nothing is left behind.
+        *Cancellation:* has no side effects.
         """
         group = self._trioraft.check("wait_change")
         group.home.check(f"{type(self).__name__}.wait_change")
         if type(after) is not int or after < 0:
-            raise ConfigError(f"the index of an entry is a whole number, not {repr_of(after)}")
+            raise ConfigError(f"a log index must be a non-negative integer, not {repr_of(after)}")
         return await group.wait_applied(after + 1)
 
-    # --- what users may override ------------------------------------------------------------------
+    # --- hooks for subclasses
+    # -------------------------------------------------------------------------
 
     def save(self) -> Iterable[Any]:
-        """Return a view of the state as it is now, as `StateMachine.snapshot` does; by default, a
-        view of all attributes.
+        """Return a point-in-time view of the state, like `StateMachine.snapshot`. The default
+        covers all attributes.
 
         Raises:
-            WireError: an attribute has a list or dict that is in the state twice; or, while the
-                view is iterated, an attribute is no plain value. The text names the attribute.
+            WireError: a list or dict is referenced twice; or, during iteration, an attribute is not
+                serializable. The message names the attribute.
         """
         return _to_records(self, _freeze(self))
 
     def load(self, records: Iterator[Any]) -> None:
-        """Replace the state by what `save` yielded, as `StateMachine.restore` does. Attributes that
-        did not exist then get the values that `__init__` gave them. An attribute that the class no
-        longer sets is kept, and reported in the log and in status.
+        """Replace the state with the records from `save`, like `StateMachine.restore`.
+
+        Attributes that are missing from the snapshot get their values from `__init__`. An attribute
+        that the class no longer sets is kept, and reported in the log and in the status.
 
         Raises:
-            WireError: these are no records of attributes, or none of the attributes is one that
-                `__init__` sets.
+            WireError: the records are malformed, or have no attribute in common with `__init__`.
         """
         initial = {name: unpack(value) for name, value in self._trioraft.initial.items()}
         found = from_records(records)
-        # NB: it would seem to be empty, and take commands that the right class cannot apply.
+        # NB: otherwise the object would look empty, and accept commands that the correct class
+        # cannot apply.
         if initial and found and initial.keys().isdisjoint(found):
             raise WireError(
-                f"this snapshot is of another class than {type(self).__name__}: it has the"
-                f" attributes {', '.join(sorted(found))}, of which `__init__` sets none; give"
-                " add_group the class that the group has, or have `__init__` set them, too"
+                f"this snapshot is not from a {type(self).__name__}: `__init__` sets none of its"
+                f" attributes ({', '.join(sorted(found))}). Pass the group's original class to"
+                " add_group, or set them in `__init__`"
             )
         attributes = {
             name: value for name, value in {**initial, **found}.items() if value is not GONE
@@ -318,10 +310,10 @@ class Replicated(StateMachine):
             _log.warning("group %s: %s", "?" if calls.group is None else calls.group.id, warning)
 
     def digest(self) -> Digest | Callable[[], Digest] | None:
-        """Return what the state is compared by, as `StateMachine.digest` does; by default, a digest
-        of each attribute.
+        """Return the digests by which replicas are compared, like `StateMachine.digest`. The
+        default is one digest per attribute.
 
-        A class with a `save` of its own is compared only if it overrides this method, too.
+        If you override `save`, replicas are compared only if you override this method too.
         """
         if type(self).save is not Replicated.save:
             return None
@@ -361,7 +353,7 @@ class Replicated(StateMachine):
                     f"{text}, and that has no query {name}({', '.join(arguments)})"
                 )
         raise TypeError(
-            "the group of a replicated object is read by the methods of the object, not with"
+            "read the group of a replicated object through the object's query methods, not with"
             f" {type(query).__name__}"
         )
 
@@ -374,11 +366,13 @@ class Replicated(StateMachine):
         return super()._trioraft_code(method, argument)
 
     def _trioraft_alone(self, context: ApplyContext | None) -> AbstractContextManager[None]:
-        """Stand in for what `apply` or `query` does around a body that has no group."""
+        """Return the context that `apply` or `query` would set up, for a body run without a
+        group.
+        """
         return contextlib.nullcontext()
 
     def _trioraft_saves_attributes(self) -> bool:
-        """Whether the object's attributes are its state, as far as the library knows."""
+        """Whether the state is in the attributes, which is assumed unless `save` is overridden."""
         return type(self).save is Replicated.save
 
     def _trioraft_replaced(self) -> None:
@@ -397,7 +391,7 @@ class Replicated(StateMachine):
 
     def _trioraft_upgrade_level(self, version: int) -> int:
         """Return the feature level below which an upgrade to `version` is unsafe."""
-        return int(self._trioraft_migrates(version))  # code of level 0 runs no migrations
+        return int(self._trioraft_migrates(version))  # feature level 0 runs no migrations
 
     def _trioraft_migrates(self, version: int) -> bool:
         """Whether an upgrade to `version` changes the state, and so may fail."""
@@ -408,12 +402,12 @@ class Replicated(StateMachine):
         self._trioraft.level = level
 
     def _trioraft_is_local(self, error: BaseException) -> bool:
-        """Whether an error of a command's body may have come up on this replica only."""
+        """Whether an exception from a command body may be specific to this replica."""
         return tells_of_the_process(error)
 
     def _trioraft_is_result(self, error: Exception) -> bool:
-        """`apply` returns errors that are results, as bytes. Any error that it raises is none, even
-        if its class is declared.
+        """Return False: `apply` encodes the exceptions that are results, so any that it raises is
+        fatal, even if declared.
         """
         return False
 
@@ -425,7 +419,7 @@ class Replicated(StateMachine):
             mark = [_SNAPSHOT_MARK, _QUOTA_FORMAT, self._trioraft.version, self._trioraft.quota]
         if (type(self).save, type(self).digest) != (Replicated.save, Replicated.digest):
             return PrefixedView([mark], self.save())
-        # Copied once, for the records and the digests, because the event loop waits for the copy.
+        # Records and digests share one copy, because copying blocks the event loop.
         frozen, name = _freeze(self), type(self).__name__
         return PrefixedView(
             [mark], _to_records(self, frozen), functools.partial(digest_attributes, frozen, name)
@@ -438,7 +432,7 @@ class Replicated(StateMachine):
                 pass
             case _:
                 raise WireError(
-                    f"this snapshot is none of a replicated object such as {type(self).__name__}"
+                    f"this snapshot is not from a replicated object such as {type(self).__name__}"
                 )
         if form not in {_SNAPSHOT_FORMAT, _QUOTA_FORMAT} or version > self._trioraft_newest:
             text = f"the snapshot is of version {version} of {type(self).__name__} (format {form})"
@@ -447,7 +441,7 @@ class Replicated(StateMachine):
                 f" {_QUOTA_FORMAT})"
             )
         if [*map(type, rest)] != ([int] if form == _QUOTA_FORMAT else []):
-            raise WireError(f"the head of this snapshot does not fit its format, {form}")
+            raise WireError(f"the snapshot header does not match its format, {form}")
         self.load(records)
         self._trioraft.version = version
         self._trioraft.quota = rest[0] if rest else None
@@ -460,7 +454,7 @@ def _to_records(machine: Replicated, frozen: dict[str, Any]) -> Iterator[Any]:
 
 
 def _freeze(machine: Replicated) -> dict[str, Any]:
-    """Copy the attributes as they are now, with `GONE` for those that have been deleted."""
+    """Copy the current attributes, marking deleted ones with `GONE`."""
     attributes = read_attributes(machine, Replicated)
     deleted = dict.fromkeys(sorted(machine._trioraft.initial.keys() - attributes.keys()), GONE)
     return freeze_attributes(attributes, type(machine).__name__) | deleted
@@ -470,10 +464,10 @@ def _freeze(machine: Replicated) -> dict[str, Any]:
 
 
 def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> bytes:
-    """Run the migrations and raise the version in use, if the code of this node can follow.
+    """Run the migrations, and raise the version in use.
 
     Raises:
-        VersionError: the code is too old, so the group must stop on this node.
+        VersionError: this node's code is too old, so the replica must stop.
     """
     version, newest = call.version, machine._trioraft_newest
     if version > newest:
@@ -489,9 +483,7 @@ def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> by
 def _unknown(
     machine: Replicated, command: Call, method: Method[..., Any] | None, body: Body | None
 ) -> VersionError:
-    """Say why the group must stop on this node: this replica cannot do what the other replicas do
-    at this entry.
-    """
+    """Build the error that stops this replica at a command that its code cannot apply."""
     asked = (
         f"the log has version {command.version} of"
         f" {type(machine).__name__}.{command.name}({', '.join(command.arguments)})"
@@ -512,7 +504,7 @@ def _unknown(
     )
 
 
-# --- what a class must be -------------------------------------------------------------------------
+# --- class checks ---------------------------------------------------------------------------------
 
 _OVERRIDABLE: Final = {"blocking", "declared_errors", "save", "load", "digest"}
 _OVERRIDABLE_OF_BASES: Final = {"declared_errors", "digest", "schema"}
@@ -522,31 +514,27 @@ _RESERVED: Final = {
 
 
 def _check_names(cls: type[Replicated]) -> None:
-    """Refuse a class that takes a name of the library's, or makes a command of a method that the
-    library calls.
-    """
+    """Reject a class that redefines a reserved name, or makes a hook a command or query."""
     own = vars(cls).keys() - {"_trioraft_methods", "_trioraft_newest", "_trioraft_migrations"}
     taken = sorted((_RESERVED | cls._trioraft_taken) & own)
     if taken:
         text = (
-            "a snapshot is made of what `save` returns, and `load` takes it back"
+            "override `save` and `load` instead"
             if {"snapshot", "restore"} & set(taken)
             else "rename it"
         )
-        raise TypeError(
-            f"{cls.__name__}.{taken[0]} is a name that Replicated needs for itself: {text}"
-        )
+        raise TypeError(f"{cls.__name__}.{taken[0]} is reserved by Replicated: {text}")
     for name in sorted(_OVERRIDABLE & vars(cls).keys()):
         if isinstance(vars(cls)[name], Method):
             raise TypeError(
-                f"{cls.__name__}.{name} is what the library calls on each replica, and no command"
-                " or query: rename it"
+                f"{cls.__name__}.{name} is a hook that the library calls on each replica, and"
+                " cannot be a command or query: rename it"
             )
 
 
 def _check_shared(cls: type[Replicated]) -> None:
-    """Refuse a list or dict of the class, which looks like state. No snapshot would have it, and
-    all groups of the process would share it.
+    """Reject a mutable class attribute that looks like state. Snapshots would omit it, and all
+    groups in the process would share it.
     """
     for name, value in vars(cls).items():
         is_known = (
@@ -556,45 +544,41 @@ def _check_shared(cls: type[Replicated]) -> None:
         is_like_state = isinstance(value, list | dict | set | SortedDict) and not is_known
         if is_like_state and not _is_constant(cls, name):
             raise TypeError(
-                f"{cls.__name__}.{name} belongs to the class, and is no part of the state: set it"
-                " in `__init__`, or write its name in capitals if it never changes"
+                f"{cls.__name__}.{name} is a class attribute, so it is not replicated: set it in"
+                " `__init__`, or use an upper-case name if it is a constant"
             )
 
 
 def _is_constant(cls: type[Replicated], name: str) -> bool:
-    """Whether an attribute is meant to belong to the class: its name is in capitals, or it is
-    annotated as `ClassVar` or `Final`.
-    """
-    private = f"_{cls.__name__.lstrip('_')}__"  # Python puts this before names such as `__PRICES`
+    """Whether a class attribute is intentional: upper case, or annotated `ClassVar` or `Final`."""
+    private = f"_{cls.__name__.lstrip('_')}__"  # name mangling, as for `__PRICES`
     if name.removeprefix(private).isupper():
         return True
     try:
         hint = inspect.get_annotations(cls).get(name)
-    except NameError:  # from Python 3.14 on: one of them names what is defined later
+    except NameError:  # Python 3.14+: an annotation has a forward reference
         return True
     return re.search(r"\b(ClassVar|Final)\b", str(hint)) is not None
 
 
 def _check_errors(cls: type[Replicated]) -> None:
-    """Refuse declared errors that could not be told from the library's errors, or from each
-    other.
-    """
+    """Reject declared errors that are indistinguishable from each other or from the library's."""
     for error in cls.declared_errors:
         if issubclass(VersionError, error):
             raise TypeError(
-                f"{cls.__name__}.declared_errors: declare errors of your own, and not"
+                f"{cls.__name__}.declared_errors: declare your own exception classes, not"
                 f" {error.__name__}"
             )
     names = [error.__name__ for error in cls.declared_errors]
     if len(set(names)) < len(names):
         raise TypeError(
-            f"{cls.__name__}.declared_errors: two classes of one name could not be told apart:"
+            f"{cls.__name__}.declared_errors: class names must be unique:"
             f" {', '.join(sorted(names))}"
         )
 
 
 def _find_methods(cls: type[Replicated]) -> dict[str, Command[..., Any] | Query[..., Any]]:
-    """The commands and queries of a class, by name, inherited ones included."""
+    """Return the commands and queries of a class by name, including inherited ones."""
     methods: dict[str, Command[..., Any] | Query[..., Any]] = {}
     for base in reversed(cls.__mro__):
         for name, value in vars(base).items():
@@ -604,7 +588,7 @@ def _find_methods(cls: type[Replicated]) -> dict[str, Command[..., Any] | Query[
             elif isinstance(value, Command | Query):
                 if value.name != name:
                     raise TypeError(
-                        f"{cls.__name__}.{name}: a command or query goes by the name of its"
+                        f"{cls.__name__}.{name}: a command or query must keep the name of its"
                         f" function, {value.name}"
                     )
                 methods[name] = value
@@ -614,8 +598,8 @@ def _find_methods(cls: type[Replicated]) -> dict[str, Command[..., Any] | Query[
 
 
 def _prefer_mixins(cls: type[Replicated]) -> None:
-    """Keep the methods that the library added to a released class from hiding those of a user's
-    class that follows it among the bases.
+    """Keep methods that the library added to a released class from shadowing those of a user's
+    mixin that comes later in the MRO.
     """
     ours = [base for base in cls.__mro__ if "_trioraft_taken" in vars(base)]
     for base in ours[:-1]:  # the last one is `Replicated`
@@ -631,11 +615,10 @@ def _is_of_library(value: object) -> bool:
 
 
 def _note_beginnings(cls: type[Replicated]) -> None:
-    """Have `__init__` note the state in which it leaves an object of exactly this class:
-    `_check_fresh` compares with that state.
+    """Wrap `__init__` so that it records the initial state, which `_check_fresh` compares against.
 
-    Call this at the first object, because `attrs.define` and `dataclass` make an `__init__` only
-    after the class exists.
+    This runs at the first instantiation, because `attrs.define` and `dataclass` add `__init__` only
+    after the class is created.
     """
     init = cls.__init__
 
@@ -650,26 +633,26 @@ def _note_beginnings(cls: type[Replicated]) -> None:
     cls.__init__ = init_and_note  # type: ignore[method-assign, assignment]  # on purpose
 
 
-# --- what the node and clients call ---------------------------------------------------------------
+# --- for nodes and clients ------------------------------------------------------------------------
 
 
 def check_replicated(group_id: GroupId, machine: StateMachine) -> None:
-    """Refuse an object that cannot be the machine of a group, before the group exists. Machines
-    that are no `Replicated` pass.
+    """Check that a replicated object can become the state machine of a group. Other state machines
+    always pass.
 
     Raises:
-        ConfigError: the object is in a group already, was changed since `__init__`, or has an
-            attribute that no snapshot could hold.
+        ConfigError: the object already belongs to a group, was modified after `__init__`, or has an
+            attribute that cannot be snapshotted.
     """
     if not isinstance(machine, Replicated):
         return
     if machine._trioraft.group is not None:
         text = (
-            f"the {type(machine).__name__} of group {group_id} is in group"
-            f" {machine._trioraft.group.id} already, or was"
+            f"the {type(machine).__name__} of group {group_id} was already used for group"
+            f" {machine._trioraft.group.id}"
         )
         raise ConfigError(
-            f"{text}: a group needs an object of its own, and a new one each time it is opened"
+            f"{text}: create a new object for each group, and each time a group is opened"
         )
     if machine._trioraft._machine is not machine:
         raise ConfigError(
@@ -681,8 +664,8 @@ def check_replicated(group_id: GroupId, machine: StateMachine) -> None:
             state = _pack_state(machine)
         except WireError as error:
             raise ConfigError(
-                f"group {group_id}: {error}; or give {type(machine).__name__} a `save` and a `load`"
-                " of its own"
+                f"group {group_id}: {error}; or override `save` and `load` in"
+                f" {type(machine).__name__}"
             ) from None
         _check_fresh(group_id, machine, state)
 
@@ -691,34 +674,34 @@ def _pack_state(machine: Replicated) -> dict[str, Any]:
     """Pack the attributes of an object.
 
     Raises:
-        WireError: an attribute could be in no snapshot; the text names it.
+        WireError: an attribute cannot be snapshotted. The message names it.
     """
     name = type(machine).__name__
     return pack_attributes(freeze_attributes(read_attributes(machine, Replicated), name), name)
 
 
 def _check_fresh(group_id: GroupId, machine: Replicated, state: dict[str, Any]) -> None:
-    """Refuse an object that was changed since `__init__`. The replicas of a group must begin with
-    equal states, and the log would not tell the other replicas of a change here.
+    """Reject an object that was modified after `__init__`. All replicas must start from the same
+    state, and such a change is not in the log.
     """
     initial = machine._trioraft.initial
     if state == initial:
         return
-    # NB: the values are compared in lists, because there a NaN equals itself.
+    # NB: compare inside lists, where identity makes a NaN equal to itself.
     changed = next(
         name
         for name in sorted({**initial, **state})
         if [state.get(name, GONE)] != [initial.get(name, GONE)]
     )
     raise ConfigError(
-        f"group {group_id}: attribute {changed!r} of {type(machine).__name__} is not as `__init__`"
-        " left it: a group needs a fresh object. Pass what all members begin with to `__init__`,"
-        " or have a command set it"
+        f"group {group_id}: attribute {changed!r} of {type(machine).__name__} was modified after"
+        " `__init__`, but a group needs a fresh object. Pass the initial state to `__init__`, or"
+        " set it with a command"
     )
 
 
 def join_group(machine: StateMachine, group: ObjectGroup) -> None:
-    """Tell a replicated object which group its calls go to. Any other machine is left as it is."""
+    """Bind a replicated object to the group that serves its calls. Ignore other state machines."""
     if isinstance(machine, Replicated):
         machine._trioraft.group = group
 
@@ -727,29 +710,27 @@ T = TypeVar("T", bound=Replicated)
 
 
 def make_stub(kind: type[T]) -> T:
-    """Return an object that has no state, and only calls the methods of its group: for a program
-    that is no member. `join_group` tells it the group.
-    """
+    """Return a stateless proxy of class `kind`, for a client. Bind it with `join_group`."""
     stub = cast("T", kind.__new__(kind))
     stub._trioraft.version = stub._trioraft.level = 0
     return stub
 
 
 def calls_of(machine: Replicated) -> Calls:
-    """Return the way between an object and its group. It is no public attribute of the object,
-    because those belong to the user.
+    """Return the library's state for an object. This is a function because the object's public
+    names belong to the user.
     """
     return machine._trioraft
 
 
 def newest_version(kind: type[Replicated]) -> int:
-    """Return the highest version that a class has."""
+    """Return the highest version that a class defines."""
     return kind._trioraft_newest
 
 
 def library_method(machine: Replicated, name: str) -> Callable[..., Any] | None:
-    """Return a method that is marked by `of_library`, even if a subclass has reused its name. None:
-    the class has no such method.
+    """Return a method marked by `of_library`, even if a subclass has reused its name. Return None
+    if the class has no such method.
     """
     method = machine._trioraft_methods.get(LIBRARY_PREFIX + name)
     return None if method is None else method.__get__(machine)
@@ -767,12 +748,11 @@ def commands_of(kind: type[Replicated]) -> dict[str, Command[..., Any]]:
 def run_alone(
     machine: Replicated, body: Body, arguments: dict[str, Any], context: ApplyContext | None
 ) -> Any:
-    """Run a body on an object that is in no group, and return its result. What it raises comes out
-    as it is.
+    """Run a body on an object without a group, and return its result. Exceptions propagate.
 
     Args:
-        arguments: packed.
-        context: None: the body is a query's.
+        arguments: the packed arguments.
+        context: None for a query.
     """
     calls = machine._trioraft
     calls._running = Running(threading.get_ident(), body.name, context)
@@ -786,18 +766,18 @@ def run_alone(
 def check_call(
     machine: Replicated, command: bytes, announced: Callable[[], Mapping[NodeId, int | None]] = dict
 ) -> str | None:
-    """Check a command of a program that is no member, before it gets into the log. A member checks
-    its commands where they are called. Return the name of the command if it is for operators only.
+    """Validate a client's command before it is proposed. Members validate their own at the caller.
+
+    Return the command's name if it requires the ``operate`` right, and otherwise None.
 
     Args:
         announced: returns the code versions of the members.
 
     Raises:
-        VersionError: the code of this node does not know the command. Each replica would stop at
-            it.
-        BusyError: the command came in a version that is not in use, as far as this replica knows.
-        WireError: this is no command of a replicated object, or an argument nests too deep.
-        ConfigError: a built-in object does not take this argument.
+        VersionError: this node's code does not know the command, so it would stop every replica.
+        BusyError: the command's version is not in use yet, as far as this replica knows.
+        WireError: the payload is not a method call, or an argument is nested too deeply.
+        ConfigError: a built-in type rejects an argument.
     """
     call = CallCodec().decode(command)
     if call.name == UPGRADE:
@@ -812,16 +792,16 @@ def check_call(
     if body is None or not body.takes(call.arguments):
         asked = f"{type(machine).__name__}.{call.name}({', '.join(map(str, call.arguments))})"
         raise VersionError(
-            f"{asked} in version {call.version} is not known to the node that was asked: is the"
-            " class there another one, or older? Nothing is in the log"
+            f"{asked} in version {call.version} is not known to the contacted node, which may have"
+            " a different or older class. Nothing is in the log"
         )
     body.check_packed(call.arguments)
     if call.version > machine.version_in_use:
         raise BusyError(
-            f"version {call.version} of {type(machine).__name__} is not in use yet, as far as the"
-            " node that was asked knows"
+            f"version {call.version} of {type(machine).__name__} is not in use yet on the"
+            " contacted node"
         )
     level = machine._trioraft_methods[call.name].feature_level
     if level > machine._trioraft.level:
-        raise BusyError(f"feature level {level} is not in use yet on the node that was asked")
+        raise BusyError(f"feature level {level} is not in use yet on the contacted node")
     return call.name.removeprefix(LIBRARY_PREFIX) if level else None

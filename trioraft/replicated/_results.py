@@ -1,21 +1,21 @@
-"""The answers of commands and queries, as bytes.
+"""The encoding of what a command or query returned or raised.
 
-An answer is what a body returned or raised. It is equal on all replicas, and callers on all nodes
-read it alike:
+A result is a CBOR list, identical on all replicas:
 
-    [0, value]                               the result
-    [1, name of a class, args, attributes]   a declared error
-    [2, text]                                the body ran, and its result cannot travel
-    [3, text]                                this version of the query or command did not run
-    [4, name of a class, text, index]        a command raised an undeclared error, at that index
+    [0, value]                          the return value
+    [1, class name, args, attributes]   a declared exception
+    [2, text]                           the body ran, but its return value is not serializable
+    [3, text]                           the call did not run, because of a version mismatch
+    [4, class name, text, index]        the command at `index` raised an undeclared exception
 
-An answer is bytes, and not the result itself, because the result may be a part of the state, which
-goes on to change.
+Results are encoded immediately because a return value may alias state that later commands modify.
+The results of commands are cached in the replicated session table, so their texts must not change
+without a new feature level.
 
-**Which exceptions are answers**: all replicas run the same body on the same state, so an exception
-that the body raises is a result like any other. An exception that tells of the process is none:
-memory that ran out here did not run out on the other replicas, and they have changed their state. A
-replica where that happens must stop before this command, and run it again later (`is_result`).
+All replicas run the same body on the same state, so an exception is normally a result like any
+other. Process-local errors are not: if this replica ran out of memory, the others did not, and have
+changed their state. The replica must then stop before the command and retry it after a restart
+(`is_result`).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from ._state import pack, unpack
 
 
 class _Kind(IntEnum):
-    """What an answer begins with."""
+    """The first element of a result."""
 
     RESULT = 0
     ERROR = 1
@@ -54,24 +54,23 @@ class _Kind(IntEnum):
 
 
 _ADDRESS: Final = re.compile(r"\b0x[0-9a-fA-F]{6,}")
-"""The address of an object, as its default text has it: it differs between replicas."""
+"""Matches a memory address in a default `repr`, which differs between replicas."""
 
 _NAME_MAX: Final = 256
-"""Characters of a class's name in an answer."""
+"""The maximum length of a class name in a result, in characters."""
 
 
 def is_result(error: Exception, is_local: Callable[[BaseException], bool]) -> bool:
-    """Whether all replicas raise alike what the body of a command raised. Call this outside of any
-    `except` block of the library.
+    """Whether all replicas raise this exception. Call it outside the library's `except` blocks.
 
-    An error is no result if it tells of this process, whether declared or not, or if an error that
-    tells of this process was handled on the way to it: `except MemoryError: raise Full`.
+    It is not a result if it is process-local, even when declared, or if a process-local error is in
+    its chain, as in ``except MemoryError: raise Full``.
 
     Args:
-        is_local: whether one exception may have come up on this replica only.
+        is_local: whether a single exception may be specific to this replica.
     """
-    # The program may call the library while it handles an error: Python makes that error the
-    # context of every error that is raised meanwhile.
+    # Skip an exception that the application is currently handling: Python sets it as the context of
+    # everything raised in the meantime.
     seen = {id(sys.exception())}
     todo: list[BaseException | None] = [error]
     while todo:
@@ -88,7 +87,7 @@ def is_result(error: Exception, is_local: Callable[[BaseException], bool]) -> bo
 
 
 def encode_result(value: Any, method: str, depth_max: int = STORED_DEPTH_MAX) -> bytes:
-    """Make the answer of a body that returned."""
+    """Encode the return value of a method body."""
     try:
         packed = pack(value, f"the result of {method}()", depth_max)
         return encode_value([_Kind.RESULT.value, packed])
@@ -97,9 +96,7 @@ def encode_result(value: Any, method: str, depth_max: int = STORED_DEPTH_MAX) ->
 
 
 def encode_error(error: Exception, declared: tuple[type[Exception], ...]) -> bytes | None:
-    """Make the answer of a body that raised an error of a declared class, or of a class derived
-    from it; None: the error is not declared.
-    """
+    """Encode an instance of a declared exception class. Return None if it is not declared."""
     kind = next((base for base in type(error).__mro__ if base in declared), None)
     if type(error) is QuotaExceededError:
         kind = QuotaExceededError
@@ -111,7 +108,7 @@ def encode_error(error: Exception, declared: tuple[type[Exception], ...]) -> byt
 
 
 def describe_failure(error: Exception, method: str, at: ApplyContext) -> CommandFailedError:
-    """Make the error that the caller gets if the body of its command raised an undeclared error."""
+    """Build the error that the caller sees when a command raised an undeclared exception."""
     text = _ADDRESS.sub("0x...", text_of(error))
     return CommandFailedError(
         method, class_of(error)[:_NAME_MAX], text, group_id=at.group_id, index=at.index
@@ -119,17 +116,17 @@ def describe_failure(error: Exception, method: str, at: ApplyContext) -> Command
 
 
 def encode_failure(failure: CommandFailedError) -> bytes:
-    """Make the answer of a command whose body raised an undeclared error."""
+    """Encode the result of a command that raised an undeclared exception."""
     return encode_value([_Kind.FAILED.value, failure.class_name, failure.text, failure.index])
 
 
 def is_refusal(answer: bytes) -> bool:
-    """Whether the body of the command raised."""
-    return answer[1] in (_Kind.ERROR, _Kind.FAILED)  # behind the byte that begins a list
+    """Whether the command raised an exception."""
+    return answer[1] in (_Kind.ERROR, _Kind.FAILED)  # byte 0 is the CBOR list header
 
 
 def add_reason(answer: bytes, reason: str) -> bytes:
-    """Add a reason to the text of a command that raised an undeclared error."""
+    """Append a reason to the message of an undeclared exception. Other results are unchanged."""
     match decode_value(answer):
         case [_Kind.FAILED, name, text, index]:
             return encode_value([_Kind.FAILED.value, name, f"{text} ({reason})", index])
@@ -137,25 +134,25 @@ def add_reason(answer: bytes, reason: str) -> bytes:
 
 
 def encode_unknown(text: str) -> bytes:
-    """Make the answer to a call that did not run, because it is of another version."""
+    """Encode the result of a call that did not run because of a version mismatch."""
     return encode_value([_Kind.UNKNOWN.value, text])
 
 
 def is_unknown(answer: bytes) -> bool:
-    """Whether `encode_unknown` has made this answer."""
+    """Whether this result came from `encode_unknown`."""
     return answer[1] == _Kind.UNKNOWN
 
 
 def open_answer(
     answer: bytes, declared: tuple[type[Exception], ...], method: str, group_id: GroupId
 ) -> Any:
-    """Return the result, or raise what the body raised.
+    """Decode a result: return the value, or raise the exception.
 
     Raises:
-        ResultError: the result could not travel, or the error is of a class that is not declared
-            here.
-        VersionError: the call did not run, because it is of another version.
-        CommandFailedError: the command raised an undeclared error.
+        ResultError: the return value was not serializable, or the exception's class is not declared
+            in this process.
+        VersionError: the call did not run because of a version mismatch.
+        CommandFailedError: the command raised an undeclared exception.
         Exception: one of `declared`.
     """
     match decode_value(answer):
@@ -164,14 +161,12 @@ def open_answer(
         case [_Kind.ERROR, name, args, attributes]:
             raise _rebuild(declared, name, unpack(args), unpack(attributes), method)
         case [_Kind.UNFIT, text]:
-            raise ResultError(f"{text}; the method was carried out all the same")
+            raise ResultError(f"{text}; the method was still executed")
         case [_Kind.UNKNOWN, text]:
             raise VersionError(text)
         case [_Kind.FAILED, name, text, index]:
             raise CommandFailedError(method, name, text, group_id=group_id, index=index)
-    raise ResultError(
-        f"{method}() was carried out, but its answer is of a form that is not known here"
-    )
+    raise ResultError(f"{method}() was executed, but its result has an unknown format")
 
 
 def _rebuild(
@@ -194,7 +189,7 @@ def _rebuild(
 
 def _is_plain(value: Any) -> bool:
     try:
-        encode_value(pack([value], ""))  # in a list, because it will be as deep as that
+        encode_value(pack([value], ""))  # wrapped in a list to match its eventual depth
     except WireError:
         return False
     return True

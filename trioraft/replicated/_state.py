@@ -1,35 +1,26 @@
-"""The attributes of a replicated object: as plain values, as the records of a snapshot, and as the
-digests by which replicas are compared.
+"""Serialization of a replicated object's state: packed values, snapshot records and digests.
 
-**Plain values** are None, bool, int of 64 bits, float, str, bytes, and lists, tuples and dicts of
-them; keys are no containers. Arguments and results of methods are plain values, too.
+**Serializable values** are None, bool, 64-bit int, float, str, bytes, and lists, tuples and dicts
+of those, with scalar keys. An attribute may also be a `SortedDict`.
 
-- `pack` makes a copy that CBOR can carry, and that shares nothing with the original that could
-  change. CBOR has no tuples, so a list travels as ``[0, items...]`` and a tuple as ``[1,
-  items...]``. `unpack` restores the original value.
-- Packing a large state takes long, so it may be done in a thread, after `freeze` has copied only
-  what could change meanwhile.
-- No value is converted to another type on the way: a restored replica whose state has other types
-  would differ.
-- No list or dict may be in two places of a state. A restored replica would have two of them, and a
-  change of one would not show in the other.
-- An attribute may be a `SortedDict`, too. It is copied at once, and the values in it never change.
+- `pack` makes a CBOR-encodable copy that shares nothing mutable with the original, and `unpack`
+  reverses it. CBOR has no tuples, so a list becomes ``[0, items...]`` and a tuple ``[1,
+  items...]``.
+- Types are preserved exactly. Otherwise a restored replica would diverge.
+- A list or dict must not be referenced twice. A restored replica would have two independent copies,
+  and would diverge too.
+- Packing a large state is slow, so it runs in a thread, after `freeze` has copied the mutable
+  containers.
 
-**A large state** is copied for each snapshot and for each comparison of replicas, while the event
-loop waits. A plain dict is copied key by key. A `SortedDict` keeps its keys in *leaves* of some
-hundred keys each, and a copy shares them, so a copy of a million keys takes as long as one of a
-thousand. A leaf that is shared is copied when it is changed for the first time.
+**Large states.** Freezing blocks the event loop at every snapshot and every replica comparison. A
+dict is copied key by key. A `SortedDict` stores its keys in copy-on-write *leaves* of a few hundred
+keys, so copying a million keys costs as much as a dict of a thousand.
 
-**Records**: a record is ``[attribute, form, items]``. A list or tuple is split into records of its
-packed items, and a dict, sorted or not, into records in which keys and values alternate; any other
-value is the only item of its record. The records of one attribute follow each other. An attribute
-that `__init__` has set and a command has deleted has a record without items, so that a restore does
-not bring it back. A record that is too large for a snapshot is encoded, and its bytes are spread
-over several records of the form ``PART``.
-
-The file has `SortedDict` first, then the plain values (`freeze`, `pack`, `unpack`), the attributes
-(`read_attributes`, `freeze_attributes`), their records (`to_records`, `from_records`) and their
-digests (`digest_attributes`).
+**Snapshot records** have the shape ``[attribute, form, items]``, and those of one attribute are
+consecutive. A list or tuple is split into records of packed items, and a dict into records of
+alternating keys and values. Any other value is a single item. An attribute that `__init__` set and
+a command deleted gets an empty record, so that a restore does not bring it back. A record above the
+size limit is encoded, and its bytes are split over ``PART`` records.
 """
 
 from __future__ import annotations
@@ -51,13 +42,11 @@ K = TypeVar("K", bound=str | int)
 V = TypeVar("V")
 
 LEAF_MAX: Final = 512
-"""A leaf with more keys is split. Larger leaves make a copy quicker, and the changes after it
-slower.
-"""
+"""A leaf with more keys is split. Larger leaves make copies faster, and later writes slower."""
 
 
 class _Leaf(Generic[K, V]):
-    """Some keys that follow each other, and their values."""
+    """A run of consecutive keys, and their values."""
 
     __slots__ = ("keys", "values")
 
@@ -66,11 +55,11 @@ class _Leaf(Generic[K, V]):
 
 
 class SortedDict(MutableMapping[K, V]):
-    """A dict whose keys are all texts, or all whole numbers, and are always in order. It can be an
-    attribute of a replicated object with a large state, because a snapshot copies it at once.
+    """A dict sorted by key, with all keys strings or all keys integers. Use it for large attributes
+    of a replicated object: it is copy-on-write, so a snapshot copies it almost instantly.
 
-    **A value in it never changes.** To change it, put another value in its place. Otherwise a
-    snapshot would show a state that never was.
+    **Never mutate a stored value.** Replace it instead, or a snapshot may capture a state that
+    never existed.
     """
 
     __slots__ = ("_bounds", "_bytes", "_leaves", "_length", "_own")
@@ -78,7 +67,7 @@ class SortedDict(MutableMapping[K, V]):
     def __init__(self, items: Iterable[tuple[K, V]] = ()) -> None:
         """
         Args:
-            items: in the order of their keys, each key once.
+            items: pairs sorted by key, without duplicate keys.
         """
         keys, values = list[K](), list[V]()
         for key, value in items:
@@ -89,17 +78,17 @@ class SortedDict(MutableMapping[K, V]):
             _Leaf(keys[first : first + half], values[first : first + half])
             for first in range(0, max(1, len(keys)), half)
         ]
-        """At least one. Only a single leaf may be empty."""
+        """Never empty. A leaf may be empty only if it is the only one."""
         self._bounds = keys[half::half]
-        """Leaf `n` has the keys from `_bounds[n - 1]` on, and below `_bounds[n]`."""
+        """Leaf `n` holds the keys in ``[_bounds[n - 1], _bounds[n])``."""
         self._length = len(keys)
         self._own = set(self._leaves)
-        """The leaves that no copy shares."""
+        """The leaves that are not shared with a copy."""
         self._bytes: int | None = None
-        """The `logical_size` of keys and values. Kept up to date from the first request on."""
+        """The `logical_size` of all keys and values. Maintained once it has been requested."""
 
     def copy(self) -> Self:
-        """Return a copy that stays as it is when this dict changes, and the other way round."""
+        """Return an independent copy. Values are shared."""
         twin = type(self)()
         twin._leaves, twin._bounds = self._leaves.copy(), self._bounds.copy()
         twin._length, twin._bytes = self._length, self._bytes
@@ -107,8 +96,8 @@ class SortedDict(MutableMapping[K, V]):
         return twin
 
     def items_from(self, key: K | None = None) -> Iterator[tuple[K, V]]:
-        """Yield the items from `key` on, in order. None: all items. The dict must not change
-        meanwhile.
+        """Yield the items in order, starting at `key` if given. Do not modify the dict during the
+        iteration.
         """
         for number in range(0 if key is None else self._leaf_of(key), len(self._leaves)):
             leaf = self._leaves[number]
@@ -116,7 +105,7 @@ class SortedDict(MutableMapping[K, V]):
             yield from zip(leaf.keys[start:], leaf.values[start:], strict=True)
 
     def first(self) -> tuple[K, V] | None:
-        """Return the first item; None: there is none."""
+        """Return the item with the smallest key, or None if the dict is empty."""
         leaf = self._leaves[0]
         return (leaf.keys[0], leaf.values[0]) if leaf.keys else None
 
@@ -179,14 +168,14 @@ class SortedDict(MutableMapping[K, V]):
             return logical_size(key) + logical_size(value)
 
     def _leaf_of(self, key: K) -> int:
-        """Return the number of the leaf where `key` is, or would be."""
+        """Return the index of the leaf that holds `key`, or would hold it."""
         return bisect_right(self._bounds, key)
 
     def _place_in(self, leaf: _Leaf[K, V], key: K) -> int:
-        """Return the place of a key in its leaf.
+        """Return the position of a key in its leaf.
 
         Raises:
-            KeyError: there is no such key.
+            KeyError: the key is not present.
         """
         place = bisect_left(leaf.keys, key)
         if place == len(leaf.keys) or leaf.keys[place] != key:
@@ -194,7 +183,7 @@ class SortedDict(MutableMapping[K, V]):
         return place
 
     def _change(self, number: int) -> _Leaf[K, V]:
-        """Return a leaf that may be changed."""
+        """Return a leaf for writing, copying it first if it is shared."""
         leaf = self._leaves[number]
         if leaf not in self._own:
             leaf = self._leaves[number] = _Leaf(leaf.keys.copy(), leaf.values.copy())
@@ -202,13 +191,13 @@ class SortedDict(MutableMapping[K, V]):
         return leaf
 
 
-# --- plain values ---------------------------------------------------------------------------------
+# --- serializable values --------------------------------------------------------------------------
 
-# What a packed list begins with: its kind.
+# The tag in the first element of a packed list.
 LIST: Final = 0
 TUPLE: Final = 1
 SORTED: Final = 2
-"""The items are the keys and values of a `SortedDict` in turn."""
+"""Tags the alternating keys and values of a `SortedDict`."""
 _INT_MIN: Final = -(2**64)
 _INT_MAX: Final = 2**64 - 1
 _SCALARS: Final = frozenset({type(None), bool, float, str, bytes})
@@ -217,17 +206,16 @@ _PLAIN: Final = "None, bool, int of 64 bits, float, str, bytes, or a list, tuple
 
 
 def freeze(value: Any, where: str, seen: set[int], depth: int = STORED_DEPTH_MAX) -> Any:
-    """Copy the lists and dicts in a value, which are what could change. A value that is not plain
-    stays as it is, and `pack` refuses it later.
+    """Copy the mutable containers in a value. Unserializable values are left for `pack` to reject.
 
     Args:
-        seen: the `id` of each list and dict that is in the state so far.
+        seen: the `id` of every list and dict visited so far.
 
     Raises:
-        WireError: a list or dict is in the state twice; the text begins with `where`.
+        WireError: a list or dict is referenced twice. The message starts with `where`.
     """
-    # NB: most of a large state is scalars in one dict. While the event loop waits, this check of
-    # their types and one copy of the dict are all that is done with them.
+    # NB: a large state is mostly scalars in one dict. For that case, the event loop pays only for
+    # one type scan and one `dict.copy`.
     kind = type(value)
     if kind is dict or kind is list:
         if id(value) in seen:
@@ -246,13 +234,13 @@ def freeze(value: Any, where: str, seen: set[int], depth: int = STORED_DEPTH_MAX
 
 
 def pack(value: Any, where: str, depth_max: int = DEPTH_MAX, depth: int = 0) -> Any:
-    """Copy a value into one that CBOR can carry.
+    """Return a CBOR-encodable copy of a value.
 
     Args:
-        depth: how many containers are around `value`. They count toward `depth_max`.
+        depth: the number of containers around `value`, which count toward `depth_max`.
 
     Raises:
-        WireError: `value`, or something inside it, is no plain value; the text begins with `where`.
+        WireError: the value is not serializable. The message starts with `where`.
     """
     kind = type(value)
     if kind in _SCALARS or (kind is int and _INT_MIN <= value <= _INT_MAX):
@@ -277,10 +265,10 @@ def pack(value: Any, where: str, depth_max: int = DEPTH_MAX, depth: int = 0) -> 
 
 
 def check_depth(packed: Any, where: str, depth: int = 0) -> None:
-    """Check an argument that another process has packed, as `pack` would have.
+    """Apply the depth limit of `pack` to an argument that another process has packed.
 
     Raises:
-        WireError: it nests too deep; the text begins with `where`.
+        WireError: it is nested too deeply. The message starts with `where`.
     """
     if type(packed) is list or type(packed) is dict:
         if depth == DEPTH_MAX:
@@ -291,7 +279,7 @@ def check_depth(packed: Any, where: str, depth: int = 0) -> None:
 
 
 _HEAD_BYTES: Final = 9
-"""The longest head of a CBOR item."""
+"""The maximum size of a CBOR item header."""
 
 
 def logical_size(value: Any) -> int:
@@ -317,17 +305,17 @@ def check_keys(value: dict[Any, Any], where: str) -> None:
     """Check the keys of a dict.
 
     Raises:
-        WireError: a key is a container, or no plain value.
+        WireError: a key is not a serializable scalar.
     """
     if not _are_scalars(value):
         raise WireError(f"{where}: a key of a dict must be {_PLAIN.partition(', or')[0]}")
 
 
 def unpack(packed: Any) -> Any:
-    """Make the value that was packed.
+    """Reverse `pack`.
 
     Raises:
-        WireError: `pack` makes no such value.
+        WireError: the input is malformed.
     """
     kind = type(packed)
     if kind is dict:
@@ -366,18 +354,18 @@ def _describe(value: Any) -> str:
 # --- attributes -----------------------------------------------------------------------------------
 
 _PIECE_BYTES: Final = 64 << 10
-"""A record ends when its items have about this many bytes."""
+"""The approximate size of a record."""
 
 _PART_BYTES: Final = 1 << 20
 """The size of the parts of a record that is too large for a snapshot."""
 
 _DIGESTED_ITEMS: Final = 256
-"""How many items of a list or dict are encoded at once. NB: the digest depends on this number, so
-it must be equal on all nodes.
+"""How many items of a list or dict are hashed at once. NB: this affects the digest, so it must be
+equal on all nodes.
 """
 
 GONE: Final = object()
-"""Stands for an attribute that was deleted."""
+"""Marks a deleted attribute."""
 
 
 class _Form(IntEnum):
@@ -390,8 +378,8 @@ class _Form(IntEnum):
 
 
 def read_attributes(machine: StateMachine, library: type = StateMachine) -> dict[str, Any]:
-    """The attributes that the user's classes have set, in `__dict__` or in slots; `library` is the
-    class whose own slots are left out.
+    """Return the user's attributes, from `__dict__` and slots. The slots of `library` and its bases
+    are excluded.
     """
     attributes = {
         name: getattr(machine, name)
@@ -399,24 +387,24 @@ def read_attributes(machine: StateMachine, library: type = StateMachine) -> dict
         if hasattr(machine, name)
     }
     attributes.update(vars(machine))
-    attributes.pop("__orig_class__", None)  # `Map[int]()` sets it, and not the user's code
+    attributes.pop("__orig_class__", None)  # set by `Map[int]()`, not by the user
     return attributes
 
 
 def write_attributes(machine: StateMachine, attributes: dict[str, Any]) -> None:
-    """Replace all attributes of the user's classes by these."""
+    """Replace all of the user's attributes."""
     slots = _slots(type(machine), StateMachine)
     for name in slots:
         if name not in attributes and hasattr(machine, name):
             object.__delattr__(machine, name)
-    # NB: in one assignment, because this may run in a thread while the event loop reads the object.
+    # NB: a single assignment, because this may run in a thread while the event loop reads.
     machine.__dict__ = {name: value for name, value in attributes.items() if name not in slots}
     for name in attributes.keys() & slots:
         object.__setattr__(machine, name, attributes[name])
 
 
 def _slots(kind: type, library: type) -> set[str]:
-    """The names of the slots that the user's classes define, as `getattr` takes them."""
+    """Return the mangled names of the slots that the user's classes define."""
     found = set()
     for base in kind.__mro__:
         if base in library.__mro__:
@@ -430,10 +418,10 @@ def _slots(kind: type, library: type) -> set[str]:
 
 
 def freeze_attributes(attributes: dict[str, Any], owner: str) -> dict[str, Any]:
-    """Copy a state, so that the copy stays as it is.
+    """Return a point-in-time copy of a state.
 
     Raises:
-        WireError: an attribute has a list or dict that is in the state twice; the text names it.
+        WireError: a list or dict is referenced twice. The message names the attribute.
     """
     seen: set[int] = set()
     return {
@@ -443,10 +431,10 @@ def freeze_attributes(attributes: dict[str, Any], owner: str) -> dict[str, Any]:
 
 
 def pack_attributes(attributes: dict[str, Any], owner: str) -> dict[str, Any]:
-    """Pack a state as a whole.
+    """Pack all attributes.
 
     Raises:
-        WireError: an attribute is no plain value; the text names it.
+        WireError: an attribute is not serializable. The message names it.
     """
     return {
         name: pack(value, f"attribute {name!r} of {owner}", STORED_DEPTH_MAX)
@@ -455,13 +443,13 @@ def pack_attributes(attributes: dict[str, Any], owner: str) -> dict[str, Any]:
 
 
 def to_records(frozen: dict[str, Any], owner: str, *, may_split: bool = True) -> Iterator[Any]:
-    """Make the records of a frozen state. For a worker thread.
+    """Yield the snapshot records of a frozen state. Runs in a worker thread.
 
     Args:
-        may_split: write a record that is too large for a snapshot in parts.
+        may_split: split records that exceed the size limit.
 
     Raises:
-        WireError: an attribute is no plain value; the text names it.
+        WireError: an attribute is not serializable. The message names it.
     """
     for record, size in _records(frozen, owner):
         # `weigh` counts characters, and UTF-8 needs up to four bytes for each.
@@ -476,7 +464,7 @@ def to_records(frozen: dict[str, Any], owner: str, *, may_split: bool = True) ->
 
 
 def _records(frozen: dict[str, Any], owner: str) -> Iterator[tuple[list[Any], int]]:
-    """Yield each record with the weight of its items."""
+    """Yield each record with the approximate size of its items."""
     for name, value in frozen.items():
         where = f"attribute {name!r} of {owner}"
         kind = type(value)
@@ -498,7 +486,7 @@ def _records(frozen: dict[str, Any], owner: str) -> Iterator[tuple[list[Any], in
 
 
 def _pairs(value: dict[Any, Any] | SortedDict[Any, Any], where: str) -> Iterable[tuple[Any, Any]]:
-    """Return keys and values of a dict, sorted or not, whose keys are plain."""
+    """Return the items of a dict or `SortedDict`, after checking the keys."""
     if isinstance(value, SortedDict):
         return value.items_from()
     check_keys(value, where)
@@ -506,14 +494,13 @@ def _pairs(value: dict[Any, Any] | SortedDict[Any, Any], where: str) -> Iterable
 
 
 def digest_attributes(frozen: dict[str, Any], owner: str) -> dict[str, bytes]:
-    """Make one digest for each attribute of a frozen state. An attribute that only some replicas
-    have is then no difference.
+    """Return one digest per attribute of a frozen state. Runs in a worker thread.
 
-    Two values have equal digests only if their types are equal, and dicts only if their order is
-    equal too: the body of a method may iterate over them. For a worker thread.
+    With separate digests, an attribute that exists on only some replicas is not a divergence.
+    Digests cover types, and the order of dict keys, because a method body may iterate over them.
 
     Raises:
-        WireError: an attribute is no plain value; the text names it.
+        WireError: an attribute is not serializable. The message names it.
     """
     breather = GilYielder()
     return {
@@ -546,7 +533,7 @@ def _digest(value: Any, where: str, breather: GilYielder) -> bytes:
 def _pieces(
     name: str, form: _Form, parts: Iterator[tuple[Any, ...]]
 ) -> Iterator[tuple[list[Any], int]]:
-    """Distribute the parts of a list or dict over records."""
+    """Split the items of a list or dict into records."""
     items: list[Any] = []
     size = 0
     is_first = True
@@ -561,11 +548,11 @@ def _pieces(
 
 
 def weigh(value: Any, is_deep: bool = False) -> int:
-    """About how many bytes a value takes up. NB: the state of `Map` depends on it, so it must be
-    equal on all nodes.
+    """Estimate the size of a value in bytes. NB: the state of `Map` depends on the result, so it
+    must be equal on all nodes.
 
     Args:
-        is_deep: count the contents of a `SortedDict`, too.
+        is_deep: include the contents of a `SortedDict`.
     """
     kind = type(value)
     if kind is str or kind is bytes:
@@ -581,10 +568,10 @@ def weigh(value: Any, is_deep: bool = False) -> int:
 
 
 def from_records(records: Iterator[Any]) -> dict[str, Any]:
-    """Return the attributes that `to_records` had; `GONE` for an attribute that was deleted.
+    """Rebuild the attributes from the output of `to_records`. Deleted ones are `GONE`.
 
     Raises:
-        WireError: these are other records.
+        WireError: the records are malformed.
     """
     packed: dict[str, Any] = {}
     for record in _join_parts(records):
@@ -604,14 +591,12 @@ def from_records(records: Iterator[Any]) -> dict[str, Any]:
             ):
                 packed[name].extend(items)
             case _:
-                raise WireError(
-                    "a record of a snapshot that is none of a replicated object's attributes"
-                )
+                raise WireError("a snapshot record is not an attribute of a replicated object")
     return {name: unpack(value) for name, value in packed.items()}
 
 
 def _join_parts(records: Iterator[Any]) -> Iterator[Any]:
-    """Put the records together again that `to_records` has split."""
+    """Reassemble the records that `to_records` has split."""
     parts: list[bytes] = []
     for record in records:
         match record:

@@ -1,7 +1,7 @@
-"""Finds attributes in a snapshot that the class no longer sets, such as one that was renamed.
+"""Detects attributes in a snapshot that the class no longer sets, typically after a rename.
 
-An attribute is known if `__init__` has set it, or if the code of the class assigns to it anywhere:
-commands may create attributes. The bytecode tells which names are assigned.
+An attribute is known if `__init__` set it, or if the class's bytecode assigns to it anywhere, since
+commands may create attributes too.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def unknown_attributes(
     if kind not in _BY_CLASS:
         _BY_CLASS[kind] = _scan([base for base in kind.__mro__ if base not in library.__mro__])
     names, is_dynamic = _BY_CLASS[kind]
-    # With computed names, any attribute may be legitimate. Then only the sign of a rename counts:
-    # the snapshot also lacks an attribute that `__init__` sets.
+    # If names are computed, any attribute may be legitimate. Report it only if it looks like a
+    # rename, that is, if the snapshot also lacks an attribute that `__init__` sets.
     if is_dynamic and {*initial} <= {*found}:
         return []
     return sorted(extra - names)

@@ -16,13 +16,13 @@ if TYPE_CHECKING:
     from ._replicated import Replicated
 
 FORCE: Final = "force"
-"""The argument by which a client's upgrade entry tells the node not to check it. Replicas ignore
-it.
+"""The argument with which a client's upgrade tells the node to skip its version check. Replicas
+ignore it.
 """
 
 
 def check_code_versions(name: str, version: int, members: Mapping[NodeId, int | None]) -> None:
-    """Reject an upgrade of the class `name` that would stop the replica of a member.
+    """Reject an upgrade of the class `name` that would stop a member's replica.
 
     Raises:
         VersionError: a member is known to run older code.
@@ -31,7 +31,7 @@ def check_code_versions(name: str, version: int, members: Mapping[NodeId, int | 
     if older:
         raise VersionError(
             f"{name} cannot be upgraded to version {version}: the code on {name_nodes(older)} is"
-            " older, and would stop. Deploy the new code there first; force=True upgrades all the"
+            " older, and would stop. Deploy the new code there first. force=True upgrades all the"
             " same. Nothing is in the log"
         )
 
@@ -42,7 +42,7 @@ async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
     group = calls.check("upgrade")
     group.home.check(f"{name}.upgrade")
     if calls.version < version:
-        # This caller may be behind the group, in the version and in who the members are.
+        # The caller's view of the version and of the membership may be stale.
         await group.insist(group.read_barrier)
     if calls.version >= version:
         await trio.lowlevel.checkpoint()
@@ -58,7 +58,7 @@ async def upgrade_to(machine: Replicated, version: int, *, force: bool) -> int:
         return reached
 
     arguments = {FORCE: True} if force else {}
-    # Code of level 0 would take a trial for the upgrade itself.
+    # A replica at feature level 0 would mistake a trial for the real upgrade.
     if machine._trioraft_migrates(version) and await calls.wait_level(group, 1):
         await propose(**arguments, **{TRIAL: True})
     return await propose(**arguments)

@@ -1,20 +1,20 @@
-"""The SQLite side of `ReplicatedDatabase`. Nothing here knows about groups.
+"""The SQLite layer of `ReplicatedDatabase`. It knows nothing about Raft groups.
 
-===============  ===================================================================================
-module           job
-===============  ===================================================================================
-`_store`         one replica's state: batches of commands, and replacing the file
-`_files`         the directory, file modes and locks
-`_connection`    the connection and cursors that method bodies get
-`_guard`         what a command may do, so that all replicas agree
-`_level0`        the same for feature level 0
-`_clock`         SQLite's time functions, with the time of the command
-`_codes`         which errors are results, and which stop a replica
-`_schema`        reading SQL text and table definitions
-`_scripts`       ``schema[1]`` and migrations
-`_quota`         counting logical bytes
-`_readers`       connections for queries
-`_view`          snapshots, digests and copies
-`_import`        importing a file or dump through the log
-===============  ===================================================================================
+A *body* is the function of a command or query. The connection is *lent* to a body while it runs,
+and checks its statements during that time.
+
+- `_store`: one replica's database: command batches, and replacing the file.
+- `_files`: the directory, file modes and locks.
+- `_connection`: the connection and cursors that method bodies use.
+- `_guard`: the determinism rules for commands.
+- `_level0`, `_levels`: the rules of feature level 0, and what differs between levels.
+- `_clock`: SQLite's time functions, on the command's timestamp.
+- `_codes`: which errors are results, and which stop a replica.
+- `_in_memory`: distinguishes the causes of SQLITE_FULL.
+- `_schema`: tokenizes SQL and reads table definitions.
+- `_scripts`: runs ``schema[1]`` and migrations.
+- `_quota`: counts logical bytes.
+- `_readers`: connections for queries.
+- `_view`: snapshots, digests and copies.
+- `_import`: imports a file or dump through the log.
 """

@@ -49,7 +49,7 @@ def is_of_the_statement(error: BaseException) -> bool:
 
 
 def has_external_content(schema: Schema) -> bool:
-    """Whether statements can put a full-text index at odds with the text that it indexes."""
+    """Whether statements can make a full-text index inconsistent with the text that it indexes."""
     return any(_is_external(schema, name) for name in schema.virtual)
 
 
@@ -119,7 +119,7 @@ def _check(found: str) -> None:
 
 
 def explain(error: BaseException, path: Path) -> StorageError | None:
-    """Translate an error of the file or the disk into one that says what to do; None: another."""
+    """Translate a file or disk error into one with advice. Return None for other errors."""
     code = code_of(error) & 0xFF
     if code == sqlite3.SQLITE_FULL:
         return StorageError("full", str(path), "there is no space for the database")

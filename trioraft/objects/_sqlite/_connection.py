@@ -43,7 +43,7 @@ class Options(NamedTuple):
 
 
 class Rules:
-    """What applies to a connection while it is lent to a body."""
+    """The checks that apply to a connection while a method body uses it."""
 
     statement = ""
     """The first keyword of the statement that is being prepared or started."""
@@ -153,17 +153,17 @@ def _values_of(row: Any) -> Any:
 
 
 class _Kept:
-    """Estimates how much of a result the body holds on to, from a sample of its rows.
+    """Estimates how much of a result set the method body retains, by sampling its rows.
 
-    A report may loop over a table of any size, but `list(cursor)` must not exhaust the memory. The
-    cursor sees the same calls in both cases, so only reference counts tell them apart.
+    A report may loop over a table of any size, but `list(cursor)` must not exhaust memory. The
+    cursor sees the same calls in both cases, so only reference counts distinguish them.
     """
 
     def __init__(self) -> None:
         self._samples = list[tuple[int, list[Any]]]()
 
     def add(self, size: int, row: Any) -> None:
-        """Let `row` stand for the last `size` bytes."""
+        """Use `row` as the sample for the last `size` bytes."""
         parts = [object(), row, *_values_of(row)]
         unused, _, *counts = map(sys.getrefcount, parts)
         # Values such as None and small numbers are shared with the whole process.
@@ -181,14 +181,14 @@ class _Kept:
 
 
 class _Blob:
-    """Stands for a `sqlite3.Blob`, which cannot be subclassed, and reports its errors."""
+    """A proxy for `sqlite3.Blob`, which cannot be subclassed, that reports its errors."""
 
     def __init__(self, blob: sqlite3.Blob, rules: Rules, *, is_readonly: bool) -> None:
         self._blob, self._rules, self._is_readonly = blob, rules, is_readonly
 
     def _call(self, name: str, *arguments: Any) -> Any:
         if self._is_readonly and name in {"write", "__setitem__"}:
-            # SQLite's code for this, READONLY, also stands for a file that cannot be written.
+            # SQLite reports this as READONLY, the same code as for an unwritable file.
             raise sqlite3.OperationalError("attempt to write a readonly database")
         try:
             return getattr(self._blob, name)(*arguments)
@@ -229,7 +229,7 @@ class Connection(sqlite3.Connection):
     """A connection that can be lent to a body, and is closed when it is no longer used."""
 
     rules: Rules | None = None
-    """None: the library is using the connection."""
+    """None while the library is using the connection."""
 
     locks: Locks | None = None
 
@@ -246,7 +246,7 @@ class Connection(sqlite3.Connection):
 
     def dispose(self) -> None:
         """Close the connection in any state, from a finalizer."""
-        # At the end of the interpreter, the names of modules may be gone.
+        # Module globals may be gone during interpreter shutdown.
         try:
             if self.locks is not None:
                 self.locks.release()
@@ -279,10 +279,10 @@ class Connection(sqlite3.Connection):
         self.rules, self._changes = rules, super().total_changes
 
     def take_back(self) -> None:
-        """End the loan, and close what the body has left open.
+        """Reclaim the connection from a method body, and close what the body left open.
 
-        A cursor that is not read to its end holds its transaction. An exception may refer to it,
-        and a log or a caller may keep the exception.
+        An unfinished cursor keeps its transaction open, and can be kept alive by an exception that
+        a logger or a caller holds.
         """
         self.rules, self.row_factory, self.text_factory = None, None, str
         opened, self._opened = self._opened, []
@@ -298,7 +298,7 @@ class Connection(sqlite3.Connection):
 
     @contextlib.contextmanager
     def unguarded(self) -> Iterator[None]:
-        """Suspend the loan, for statements of the library."""
+        """Suspend the rules, for the library's own statements."""
         before = self.rules, self.row_factory, self.text_factory
         self.rules, self.row_factory, self.text_factory = None, None, str
         try:

@@ -1,11 +1,11 @@
 """The directory of a database.
 
 - ``NUMBER.db`` is the state: the application's tables, and the library's ``trioraft_...`` tables.
-  SQLite puts ``NUMBER.db-wal`` and ``NUMBER.db-shm`` beside it.
-- ``NUMBER.part`` is a state that is being received or built. Its number is one more than that of
-  the present state, and it is renamed once it is complete and synced. The highest number counts, so
-  a crash at any moment leaves the old state or the new one.
-- ``copy-...`` is a copy for a snapshot. It is unlinked before it is read.
+  SQLite adds ``NUMBER.db-wal`` and ``NUMBER.db-shm``.
+- ``NUMBER.part`` is a database that is being received or built, with the next number. It is renamed
+  once it is complete and synced. The highest-numbered ``.db`` is current, so a crash at any moment
+  leaves either the old state or the new one.
+- ``copy-...`` is a temporary copy for a snapshot. It is unlinked before it is read.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def sync(path: Path) -> None:
 
 
 def newest_number(directory: Path) -> int:
-    """Return the number of the present state; 0 if there is none."""
+    """Return the number of the current database file, or 0 if there is none."""
     stems = (path.stem for path in directory.glob("*.db"))
     return max((int(stem) for stem in stems if stem.isdecimal()), default=0)
 

@@ -95,7 +95,7 @@ TEMPORARY: Final = {
     sqlite3.SQLITE_ATTACH: "ATTACH",
     sqlite3.SQLITE_DETACH: "DETACH",
 }
-"""What lasts as long as a connection, and so is gone after a restart of one replica."""
+"""Objects that last only as long as a connection, and so vanish when one replica restarts."""
 
 _WRITES: Final = frozenset({sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE})
 _DDL: Final = frozenset({"CREATE", "DROP", "ALTER", "ANALYZE", "REINDEX"})
@@ -148,7 +148,7 @@ class Guard(Rules):
         """Why the last statement was rejected."""
         self.is_migrating = False
         self.changed_schema = False
-        """Whether the present transaction may have changed the schema."""
+        """Whether the current transaction may have changed the schema."""
         self.is_spent = False
         """The connection has state that a new one would not have, and must be replaced."""
         self.is_in_memory = False
@@ -211,10 +211,10 @@ class Guard(Rules):
         self.db.run("UPDATE temp.trioraft_forget SET unused = 0 WHERE 0")
 
     def finish(self, *, is_kept: bool) -> Exception | None:
-        """Take the connection back. Return why the command cannot be kept, or None.
+        """Reclaim the connection. Return the reason why the command must be rolled back, or None.
 
         Raises:
-            BaseException: an error with a local cause, even if the body has caught it.
+            BaseException: an error with a local cause, even if the body caught it.
         """
         self.db.take_back()
         self.raise_local()
@@ -281,7 +281,7 @@ class Guard(Rules):
         return self._local is not None and _codes.code_of(self._local) == sqlite3.SQLITE_FULL
 
     def find_fatal(self) -> sqlite3.Error | None:
-        """Return the excused error after which SQLite rejects all writes until a rollback."""
+        """Return the tolerated error after which SQLite rejects all writes until a rollback."""
         for error in self._excused:
             if isinstance(error, sqlite3.Error) and _codes.code_of(error) == sqlite3.SQLITE_CORRUPT:
                 return error
@@ -291,7 +291,7 @@ class Guard(Rules):
         return _codes.has_external_content(self.schema)
 
     def _has_moving_index(self) -> bool:
-        """Whether the time may have reached an index, which feature level 0 allowed."""
+        """Whether an index may depend on the current time, which feature level 0 allowed."""
         return self.clock.was_read and any(map(_clock.stored_calls, self.schema.tables))
 
     def add_reason(self, error: BaseException) -> None:
@@ -302,7 +302,7 @@ class Guard(Rules):
             error.args = (f"{error} ({self.too_large()})",)
 
     def is_local(self, error: BaseException) -> bool:
-        """Whether an error of the present command may have come up on this replica only."""
+        """Whether an error of the current command may be specific to this replica."""
         if _codes.is_of_the_statement(error) or any(error is each for each in self._excused):
             return False
         return tells_of_the_process(error)
@@ -313,7 +313,7 @@ class Guard(Rules):
                 raise error
 
     def verify(self) -> None:
-        """After the command: confirm that no corruption is behind the errors that were excused.
+        """After a command, confirm that the tolerated errors were not caused by corruption.
 
         Raises:
             sqlite3.DatabaseError: the database is corrupt.
@@ -370,7 +370,7 @@ class Guard(Rules):
             self.sync()
         self.statement = kind = keyword(sql)
         if kind in _WATCHED:
-            # A statement from the cache is not authorized again, so this goes by the text.
+            # A cached statement is not authorized again, so this inspects the SQL text.
             self._is_dirty = True
             self.is_spent |= kind == "ANALYZE"  # statistics stay loaded after a rollback
             if kind == "ALTER":  # it fails if a trigger refers to a column that it drops
@@ -412,7 +412,7 @@ class Guard(Rules):
             elif first in {"sqlite_master", "sqlite_temp_master"}:
                 self._is_dirty = self.changed_schema = True
         if action == sqlite3.SQLITE_DROP_TEMP_TRIGGER and is_reserved(first):
-            self.invalidate()  # ours go with their table
+            self.invalidate()  # our triggers are dropped with their table
             return sqlite3.SQLITE_OK
         denied = self.judge(action, first or "", second or "", schema)
         if denied is None:
@@ -463,7 +463,9 @@ class Guard(Rules):
     # --- temporary triggers -----------------------------------------------------------------------
 
     def invalidate(self) -> None:
-        """Have the triggers checked before the next statement, although the schema is the same."""
+        """Force a check of the triggers before the next statement, even if the schema is
+        unchanged.
+        """
         self._version, self._is_dirty = None, True
 
     def sync(self) -> None:
@@ -485,7 +487,7 @@ class Guard(Rules):
         self._version, self._is_dirty = version, False
 
     def _set_triggers(self, wanted: dict[str, str]) -> list[str]:
-        """Make these the library's triggers. Return the names of those that were not there."""
+        """Install exactly these library triggers. Return the names of the new ones."""
         rows = self.db.run("SELECT name, sql FROM temp.sqlite_master WHERE type = 'trigger'")
         present = {name: sql.removeprefix("CREATE TRIGGER ") for name, sql in rows}
         for name, definition in present.items():

@@ -134,7 +134,7 @@ def add(db: Connection, token: str, start: int, data: bytes) -> None:
 
 
 def finish(database: Database, token: str, size: int, *, replace: bool) -> None:
-    """Assemble and check the file, and have it take over when this command is stored."""
+    """Assemble and check the file. It replaces the database when this command is stored."""
     _check_token(database.writer, token)
     _check_target(database, replace=replace)
     part = database.write_part(_pieces(database, size))
@@ -143,7 +143,7 @@ def finish(database: Database, token: str, size: int, *, replace: bool) -> None:
             _adopt(database, new)
     except BaseException as error:  # noqa: ASYNC103  # runs in a thread, not in a task
         _files.create(part).unlink()
-        # The pieces had their checksums, so the caller's file was corrupt, and not this disk.
+        # The pieces were checksummed, so the caller's file is corrupt, not this disk.
         if _codes.code_of(error) & 0xFF not in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
             raise
         problem = str(error)

@@ -53,7 +53,7 @@ class OldClock(Clock):
         values = [self.text() if _is(one, "now") else one for one in arguments]
         if any(_is(one, "localtime", "utc") for one in values):
             self._deny(ZONES_DIFFER)
-        # What is left for this to replace used to read the host's clock.
+        # Any 'now' that is still left here used to read the host's clock.
         return super().substitute(name, values)
 
 

@@ -25,7 +25,7 @@ _TOUCHED_MAX: Final = 100_000
 """If a command touches more rows of a table, the table is counted again, to bound the memory."""
 
 _SLACK_BYTES: Final = 16 << 20
-"""A command is cut short when it has written twice the quota and this much."""
+"""A command is aborted once it has written twice the quota plus this much."""
 
 _TERMS: Final = 40
 """Terms of a sum between two parentheses. SQLite limits the depth of an expression."""
@@ -124,12 +124,14 @@ class Ledger:
         """A statement of this command contains the word REPLACE."""
         self.is_enforced = True
         self.overrun: QuotaExceededError | None = None
-        """Why this command was cut short."""
+        """The error with which this command was aborted, if any."""
         sqlite3.Connection.create_function(db, f"{PREFIX}_touch", -1, self._touch)
         sqlite3.Connection.create_function(db, f"{PREFIX}_write", 1, self._write)
 
     def triggers(self, schema: Schema) -> Iterator[tuple[str, str, str]]:
-        """Follow a new schema or quota. Yield table, name and definition of the triggers for it."""
+        """Adopt a new schema or quota. Yield the table, name and definition of each trigger
+        needed.
+        """
         self.limit, self._schema_changed = read_setting(self._db, "quota"), True
         self._tables = {table.name: table for table in schema.tables if self.limit is not None}
         self._schema_replaces, self._opaque, self._lookups = schema.mentions("replace"), set(), {}
@@ -180,11 +182,11 @@ class Ledger:
         self.may_replace, self.is_enforced, self._schema_changed = False, True, False
 
     def recount(self, table: str) -> None:
-        """Have a table counted again at the end of the command, because it had no triggers."""
+        """Recount a table at the end of the command, because it had no triggers."""
         self._recount.add(table)
 
     def settle(self) -> QuotaExceededError | None:
-        """Book what the command has changed. Return an error if it has grown beyond the quota."""
+        """Account for the command's changes. Return an error if they exceed the quota."""
         if self.limit is None or not (self._touched or self._schema_changed):
             return None
         db = self._db

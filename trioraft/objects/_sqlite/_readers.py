@@ -12,8 +12,8 @@ from ._connection import Connection, Options, Rules
 from ._guard import READING_PRAGMAS
 
 _CHECK_STEPS: Final = 1_000_000
-"""SQLite forgets an interrupt that comes just before a statement starts. So a statement also checks
-after this many instructions: seldom, because each check waits for the interpreter's lock.
+"""SQLite loses an interrupt that arrives just before a statement starts, so statements also poll
+after this many instructions. The interval is long because each poll needs the GIL.
 """
 
 _NOT_IN_QUERIES: Final = frozenset(
@@ -37,13 +37,13 @@ class Reader(Rules):
     def __init__(self, db: Connection, generation: int, options: Options) -> None:
         self.db: Final = db
         self.generation: Final = generation
-        """Of the writer whose file and statistics this connection has."""
+        """The generation of the writer whose file and statistics this connection has."""
         self.owner: Any = None
-        """What the caller keeps with the connection."""
+        """An object that the caller caches with this connection."""
         self.version = 0
-        """Of the state that the present query sees."""
+        """The application version of the state that the current query sees."""
         self.is_spent = False
-        """A query has changed the connection or was interrupted, so no other query may get it."""
+        """A query changed the connection or was interrupted, so it must not be reused."""
         self._is_interrupted = False
         self.result_bytes_max = options.result_bytes_max
         db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, min(options.result_bytes_max, 2**31 - 1))
@@ -52,10 +52,10 @@ class Reader(Rules):
 
     @contextlib.contextmanager
     def lent(self, on_leave: Callable[[Callable[[], None] | None], None]) -> Iterator[Index]:
-        """Lend the connection to a query, and yield the index that it sees.
+        """Lend the connection to a query, and yield the applied index that it sees.
 
         Args:
-            on_leave: sets the function that another thread calls if the query's caller leaves.
+            on_leave: registers the function that another thread calls if the query is cancelled.
         """
         db = self.db
         try:

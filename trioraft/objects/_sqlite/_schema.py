@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from ._connection import Connection
 
 PREFIX: Final = "trioraft"
-"""Begins the names of the library's tables, triggers, functions and savepoint."""
+"""The prefix of the library's tables, triggers, functions and savepoint."""
 
 _BLANK: Final = r"\s|--[^\n]*+|/\*.*?(?:\*/|\Z)"
 _TOKEN: Final = re.compile(
@@ -138,12 +138,12 @@ class Table(NamedTuple):
 
 
 class Schema:
-    """The application's part of the main database, as of one moment."""
+    """A snapshot of the application's schema in the main database."""
 
     def __init__(self, db: Connection) -> None:
         rows = db.run("SELECT type, name, tbl_name, sql FROM main.sqlite_master").fetchall()
         self.names: Final = [name for _, name, _, _ in rows]
-        """Of all objects, including the library's."""
+        """The names of all objects, including the library's."""
         self.objects: Final = {
             name: (kind, sql)
             for kind, name, _, sql in rows

@@ -1,8 +1,8 @@
 """Runs the scripts of `ReplicatedDatabase.schema`.
 
-``schema[1]`` runs before the first entry, so it has no feature level, and a new replica must get
-the state that old replicas got from it. So it is first checked under the guard in a scratch
-database, and then run as it always was.
+``schema[1]`` runs before the first log entry, so it has no feature level, and must produce the same
+state in all releases. It is therefore checked under the guard in a scratch database, and then run
+exactly as in older releases.
 """
 
 from __future__ import annotations
@@ -119,10 +119,10 @@ class _FirstGuard(Guard):
 
 
 def check_first(script: str, options: Options) -> None:
-    """Reject a first script that fails, or that would give each replica another state.
+    """Validate ``schema[1]``.
 
     Raises:
-        ConfigError: it does.
+        ConfigError: it fails, or is not deterministic.
     """
     try:
         _check_first(connect(None), script, options, is_in_memory=False)
@@ -165,7 +165,7 @@ def _deny(what: str) -> NoReturn:
 
 
 def build(db: Connection, script: list[str], options: Options) -> None:
-    """Make the first state in an empty database.
+    """Create the initial state in an empty database.
 
     Raises:
         ConfigError: a statement fails.

@@ -1,12 +1,12 @@
-"""The state of one replica.
+"""The database of one replica.
 
-- **One transaction holds a batch of commands**, and each command has a savepoint in it. So a
-  command that raises leaves nothing, and a batch costs one commit. Where batches end differs
-  between replicas, so it must never show in a result: see `Database.must_store`.
-- **The write-ahead log is synced before its pages go into the file, not at each commit.** A power
-  cut may take the last transactions, and the group's log has their commands.
-- **A new file replaces the old one in one rename**, together with its index: after a restore, an
-  import or a vacuum.
+- **One transaction holds a batch of commands**, each in a savepoint. A command that raises is
+  rolled back, and a batch costs one commit. Batch boundaries differ between replicas, so they must
+  never affect a result: see `Database.must_store`.
+- **SQLite's write-ahead log is synced at checkpoints, not at each commit.** A power failure may
+  lose the last transactions, which are then replayed from the Raft log.
+- **A restore, import or vacuum replaces the file with one rename**, together with its applied
+  index.
 """
 
 from __future__ import annotations
@@ -47,35 +47,35 @@ _HOW_TO_IMPORT: Final = "To begin with an existing SQLite file, call import_file
 
 
 class Database:
-    """Its methods are called by one thread at a time, except those for readers."""
+    """One replica's database. Only the methods for readers are thread-safe."""
 
     def __init__(self, directory: Path | None, script: str, options: Options) -> None:
         """
         Args:
-            directory: where the program wants the files. None: the node chooses a place.
-            script: makes the first state.
+            directory: the application's choice of directory, or None to let the node choose.
+            script: creates the initial state.
         """
         self.given: Final = directory
         self.directory = directory or Path()
         self.script = script
         self.options: Final = options
         self.begins_anew = False
-        """What is in the directory is of another incarnation of the group, and is removed."""
+        """The directory's contents belong to another incarnation of the group, and are removed."""
         self.has_history = False
         """The replica has a log or snapshot, so it is too late to reject the first script."""
         self.applied: Index = 0
         """The index up to which the state is stored."""
         self.number = 0
-        """Of the present file."""
+        """The number in the name of the current file."""
         self.usage: tuple[int, int] | None = None
         """The stored logical bytes and the quota; None if there is no quota."""
         self.warning = ""
         self.guard: Guard
-        """Since `open`."""
+        """Set by `open`."""
         self._level = -1  # of `guard`
         self._generation = 0
         self._readers = list[Reader]()
-        self._next: Path | None = None  # the file that the next `store` makes the present one
+        self._next: Path | None = None  # the file that the next `store` switches to
         self._copies = itertools.count()
         self._size = 0  # at the last commit, if the file has auto_vacuum
         self._lacks_statement = False
@@ -89,7 +89,7 @@ class Database:
 
     @property
     def path(self) -> Path:
-        """The present file."""
+        """The current database file."""
         return self.directory / f"{self.number}.db"
 
     @property
@@ -126,7 +126,7 @@ class Database:
             self._connect(level)
 
     def _take_stock(self) -> None:
-        """Check that the present file is ours, before anything is changed, and make it private."""
+        """Check that the current file is ours before changing anything, and restrict its mode."""
         with contextlib.closing(connect(self.path, mode="ro")) as db:
             if not db.value("SELECT 1 FROM sqlite_master WHERE name = 'trioraft_state'"):
                 raise ConfigError(
@@ -150,7 +150,7 @@ class Database:
         return part
 
     def _connect(self, level: int) -> None:
-        """Replace the writer by a new connection to the present file."""
+        """Replace the writer with a new connection to the current file."""
         is_in_memory = self._memory_ceiling is not None
         db = connect(
             self.path,
@@ -187,7 +187,7 @@ class Database:
             self.writer.locks.release()
 
     def _name(self, part: Path) -> None:
-        """Make a complete state the present one."""
+        """Rename a complete file, making it the current one."""
         _files.sync(part)
         number = int(part.stem)
         part.rename(self.directory / f"{number}.db")
@@ -196,7 +196,7 @@ class Database:
 
     @contextlib.contextmanager
     def explained(self) -> Iterator[None]:
-        """Turn errors of SQLite and of the system into errors that say what to do."""
+        """Translate SQLite and OS errors into errors with advice."""
         try:
             yield
         except sqlite3.Error as error:
@@ -211,9 +211,9 @@ class Database:
         return self._lacks_statement and behavior_at(level).completes_first_script
 
     def _complete_first_script(self) -> None:
-        """Make up for the end of the first script, which level 0 skips (`_level0.statements`).
+        """Run the last statement of ``schema[1]`` if level 0 skipped it (`_level0.statements`).
 
-        This happens once, on reaching level 1, and only if nothing has changed the database. In a
+        This happens once, on reaching level 1, and only if the database is still unchanged. In a
         database that is in use, a late statement could do harm.
         """
         db, part = self.writer, None
@@ -236,7 +236,7 @@ class Database:
 
     @property
     def version(self) -> int:
-        """The version of the object that the state is of."""
+        """The application version of the state."""
         with self.writer.unguarded():
             return int(self.writer.value("SELECT version FROM trioraft_state"))
 
@@ -261,7 +261,9 @@ class Database:
 
     @contextlib.contextmanager
     def in_memory(self) -> Iterator[None]:
-        """Have the commands that begin in this block write to no file before they commit."""
+        """Keep the commands that start in this block from writing to any file before they
+        commit.
+        """
         self._memory_ceiling = _in_memory.resident_bytes() + _in_memory.BYTES_MAX
         try:
             yield
@@ -326,7 +328,7 @@ class Database:
             )
 
     def end(self, *, keep: bool) -> Exception | None:
-        """End a command. An error means that the whole batch was rolled back, because of it."""
+        """End a command. If an error is returned, it has rolled back the whole batch."""
         db = self.writer
         fault: Exception | None = None
         if not db.in_transaction:
@@ -362,10 +364,10 @@ class Database:
             db.run(f"RELEASE {PREFIX}")
 
     def abandon(self) -> None:
-        """Return to what was stored last."""
+        """Roll back to the last stored state."""
         with contextlib.suppress(sqlite3.Error):
             self.writer.take_back()
-        with contextlib.suppress(sqlite3.Error):  # SQLite may have done it by itself
+        with contextlib.suppress(sqlite3.Error):  # SQLite may have rolled back already
             self.writer.rollback()
         self.guard.rolled_back()
         self._next = None
@@ -409,7 +411,7 @@ class Database:
 
     @property
     def size(self) -> int:
-        """Bytes of the database."""
+        """The size of the database in bytes."""
         return int(self.writer.value("PRAGMA page_count") * self.writer.value("PRAGMA page_size"))
 
     # --- readers ----------------------------------------------------------------------------------
@@ -464,7 +466,7 @@ class Database:
     # --- another file -----------------------------------------------------------------------------
 
     def receive(self, pieces: Iterable[Any]) -> None:
-        """Write down a state that takes the place of the present one at the next `store`."""
+        """Write a received database, which replaces the current one at the next `store`."""
         self._next = self.write_part(pieces)
 
     def write_part(self, pieces: Iterable[Any]) -> Path:
@@ -485,7 +487,7 @@ class Database:
         return part
 
     def replace_by(self, part: Path) -> None:
-        """Have a file that includes the library's tables take over at the next `store`."""
+        """Switch to this file, which includes the library's tables, at the next `store`."""
         self._next = part
 
     def copy_library_state(self, new: Connection) -> None:
@@ -496,9 +498,9 @@ class Database:
             _quota.set_limit(new, limit)
 
     def vacuum(self) -> None:
-        """Have a compact copy of what is stored take over at the next `store`.
+        """Write a compacted copy, which replaces the current file at the next `store`.
 
-        Unlike VACUUM, VACUUM INTO keeps all rowids. So a replica without space can skip it.
+        Unlike VACUUM, VACUUM INTO preserves all rowids, so a replica without space can skip it.
         """
         part = self.directory / f"{self.number + 1}.part"
         try:
@@ -529,7 +531,7 @@ class Database:
             _files.remove_leftovers(self.directory, self.number)
             self._connect(self._level)
         except (sqlite3.Error, OSError) as error:
-            # Not "full" or "busy": the group would apply again what the new file may have already.
+            # Not "full" or "busy": the group would reapply commands that the new file may contain.
             text = f"the new file cannot be opened ({error}): fix the cause, and restart the node"
             raise StorageError("io", str(self.path), text) from error
 

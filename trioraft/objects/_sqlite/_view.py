@@ -1,4 +1,4 @@
-"""The state at one moment, for a snapshot, a digest or a copy."""
+"""A point-in-time view of the database, for a snapshot, a digest or a copy."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class View:
             except sqlite3.DatabaseError as error:
                 if _codes.code_of(error) & 0xFF != sqlite3.SQLITE_CORRUPT:
                     raise
-                # The log must not be compacted behind such a snapshot.
+                # The log must not be compacted on the basis of such a snapshot.
                 raise StorageError("corrupt", str(self._copy.parent), f"damaged: {error}") from None
 
     def copy_to(self, path: Path) -> None:
@@ -96,7 +96,7 @@ class View:
     def digest(self) -> dict[str, bytes]:
         """Return a digest of each table."""
         tables = dict(self._db.run("SELECT name, sql FROM sqlite_master WHERE type = 'table'"))
-        # What is behind a virtual table may differ between versions of SQLite.
+        # The storage of a virtual table may differ between SQLite versions.
         virtual = [
             name for name, sql in tables.items() if (sql or "").upper().startswith("CREATE VIRTUAL")
         ]
