@@ -14,7 +14,7 @@ import pytest
 import trioraft
 from trioraft import OutcomeUnknownError, TransportError
 from trioraft.bridge import _remote, open_on_asyncio
-from trioraft.bridge._remote import Side
+from trioraft.bridge._remote import AsyncioGateway
 from trioraft.bridge._thread import Bridge
 
 from .things import Lost, Things
@@ -289,10 +289,10 @@ def test_a_busy_loop_pauses_for_the_thread(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(_remote, "time", clock)
 
     async def main() -> None:
-        side = Side(Bridge())
+        gateway = AsyncioGateway(Bridge())
         delays: list[float] = []
-        monkeypatch.setattr(side.loop, "call_later", lambda delay, _: delays.append(delay))
-        side.give_way()
+        monkeypatch.setattr(gateway.loop, "call_later", lambda delay, _: delays.append(delay))
+        gateway.yield_gil()
         for elapsed, used, is_busy in (
             (0.05, 0.02, False),
             (0.05, 0.05, True),  # it has computed all the time
@@ -301,7 +301,7 @@ def test_a_busy_loop_pauses_for_the_thread(monkeypatch: pytest.MonkeyPatch) -> N
         ):
             before = clock.pauses
             clock.now, clock.used = clock.now + elapsed, clock.used + used
-            side.give_way()
+            gateway.yield_gil()
             assert clock.pauses == before + is_busy
             assert (delays[-1] < 0.01) is is_busy
 
@@ -324,7 +324,7 @@ def test_a_connection_that_is_never_closed(is_orderly: bool) -> None:
     if is_orderly:  # as `asyncio.run` does
         loop.run_until_complete(loop.shutdown_asyncgens())
     loop.close()
-    things._side.bridge.end()
+    things._gateway.bridge.end()
     assert things._target.log[-1] == "left"
     assert time.monotonic() < begun + 8
     del opened

@@ -145,7 +145,7 @@ def test_a_call_that_is_cancelled_before_it_begins(bridge: Bridge) -> None:
 def test_only_some_tasks_wait_for_further_jobs(
     bridge: Bridge, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_thread, "_RESTING_MAX", 2)
+    monkeypatch.setattr(_thread, "_IDLE_WORKERS_MAX", 2)
     answers = SimpleQueue[Result]()
     for _ in range(2):
         jobs = [bridge.submit(trio.sleep_forever, answers.put) for _ in range(5)]
@@ -153,7 +153,7 @@ def test_only_some_tasks_wait_for_further_jobs(
             job.cancel()
             answers.get(timeout=20)
         bridge.call(trio.lowlevel.checkpoint)
-        assert len(bridge._resting) <= 2
+        assert len(bridge._idle) <= 2
 
 
 def test_context_variables_travel(bridge: Bridge) -> None:

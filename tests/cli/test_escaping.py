@@ -14,7 +14,7 @@ import trioraft
 from tests.cli.kit import run
 from tests.real_node import node
 from trioraft.cli._node import Screen
-from trioraft.cli._output import table, tell
+from trioraft.cli._output import finish, table
 from trioraft.observe._escaping import LOGGERS
 
 EVIL = "é\x1b[2J\x07\x9b\r\nFORGED\u202e"
@@ -88,7 +88,7 @@ def test_every_logger_has_the_filter() -> None:
 def test_tables_and_the_live_screen(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tell(Namespace(json=False), {}, table(("name", "id"), [(EVIL, "1")]))
+    finish(Namespace(json=False), {}, table(("name", "id"), [(EVIL, "1")]))
     head, row = capsys.readouterr().out.splitlines()
     assert (head.index("id"), SHOWN in row) == (row.rindex("1"), True)
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)

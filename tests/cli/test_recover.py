@@ -79,7 +79,7 @@ def test_the_question_stands_alone(
     """With ``--json``, nothing else is printed between the progress and the question."""
     monkeypatch.setattr("sys.stdin", Terminal("n\n"))
     monkeypatch.setattr(_output.progress, "_width", 3)
-    assert not _recover._agrees("Begin?")
+    assert not _recover._confirm("Begin?")
     assert capsys.readouterr().err == "\r   \rBegin? [y/N] "
 
 
@@ -262,7 +262,7 @@ def test_a_machine_that_is_off_is_lost(tmp_path: Path, monkeypatch: pytest.Monke
         await trio.sleep_forever()
 
     monkeypatch.setattr("trioraft.client._connection._open_stream", dial)
-    monkeypatch.setattr("trioraft.cli._recover.ASK_SECONDS", 0.1)
+    monkeypatch.setattr("trioraft.cli._recover.PROBE_TIMEOUT", 0.1)
     home = make_node(tmp_path / "1", 1, made_of((1, 3)))
     ran = run(
         "recover", home, *ALONE, "--address", "2=10.0.0.2:5001", "--address", "3=10.0.0.3:5001"

@@ -14,9 +14,9 @@ from trioraft.cli import _node
 from trioraft.cli._node import (
     Screen,
     change_text,
+    duration,
     explain_text,
     group_lines,
-    lasting,
     member_lines,
     status_lines,
     top_lines,
@@ -183,7 +183,7 @@ def test_a_terminal_shows_the_newest_in_place(
 def test_words_for_times_and_nodes() -> None:
     spans = [0.0004, 0.25, 9.96, 42, 150, 7300, 200_000]
     shown = ["0.4 ms", "0.25 s", "10 s", "42 s", "2 minutes", "2 hours", "2 days"]
-    assert [lasting(span) for span in spans] == shown
+    assert [duration(span) for span in spans] == shown
     assert [listed([]), listed([3]), listed([1, 2, 4])] == ["none", "3", "1, 2 and 4"]
     sizes = [0, 1023, 1024, 1536, (1 << 20) - 1, 1 << 20, 5 << 40]
     shown = ["0 B", "1023 B", "1.0 KiB", "1.5 KiB", "1024.0 KiB", "1.0 MiB", "5120.0 GiB"]
@@ -241,5 +241,5 @@ async def test_progress_is_told_once_for_each_cause(
     stuck = REPORT | {"trouble": trouble("x", "start node 4")}
     connection.left = iter([*[REPORT] * 4, stuck])
     with trio.fail_after(60):
-        await _node._tell_progress(connection, 7, lambda _: next(texts))
+        await _node._report_progress(connection, 7, lambda _: next(texts))
     assert capsys.readouterr().err == "5 behind\nalmost\nstart node 4\n"

@@ -33,7 +33,7 @@ from .._errors import ConfigError, RaftError, repr_of
 from .._types import GroupId
 from ..replicated import Blocking, Method, Replicated
 from ._signals import on_sigterm
-from ._thread import Bridge, Held, Items, Job, Result, lives_in_loop
+from ._thread import Bridge, HostedContext, HostedIterator, Job, Result, lives_in_loop
 
 B = TypeVar("B", bound=Blocking)
 
@@ -41,7 +41,7 @@ B = TypeVar("B", bound=Blocking)
 class Remote:
     """A proxy for an object in the Trio loop. Results that belong to the loop are proxied too."""
 
-    _items: Items | None = None
+    _items: HostedIterator | None = None
     _number = 1
     """The sequence number of the next item, when iterating."""
 
@@ -74,7 +74,7 @@ class Remote:
         raise NotImplementedError
 
     def _begin_items(self) -> Self:
-        self._items = Items(self._target)
+        self._items = HostedIterator(self._target)
         return self
 
     def _take_item(self) -> Callable[[], Awaitable[Any]]:
@@ -83,7 +83,7 @@ class Remote:
         """
         if self._items is None:
             self._begin_items()
-        return partial(cast(Items, self._items).take, self._number)
+        return partial(cast(HostedIterator, self._items).take, self._number)
 
     def __del__(self) -> None:
         if self._items is not None:
@@ -96,7 +96,7 @@ class Remote:
 class _BlockingRemote(Remote):
     """A proxy that needs no `await`, and supports `with` and `for` instead of their async forms."""
 
-    _held: Held | None = None
+    _held: HostedContext | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self._target).__name__}, for blocking code>"
@@ -110,12 +110,12 @@ class _BlockingRemote(Remote):
         return self._wrap(self._enter())
 
     def _enter(self) -> Any:
-        held = self._held = Held(self._target, None)
+        held = self._held = HostedContext(self._target, None)
         try:
             return self._bridge.call(partial(held.enter, self._bridge), timeout=self._timeout)
         except BaseException:
             self._held = None
-            self._bridge.post(held.give_up)
+            self._bridge.post(held.abandon)
             raise
 
     def __exit__(
@@ -193,8 +193,8 @@ class Portal(_BlockingRemote):
 
     def _call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         # NB: nodes identify a class by name, and a `Blocking` subclass has a different name.
-        kwargs = {name: _without_mark(value) for name, value in kwargs.items()}
-        return super()._call(function, *map(_without_mark, args), **kwargs)
+        kwargs = {name: _unwrap_blocking(value) for name, value in kwargs.items()}
+        return super()._call(function, *map(_unwrap_blocking, args), **kwargs)
 
     def close(self) -> None:
         """Close the client or stop the node. Calls in flight in other threads fail. This method is
@@ -223,7 +223,7 @@ class Portal(_BlockingRemote):
             return self._close(error)
 
 
-def _without_mark(value: Any) -> Any:
+def _unwrap_blocking(value: Any) -> Any:
     """Map a `Blocking` subclass to the class it wraps. Return other values unchanged."""
     if inspect.isclass(value) and issubclass(value, Blocking):
         return next(base for base in value.__mro__ if not issubclass(base, Blocking))
@@ -261,7 +261,7 @@ class _Call:
         self.future, self.is_over = future, False
 
 
-class Side:
+class AsyncioGateway:
     """Submits calls from one asyncio loop to a bridge, and delivers their results."""
 
     def __init__(self, bridge: Bridge) -> None:
@@ -273,11 +273,11 @@ class Side:
                 "no Trio or asyncio event loop is running: in blocking code, use the function of"
                 " the same name in trioraft.blocking"
             ) from None
-        self._answers: deque[tuple[_Call, Result]] = deque()
-        self._is_called = False
-        self._looked_at = self._used = 0.0
+        self._results: deque[tuple[_Call, Result]] = deque()
+        self._is_wakeup_pending = False
+        self._checked_at = self._used = 0.0
         self._due = math.inf
-        self._next_look: asyncio.TimerHandle | None = None
+        self._next_check: asyncio.TimerHandle | None = None
 
     async def call(self, function: Callable[[], Awaitable[Any]]) -> Any:
         """Run a coroutine function in the Trio loop, and return its result.
@@ -288,7 +288,7 @@ class Side:
         """
         return await self._wait(partial(self.bridge.submit, function))
 
-    def give_way(self) -> None:
+    def yield_gil(self) -> None:
         """Release the GIL periodically while the asyncio loop is busy. Reschedules itself.
 
         A loop that always has work releases the GIL too briefly for the Trio thread to acquire it
@@ -296,12 +296,12 @@ class Side:
         slices.
         """
         now, used = time.perf_counter(), time.thread_time()
-        is_busy = now > self._due + _LATE or used > self._used + _BUSY * (now - self._looked_at)
+        is_busy = now > self._due + _LATE or used > self._used + _BUSY * (now - self._checked_at)
         if is_busy:
             time.sleep(_PAUSE)
         pause = _WORK if is_busy else _IDLE
-        self._looked_at, self._used, self._due = now, used, time.perf_counter() + pause
-        self._next_look = self.loop.call_later(pause, self.give_way)
+        self._checked_at, self._used, self._due = now, used, time.perf_counter() + pause
+        self._next_check = self.loop.call_later(pause, self.yield_gil)
 
     async def end(self) -> None:
         """Stop the bridge without blocking the asyncio loop."""
@@ -309,8 +309,8 @@ class Side:
             with suppress(RaftError):  # reports that the bridge is closed
                 await self._wait(self.bridge.submit_end)
         self.bridge.end()
-        if self._next_look is not None:
-            self._next_look.cancel()
+        if self._next_check is not None:
+            self._next_check.cancel()
 
     async def _wait(self, submit: Callable[[Callable[[Result], object]], Job]) -> Any:
         if asyncio.get_running_loop() is not self.loop:
@@ -318,7 +318,7 @@ class Side:
                 "this connection belongs to another event loop: open one in each loop"
             )
         call = _Call(self.loop.create_future())
-        job = submit(partial(self._answer, call))
+        job = submit(partial(self._queue_result, call))
         try:
             result = await call.future
         except asyncio.CancelledError:
@@ -330,11 +330,11 @@ class Side:
             raise
         return result.unwrap()
 
-    def _answer(self, call: _Call, result: Result) -> None:
+    def _queue_result(self, call: _Call, result: Result) -> None:
         """Queue a result for the asyncio loop. Runs in the Trio thread."""
-        self._answers.append((call, result))
-        if not self._is_called:
-            self._is_called = True
+        self._results.append((call, result))
+        if not self._is_wakeup_pending:
+            self._is_wakeup_pending = True
             self.wake(self._deliver)
 
     def wake(self, function: Callable[[], object]) -> bool:
@@ -346,9 +346,9 @@ class Side:
         return True
 
     def _deliver(self) -> None:
-        self._is_called = False
-        for _ in range(len(self._answers)):
-            call, result = self._answers.popleft()
+        self._is_wakeup_pending = False
+        for _ in range(len(self._results)):
+            call, result = self._results.popleft()
             call.is_over = True
             if not call.future.done():
                 call.future.set_result(result)
@@ -357,9 +357,9 @@ class Side:
 class _Block:
     """An `async with` block in an asyncio task."""
 
-    def __init__(self, side: Side, manager: AbstractAsyncContextManager[Any]) -> None:
-        self._side = side
-        self._held: Final = Held(manager, partial(side.wake, self._cancel))
+    def __init__(self, gateway: AsyncioGateway, manager: AbstractAsyncContextManager[Any]) -> None:
+        self._gateway = gateway
+        self._held: Final = HostedContext(manager, partial(gateway.wake, self._cancel))
         self._task: asyncio.Task[Any] | None = None
         """The task that is inside the block, if any."""
         self._must_end = self._is_cancelled = False
@@ -367,9 +367,9 @@ class _Block:
 
     async def enter(self) -> Any:
         try:
-            value = await self._side.call(partial(self._held.enter, self._side.bridge))
+            value = await self._gateway.call(partial(self._held.enter, self._gateway.bridge))
         except asyncio.CancelledError:
-            self._side.bridge.post(self._held.give_up)
+            self._gateway.bridge.post(self._held.abandon)
             raise
         self._task = asyncio.current_task()
         if self._task is not None:
@@ -384,7 +384,7 @@ class _Block:
         if self._task is not None:
             self._is_cancelled = self._task.cancel()
             if not self._is_cancelled:  # the task finished without leaving the block
-                self._side.bridge.post(partial(self._held.leave, None))
+                self._gateway.bridge.post(partial(self._held.leave, None))
 
     async def leave(self, raised: BaseException | None) -> bool:
         task, self._task = self._task, None
@@ -392,8 +392,8 @@ class _Block:
         if self._is_cancelled and task is not None:
             is_cancelled_by_others = task.uncancel() > self._cancelling
             is_ours = not is_cancelled_by_others and isinstance(raised, asyncio.CancelledError)
-        self._side.bridge.post(partial(self._held.leave, None if is_ours else raised))
-        return await self._side.call(self._held.wait_end) or is_ours
+        self._gateway.bridge.post(partial(self._held.leave, None if is_ours else raised))
+        return await self._gateway.call(self._held.wait_end) or is_ours
 
 
 class _AsyncioRemote(Remote):
@@ -403,9 +403,9 @@ class _AsyncioRemote(Remote):
 
     _block: _Block | None = None
 
-    def __init__(self, side: Side, target: Any) -> None:
-        super().__init__(side.bridge, target)
-        self._side = side
+    def __init__(self, gateway: AsyncioGateway, target: Any) -> None:
+        super().__init__(gateway.bridge, target)
+        self._gateway = gateway
 
     @property  # type: ignore[misc]  # makes `isinstance` see the target's class
     def __class__(self) -> type:
@@ -415,7 +415,7 @@ class _AsyncioRemote(Remote):
         return f"<{type(self._target).__name__}, for asyncio>"
 
     def _like(self, target: Any) -> Remote:
-        return _AsyncioRemote(self._side, target)
+        return _AsyncioRemote(self._gateway, target)
 
     def _bind(self, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
         kind = getattr(type(self._target), name, None)
@@ -425,12 +425,12 @@ class _AsyncioRemote(Remote):
 
     async def _await(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._bridge.check_open()
-        return self._wrap(await self._side.call(partial(function, *args, **kwargs)))
+        return self._wrap(await self._gateway.call(partial(function, *args, **kwargs)))
 
     async def __aenter__(self) -> Any:
         if self._block is not None:
             raise RuntimeError(f"{self!r} is in use by another `async with` already")
-        self._block = _Block(self._side, self._target)
+        self._block = _Block(self._gateway, self._target)
         try:
             return self._wrap(await self._block.enter())
         except BaseException:
@@ -450,7 +450,7 @@ class _AsyncioRemote(Remote):
         return self._begin_items()
 
     async def __anext__(self) -> Any:
-        item = await self._side.call(self._take_item())
+        item = await self._gateway.call(self._take_item())
         self._number += 1
         return self._wrap(item)
 
@@ -458,7 +458,7 @@ class _AsyncioRemote(Remote):
         """Stop an iteration early."""
         if self._items is not None:
             items, self._items = self._items, None
-            await self._side.call(items.close)
+            await self._gateway.call(items.close)
 
 
 @asynccontextmanager
@@ -471,14 +471,14 @@ async def open_on_asyncio(
         is_node: cancel the block on SIGTERM, unless the program has its own handler.
     """
     with _ended_by_sigterm() if is_node else nullcontext():
-        side = Side(Bridge())
-        side.bridge.begin()
-        side.give_way()
+        gateway = AsyncioGateway(Bridge())
+        gateway.bridge.begin()
+        gateway.yield_gil()
         try:
-            async with _AsyncioRemote(side, manager) as value:
+            async with _AsyncioRemote(gateway, manager) as value:
                 yield value
         finally:
-            await side.end()
+            await gateway.end()
 
 
 @contextmanager

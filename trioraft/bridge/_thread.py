@@ -38,13 +38,13 @@ _log = logging.getLogger("trioraft.bridge")
 _JOBS_MAX: Final = 65536
 """The maximum number of calls in flight. Clients and nodes have the same limit."""
 
-_RESTING_MAX: Final = 1024
+_IDLE_WORKERS_MAX: Final = 1024
 """The maximum number of idle worker tasks."""
 
 _EXIT_SECONDS: Final = 30.0
 """How long interpreter exit waits for a bridge that was never closed."""
 
-_BODY_SECONDS: Final = 10.0
+_BLOCK_EXIT_SECONDS: Final = 10.0
 """How long a cancelled block in the calling program may take to exit."""
 
 
@@ -90,7 +90,7 @@ class Job:
         self.is_cancelled = False
 
     @property
-    def cut_off(self) -> TimeoutError:
+    def cancellation_error(self) -> TimeoutError:
         """The error for a job that was cancelled or timed out."""
         text = "was cancelled" if self.is_cancelled else f"timed out after {self.timeout:g} s"
         return TimeoutError(f"the call {text}; it may still be executed")
@@ -129,16 +129,16 @@ class Worker:
         while job is not None:
             with self.scope:
                 while job is not None:
-                    await self._carry_out(job)
+                    await self._execute(job)
                     if self.scope.cancel_called:
                         break
-                    job = await self._rest()
+                    job = await self._wait_for_job()
             if job is not None:
-                self._bridge.answer(job, Result(error=job.cut_off))
+                self._bridge.complete(job, Result(error=job.cancellation_error))
                 self.scope = trio.CancelScope()
-                job = await self._rest()
+                job = await self._wait_for_job()
 
-    async def _carry_out(self, job: Job) -> None:
+    async def _execute(self, job: Job) -> None:
         job.worker = self
         if job.is_cancelled:
             self.scope.cancel()
@@ -151,16 +151,16 @@ class Worker:
             if own is None:
                 if self._bridge.is_over:
                     # NB: reply now, because the loop may wait for the caller's blocks to exit.
-                    self._bridge.answer(job, Result(error=self._bridge.closed))
+                    self._bridge.complete(job, Result(error=self._bridge.closed))
                 raise
             result = Result(error=own)
         finally:
             job.worker = None
             del job.function  # free the arguments: an idle worker still references its last job
             self.scope.deadline = math.inf
-        self._bridge.answer(job, result)
+        self._bridge.complete(job, result)
 
-    async def _rest(self) -> Job | None:
+    async def _wait_for_job(self) -> Job | None:
         """Wait for the next job. Return None if there are enough idle workers already."""
         if not self._bridge.keep(self):
             return None
@@ -173,13 +173,13 @@ class Bridge:
 
     def __init__(self) -> None:
         self._messages: deque[Callable[[], object]] = deque()
-        self._is_called = False
+        self._is_wakeup_pending = False
         self.is_over = False
         """Whether the loop has stopped accepting jobs."""
         self._has_ended = False
         self._failure: BaseException | None = None
         self._jobs: set[Job] = set()
-        self._resting: list[Worker] = []
+        self._idle: list[Worker] = []
         self._process = os.getpid()
         self._nursery: trio.Nursery | None = None
         self._token: trio.lowlevel.TrioToken | None = None
@@ -255,7 +255,7 @@ class Bridge:
         self._jobs.add(job)
         self.post(lambda: self._start(job))
         if self.is_over:
-            self.answer(job, Result(error=self.closed))
+            self.complete(job, Result(error=self.closed))
         return job
 
     def call(self, function: Callable[[], Awaitable[Any]], *, timeout: float = math.inf) -> Any:
@@ -265,10 +265,10 @@ class Bridge:
             TimeoutError: it took longer than `timeout` seconds.
             BaseException: whatever `function` or `submit` raises.
         """
-        answers = SimpleQueue[Result]()
-        job = self.submit(function, answers.put, timeout=timeout)
+        results = SimpleQueue[Result]()
+        job = self.submit(function, results.put, timeout=timeout)
         try:
-            result = answers.get()
+            result = results.get()
         except BaseException:  # Ctrl-C
             job.cancel()
             raise
@@ -286,15 +286,15 @@ class Bridge:
         if self._has_ended or not self.is_here:
             return
         self._messages.append(message)
-        if self._is_called or self._token is None:
+        if self._is_wakeup_pending or self._token is None:
             return
-        self._is_called = True
+        self._is_wakeup_pending = True
         try:
             self._token.run_sync_soon(self._take)
         except trio.RunFinishedError:
             pass
 
-    def end(self, patience: float | None = None) -> None:
+    def end(self, timeout: float | None = None) -> None:
         """Cancel all jobs, and wait for the thread to exit.
 
         Args:
@@ -302,7 +302,7 @@ class Bridge:
         """
         if self.is_here:
             self.post(self._end)
-            self._thread.join(patience)
+            self._thread.join(timeout)
         atexit.unregister(self.end)
 
     def submit_end(self, reply: Reply) -> Job:
@@ -311,7 +311,7 @@ class Bridge:
         self._jobs.add(job)
         self.post(self._end)
         if self._has_ended:
-            self.answer(job, Result(error=self.closed))
+            self.complete(job, Result(error=self.closed))
         return job
 
     @property
@@ -325,7 +325,7 @@ class Bridge:
     # --- in the Trio thread
     # ---------------------------------------------------------------------------
 
-    def answer(self, job: Job, result: Result) -> None:
+    def complete(self, job: Job, result: Result) -> None:
         """Deliver a job's result, unless it already has one."""
         try:
             self._jobs.remove(job)
@@ -342,7 +342,7 @@ class Bridge:
         # thread that submits it.
         self.is_over = self._has_ended = True
         for job in tuple(self._jobs):
-            self.answer(job, Result(error=self.closed))
+            self.complete(job, Result(error=self.closed))
         self._messages.clear()
         self._has_begun.set()
 
@@ -354,23 +354,23 @@ class Bridge:
                 await trio.sleep_forever()
 
     def _take(self) -> None:
-        self._is_called = False
+        self._is_wakeup_pending = False
         for _ in range(len(self._messages)):
             self._messages.popleft()()
 
     def _start(self, job: Job) -> None:
         if self.is_over or self._nursery is None:
-            self.answer(job, Result(error=self.closed))
-        elif self._resting:
-            self._resting.pop().take(job)
+            self.complete(job, Result(error=self.closed))
+        elif self._idle:
+            self._idle.pop().take(job)
         else:
             job.context.run(self._nursery.start_soon, Worker(self, job).run)
 
     def keep(self, worker: Worker) -> bool:
         """Add a worker to the idle pool. Return False if the pool is full."""
-        if len(self._resting) >= _RESTING_MAX:
+        if len(self._idle) >= _IDLE_WORKERS_MAX:
             return False
-        self._resting.append(worker)
+        self._idle.append(worker)
         return True
 
     def _end(self) -> None:
@@ -397,7 +397,7 @@ def _has_awaitables(kind: type) -> bool:
     )
 
 
-class Held:
+class HostedContext:
     """An async context manager whose block runs outside the loop. A dedicated task enters and exits
     it, because Trio requires both to happen in the same task.
     """
@@ -424,7 +424,7 @@ class Held:
         try:
             await self._has_begun.wait()
         except trio.Cancelled:
-            self.give_up()
+            self.abandon()
             with trio.CancelScope(shield=True):
                 await self._has_ended.wait()
             raise
@@ -432,7 +432,7 @@ class Held:
             self._raise_error()
         return self._value
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Exit the context manager by cancellation, because the caller never entered the block."""
         self._cancel = None
         self._scope.cancel()
@@ -496,7 +496,7 @@ class Held:
         except trio.Cancelled:  # noqa: ASYNC103  # the block's own exception takes precedence
             if self._cancel is not None and self._cancel():
                 # The context manager's cleanup may assume that the block has exited.
-                with trio.move_on_after(_BODY_SECONDS, shield=True):
+                with trio.move_on_after(_BLOCK_EXIT_SECONDS, shield=True):
                     await self._has_left.wait()
             if self._raised is None:
                 raise
@@ -504,7 +504,7 @@ class Held:
             raise self._raised
 
 
-class Items:
+class HostedIterator:
     """An async iterator that is advanced from outside the loop."""
 
     def __init__(self, iterable: AsyncIterable[Any]) -> None:

@@ -75,7 +75,17 @@ from ..wire import (
 )
 from ._connect import connect
 from ._node import read_groups
-from ._output import FOUND, WELL, RefusedError, complain, counted, position, progress, size, tell
+from ._output import (
+    EXIT_OK,
+    EXIT_PROBLEM,
+    RefusedError,
+    counted,
+    finish,
+    position,
+    print_error,
+    progress,
+    size,
+)
 from ._recover import directories_of, make_nodes, node_of
 
 PIECE_BYTES: Final = 256 << 10
@@ -83,7 +93,7 @@ PART_SUFFIX: Final = ".part"
 
 _DIGEST_BYTES: Final = 32
 
-_ENDS_THE_CALL: Final = (
+_TRANSIENT: Final = (
     BusyError,
     NotAllowedError,
     NotLeaderError,
@@ -101,7 +111,7 @@ async def back_up_groups(options: Namespace) -> int:
             connection, path, group_ids=options.group, stale=options.stale, missing=missing
         )
     for group_id, error in missing.items():
-        complain(f"group {group_id} is not in the backup: {error}")
+        print_error(f"group {group_id} is not in the backup: {error}")
     total = path.stat().st_size
     lines = [
         *(
@@ -118,7 +128,7 @@ async def back_up_groups(options: Namespace) -> int:
     ]
     left_out = [{"group": group_id, "error": str(error)} for group_id, error in missing.items()]
     document = {"file": str(path), "bytes": total, "groups": groups, "missing": left_out}
-    return tell(options, document, lines, FOUND if missing else WELL)
+    return finish(options, document, lines, EXIT_PROBLEM if missing else EXIT_OK)
 
 
 async def back_up(
@@ -183,7 +193,7 @@ async def _copy_group(
     async with connection.stream("backup", group_id, stale, known, have) as parts:
         try:
             head = decode_value(await anext(parts))
-        except _ENDS_THE_CALL:
+        except _TRANSIENT:
             raise
         except RaftError as error:
             return error
@@ -344,7 +354,7 @@ async def restore(options: Namespace) -> int:
             {"group": copy.key.group_id, "last": position(copy.last)} for copy in contents.copies
         ],
     }
-    return tell(options, document, lines)
+    return finish(options, document, lines)
 
 
 @attrs.frozen

@@ -36,7 +36,7 @@ from .._errors import ConfigError, checked_node
 from ..transport import PeerName
 from ..wire import check_cluster_id
 from ._connect import FILES
-from ._output import tell
+from ._output import finish
 from ._pem import PemFile, check_replaceable, pem_of, read, write
 
 AUTHORITY, AUTHORITY_KEY = "authority.pem", "authority.key"
@@ -77,7 +77,7 @@ def run(options: Namespace) -> int:
         }
         for each in made
     ]
-    return tell(options, {"certificates": documents}, lines)
+    return finish(options, {"certificates": documents}, lines)
 
 
 def _init(options: Namespace) -> Iterator[Made]:

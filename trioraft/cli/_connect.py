@@ -19,10 +19,10 @@ NODE: Final = "127.0.0.1:5001"
 FILES: Final = ("certificate.pem", "key.pem", "authorities.pem")
 """The files in a node's or client's certificate directory, in the order of `TlsConfig`."""
 
-_PATIENCE: Final = 10.0
+_CONNECT_TIMEOUT: Final = 10.0
 """The connect timeout, in seconds, for the node that the user named."""
 
-_LEADER_SECONDS: Final = 3.0
+_PEER_CONNECT_TIMEOUT: Final = 3.0
 """The connect timeout for other nodes. It is shorter, because commands can do without them."""
 
 Report: TypeAlias = dict[str, Any]
@@ -52,7 +52,8 @@ def connect(
             " --certificates DIR, or accept the risk with --insecure"
         )
     config = TcpTransportConfig(
-        connect_timeout=_LEADER_SECONDS if node_id else _PATIENCE, insecure=options.insecure
+        connect_timeout=_PEER_CONNECT_TIMEOUT if node_id else _CONNECT_TIMEOUT,
+        insecure=options.insecure,
     )
     return connect_node(
         address, cluster_id=options.cluster, node_id=node_id, tls=tls, config=config

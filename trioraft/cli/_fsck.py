@@ -51,16 +51,16 @@ from ..storage import DirectoryReport, GroupReport, inspect_directory, known_com
 from ..wire import SnapshotManifest
 from ._inspect import finding_document, headline
 from ._output import (
-    FOUND,
-    UNREADABLE,
-    WELL,
-    complain,
+    EXIT_OK,
+    EXIT_PROBLEM,
+    EXIT_UNUSABLE,
     counted,
+    finish,
     nodes,
     position,
+    print_error,
     progress,
     size,
-    tell,
 )
 
 Replicas = Mapping[NodeId, GroupReport]
@@ -72,7 +72,7 @@ class Contradiction:
     """A violation of one of the invariants in the module docstring."""
 
     text: str
-    of_one_moment: bool = False
+    needs_same_time: bool = False
     """The invariant holds only if no node ran while the directories were read or copied."""
 
 
@@ -276,7 +276,7 @@ def _lost_commits(replicas: Replicas) -> Iterator[Contradiction]:
                 f" whose log ends at {its.last} and lacks it, could be elected{by}: acknowledged"
                 " entries were lost, or the directories are from different times"
             )
-            yield Contradiction(text, of_one_moment=True)
+            yield Contradiction(text, needs_same_time=True)
             return
 
 
@@ -315,7 +315,7 @@ def _impossible_leaders(replicas: Replicas) -> Iterator[Contradiction]:
                     f" {configuration}); a vote was lost, or the directories are from different"
                     " times"
                 )
-                yield Contradiction(text, of_one_moment=True)
+                yield Contradiction(text, needs_same_time=True)
 
 
 def _votes(
@@ -352,23 +352,23 @@ def find_survivor(key: GroupKey, replicas: Replicas) -> Survivor:
     Args:
         replicas: all readable replicas, including corrupt ones.
     """
-    whole = {node_id: group for node_id, group in replicas.items() if not group.is_damaged}
-    if not whole:
+    intact = {node_id: group for node_id, group in replicas.items() if not group.is_damaged}
+    if not intact:
         return Survivor(key, None, None, (), False, "no replica in these directories is intact")
 
     def rank(node_id: NodeId) -> tuple[EntryId, bool, int]:
-        group = whole[node_id]
+        group = intact[node_id]
         return (
             group.found.durable.outline.last,
             group.configurations[-1][1].is_voter(node_id),
             -node_id,
         )
 
-    best = max(whole, key=rank)
+    best = max(intact, key=rank)
     last = rank(best)[0]
-    equals = tuple(node_id for node_id in sorted(whole) if rank(node_id)[0] == last)
-    configuration = whole[best].configurations[-1][1]
-    present = present_members(configuration, whole) & {*configuration.voter_ids()}
+    equals = tuple(node_id for node_id in sorted(intact) if rank(node_id)[0] == last)
+    configuration = intact[best].configurations[-1][1]
+    present = present_members(configuration, intact) & {*configuration.voter_ids()}
     voters = f"{len(present)} of {len(configuration.voter_ids())} voters are present and intact"
     if has_quorum(configuration, present):
         text = f"nothing that was committed would be lost: {voters}, and none has a log that goes"
@@ -415,12 +415,12 @@ def compare(reports: Sequence[DirectoryReport]) -> ClusterReport:
             for node_id, group in found.items()
             if group.found.record is not None and group.found.failure is None
         }
-        if (begun_twice := _two_groups(replicas)) is not None:
+        if (double_bootstrap := _two_groups(replicas)) is not None:
             # These are unrelated groups, so there is nothing to compare.
-            cluster.contradictions.append((key, begun_twice))
+            cluster.contradictions.append((key, double_bootstrap))
             continue
         for contradiction in find_contradictions(replicas):
-            if in_use and contradiction.of_one_moment:
+            if in_use and contradiction.needs_same_time:
                 cluster.notes.append(f"group {key}: {contradiction.text}")
             else:
                 cluster.contradictions.append((key, contradiction))
@@ -484,7 +484,7 @@ async def run(options: Namespace) -> int:
             reports.append(await inspect_directory(directory, deep=True, progress=progress))
         except StorageError as error:
             failures.append(str(error))
-            complain(str(error))
+            print_error(str(error))
     cluster = compare(reports) if len(options.directories) > 1 else None
     count = sum(len(report.findings) for report in reports)
     if cluster is not None:
@@ -493,8 +493,8 @@ async def run(options: Namespace) -> int:
     if cluster is not None:
         lines += _cluster_lines(cluster)
     lines += ["", counted(count, "finding") if count else "no findings"]
-    code = UNREADABLE if failures else FOUND if count else WELL
-    return tell(options, _document(reports, failures, cluster, code == WELL), lines, code)
+    code = EXIT_UNUSABLE if failures else EXIT_PROBLEM if count else EXIT_OK
+    return finish(options, _document(reports, failures, cluster, code == EXIT_OK), lines, code)
 
 
 def _directory_lines(report: DirectoryReport) -> Iterator[str]:

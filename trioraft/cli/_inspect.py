@@ -23,12 +23,12 @@ from ..storage import (
     GroupReport,
     inspect_directory,
 )
-from ._output import FOUND, NONE, WELL, counted, position, progress, size, table, tell
+from ._output import EXIT_OK, EXIT_PROBLEM, NONE, counted, finish, position, progress, size, table
 
 
 async def run(options: Namespace) -> int:
     report = await inspect_directory(options.directory, progress=progress)
-    code, only = FOUND if report.findings else WELL, options.group
+    code, only = EXIT_PROBLEM if report.findings else EXIT_OK, options.group
     if only is not None:
         if only not in report.groups:
             raise ConfigError(
@@ -38,7 +38,7 @@ async def run(options: Namespace) -> int:
         report.log_files = [each for each in report.log_files if each.group_id in (None, only)]
         report.findings = [each for each in report.findings if each.group_id in (None, only)]
         report.notes = [each for each in report.notes if each.group_id in (None, only)]
-    return tell(options, _document(report), _lines(report, only), code)
+    return finish(options, _document(report), _lines(report, only), code)
 
 
 # --- JSON -----------------------------------------------------------------------------------------
@@ -249,7 +249,7 @@ def _group_lines(group: GroupReport) -> Iterator[str]:
         yield "  removed; its tombstone blocks older incarnations"
         yield f"  retired replica numbers of this incarnation: {_barred(found.barred)}"
     else:
-        yield from _living_lines(group, found.record)
+        yield from _active_lines(group, found.record)
     if group.snapshots:
         yield from ("", "snapshots")
         yield from table(
@@ -264,7 +264,7 @@ def _group_lines(group: GroupReport) -> Iterator[str]:
         yield from table(("first", "last", "bytes", "file"), rows)
 
 
-def _living_lines(group: GroupReport, record: GroupRecord) -> Iterator[str]:
+def _active_lines(group: GroupReport, record: GroupRecord) -> Iterator[str]:
     durable = group.found.durable
     facts = [
         ("member", _member(record)),

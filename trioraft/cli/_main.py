@@ -38,7 +38,7 @@ from ._arguments import (
     seconds,
 )
 from ._connect import FILES, NODE
-from ._output import FOUND, UNREADABLE, WELL, complain, listed, progress
+from ._output import EXIT_OK, EXIT_PROBLEM, EXIT_UNUSABLE, listed, print_error, progress
 
 _NOT_REACHED: Final = (
     ConfigError,
@@ -50,7 +50,7 @@ _NOT_REACHED: Final = (
 """Errors that mean bad usage, or something unreadable or unreachable: exit code 2."""
 
 _ADVICE: Final = {
-    "away": "; is the node running, and is that its `bind_addr`? Pass another address as {}",
+    "away": "; is the node running, and is that its `bind_addr`? Set the address with {}",
     "plain-text": "; pass your certificate directory with --certificates",
     "no-tls": "; if the node does not use TLS, omit --certificates",
     "wrong-cluster": "; pass its cluster id with --cluster, or another address as {}",
@@ -79,10 +79,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
     except RaftError as error:
         advice = _ADVICE.get(error.kind, "") if isinstance(error, TransportError) else ""
-        complain(f"{error}{advice.format('--node' if 'node' in options else 'ADDRESS')}")
+        print_error(f"{error}{advice.format('--node' if 'node' in options else 'ADDRESS')}")
         # NB: from an online command, this error means that the node reported a disk problem.
         is_remote = isinstance(error, StorageError) and "insecure" in options
-        return UNREADABLE if isinstance(error, _NOT_REACHED) and not is_remote else FOUND
+        return EXIT_UNUSABLE if isinstance(error, _NOT_REACHED) and not is_remote else EXIT_PROBLEM
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
     except BrokenPipeError:
@@ -142,7 +142,7 @@ def _show_completion(options: argparse.Namespace) -> int:
         text = "completion needs argcomplete: pip install 'trioraft[completion]'"
         raise ConfigError(text) from None
     sys.stdout.write(shellcode(["trioraft"], shell=options.shell) + "\n")
-    return WELL
+    return EXIT_OK
 
 
 # --- shared arguments -----------------------------------------------------------------------------

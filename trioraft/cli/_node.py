@@ -38,9 +38,21 @@ from .._types import GroupId, NodeId
 from ..client import Connection
 from ..transport import check_distinct
 from ._connect import Report, at_member, connect
-from ._output import FOUND, NONE, WELL, complain, counted, listed, remark, say, size, table, tell
+from ._output import (
+    EXIT_OK,
+    EXIT_PROBLEM,
+    NONE,
+    counted,
+    finish,
+    listed,
+    print_error,
+    print_line,
+    print_stderr,
+    size,
+    table,
+)
 
-_PAUSE: Final = 1.0
+_PROGRESS_INTERVAL: Final = 1.0
 """Seconds between progress checks during a slow operation."""
 
 _PAGE: Final = 100
@@ -77,13 +89,15 @@ async def _at_leader(
 async def show_status(options: Namespace) -> int:
     async with connect(options) as connection:
         report = await connection.call("status")
-    return tell(options, report, status_lines(report), WELL if report["is_well"] else FOUND)
+    return finish(
+        options, report, status_lines(report), EXIT_OK if report["is_well"] else EXIT_PROBLEM
+    )
 
 
 def show_top(options: Namespace) -> int:
     with suppress(KeyboardInterrupt):  # Ctrl-C is the normal way to quit
         trio.run(_follow, options)
-    return WELL
+    return EXIT_OK
 
 
 async def _follow(options: Namespace) -> None:
@@ -97,7 +111,7 @@ async def _follow(options: Namespace) -> None:
                 while left:
                     report = await connection.call("status")
                     if options.json:
-                        say(json.dumps(report))
+                        print_line(json.dumps(report))
                         sys.stdout.flush()
                     else:
                         screen.show(top_lines(before, report))
@@ -106,7 +120,7 @@ async def _follow(options: Namespace) -> None:
         except (TransportError, OutcomeUnknownError) as error:
             if before is None:
                 raise
-            complain(str(error))
+            print_error(str(error))
             await trio.sleep(options.interval)
 
 
@@ -115,9 +129,9 @@ def status_lines(report: Report) -> Iterator[str]:
     node = report["node"]
     yield f"node {node['id']} of cluster {node['cluster']!r}"
     if report["is_well"]:
-        yield _told(report["headline"])
+        yield _problem_text(report["headline"])
     for problem in report["problems"]:
-        yield f"{problem['severity'].upper()}: {_told(problem)}"
+        yield f"{problem['severity'].upper()}: {_problem_text(problem)}"
     yield ""
     rows = [
         (each["node"], _state(each), each["leads"], each["address"] or NONE)
@@ -134,7 +148,7 @@ def status_lines(report: Report) -> Iterator[str]:
     yield f"disk       {disk['state']}, {disk['syncs']:,} syncs by {disk['sync_method']}"
     if latency["samples"]:
         stages = ", ".join(
-            f"{label} {lasting(latency[key]['median'])}"
+            f"{label} {duration(latency[key]['median'])}"
             for key, label in (("disk", "disk"), ("majority", "majority"), ("machine", "apply"))
         )
         yield f"latency    {stages}"
@@ -161,7 +175,7 @@ def _software_lines(nodes: Sequence[Report]) -> Iterator[str]:
         yield f"software   {name_nodes(node_ids)}: {text}"
 
 
-def _told(problem: Report) -> str:
+def _problem_text(problem: Report) -> str:
     return f"{problem['title']}. {problem['text']}"
 
 
@@ -170,10 +184,10 @@ def _state(node: Report) -> str:
         return "this node" if node["is_live"] else "this node, and its disk has failed"
     if node["is_live"]:
         return "up"
-    return "never seen" if node["silence"] is None else f"silent for {lasting(node['silence'])}"
+    return "never seen" if node["silence"] is None else f"silent for {duration(node['silence'])}"
 
 
-def lasting(seconds: float) -> str:
+def duration(seconds: float) -> str:
     """Format a duration."""
     if seconds < 0.1:
         return f"{seconds * 1000:.1f} ms"
@@ -210,7 +224,7 @@ class Screen:
     def show(self, lines: Iterable[str]) -> None:
         if not sys.stdout.isatty():
             for line in (*lines, ""):
-                say(line)
+                print_line(line)
             sys.stdout.flush()
             return
         width, height = shutil.get_terminal_size()
@@ -254,7 +268,7 @@ async def show_groups(options: Namespace) -> int:
             rows += [row for row in others if row["group"] not in known]
     more = f"showing the first {count:,} groups: --count 0 shows all"
     lines = [*group_lines(rows[:count]), *(["", more] if len(rows) > count else [])]
-    return tell(options, {"groups": rows[:count]}, lines)
+    return finish(options, {"groups": rows[:count]}, lines)
 
 
 def group_lines(rows: Sequence[Report]) -> Iterator[str]:
@@ -297,7 +311,7 @@ def _trouble(row: Report) -> str:
     trouble = row["trouble"]
     if trouble is None:
         return "" if row["role"] else "not open yet"
-    since = "" if trouble["since"] is None else f" for {lasting(trouble['since'])}"
+    since = "" if trouble["since"] is None else f" for {duration(trouble['since'])}"
     return f"{trouble['kind'].replace('-', ' ')}{since}"
 
 
@@ -312,7 +326,7 @@ async def show_members(options: Namespace) -> int:
                 asked = (await connection.call("code-versions", report["group"]))["members"]
                 for member in report["members"]:
                     member["code_version"] = asked.get(member["node"])
-    return tell(options, {"node": node_id, **report}, member_lines(report, node_id))
+    return finish(options, {"node": node_id, **report}, member_lines(report, node_id))
 
 
 def member_lines(report: Report, node_id: NodeId) -> Iterator[str]:
@@ -333,7 +347,7 @@ def member_lines(report: Report, node_id: NodeId) -> Iterator[str]:
     rows = [
         (
             each["node"],
-            _part(report, each),
+            _role(report, each),
             "up" if each["is_live"] else "silent",
             _behind(last, each["match_index"]),
             # An index reported by another node may be out of date.
@@ -358,7 +372,7 @@ def member_lines(report: Report, node_id: NodeId) -> Iterator[str]:
         yield f"as seen by node {node_id}; only the leader knows the replication progress"
 
 
-def _part(report: Report, member: Report) -> str:
+def _role(report: Report, member: Report) -> str:
     node_id = member["node"]
     if node_id == report["leader"]:
         return "leader"
@@ -379,7 +393,7 @@ async def explain(options: Namespace) -> int:
     async with _at_leader(options, is_explaining=True) as (_, report):
         trouble = report["trouble"]
     document = {"group": report["group"], "trouble": trouble}
-    return tell(options, document, [explain_text(report)], FOUND if trouble else WELL)
+    return finish(options, document, [explain_text(report)], EXIT_PROBLEM if trouble else EXIT_OK)
 
 
 def explain_text(report: Report) -> str:
@@ -394,11 +408,11 @@ def explain_text(report: Report) -> str:
 async def transfer(options: Namespace) -> int:
     async with (
         at_member(options) as (connection, group_id),
-        beside(partial(_tell_progress, connection, group_id, transfer_text)),
+        beside(partial(_report_progress, connection, group_id, transfer_text)),
     ):
         leader = await connection.call("transfer", group_id, options.to)
     text = f"node {leader} leads group {options.group} now"
-    return tell(options, {"group": group_id, "leader": leader}, [text])
+    return finish(options, {"group": group_id, "leader": leader}, [text])
 
 
 def transfer_text(report: Report) -> str:
@@ -416,13 +430,13 @@ async def change_members(options: Namespace) -> int:
     async with _at_leader(options) as (connection, report):
         group_id = report["group"]
         describe = partial(change_text, voters=voters or ())
-        async with beside(partial(_tell_progress, connection, group_id, describe)):
+        async with beside(partial(_report_progress, connection, group_id, describe)):
             members = await connection.call(
                 "change-members", group_id, voters, learners, dict(options.add)
             )
     more = f" and learners {listed(members['learners'])}" if members["learners"] else ""
     text = f"group {options.group} has voters {listed(members['voters'])}{more} now"
-    return tell(options, {"group": group_id, **members}, [text])
+    return finish(options, {"group": group_id, **members}, [text])
 
 
 def change_text(report: Report, voters: Sequence[NodeId]) -> str:
@@ -440,19 +454,19 @@ def change_text(report: Report, voters: Sequence[NodeId]) -> str:
     return f"group {report['group']}: the change is in progress"
 
 
-async def _tell_progress(
+async def _report_progress(
     connection: Connection, group_id: GroupId, describe: Callable[[Report], str]
 ) -> None:
     """Print what a command is waiting for to standard error, whenever the reason changes."""
     told = ""
     with suppress(RaftError):
         while True:
-            await trio.sleep(_PAUSE)
+            await trio.sleep(_PROGRESS_INTERVAL)
             report = await connection.call("group", group_id)
             text = report["trouble"]["text"] if report["trouble"] else describe(report)
             cause = re.sub(r"\d", "", text)  # ignore changing numbers
             if cause != told:
-                remark(text)
+                print_stderr(text)
                 told = cause
 
 
@@ -461,7 +475,7 @@ async def mark_ready(options: Namespace) -> int:
         await connection.call("mark-ready")
         node_id = connection.node_id
     text = f"node {node_id} ignores log replay in its readiness check until it restarts"
-    return tell(options, {"node": node_id}, [text])
+    return finish(options, {"node": node_id}, [text])
 
 
 async def take_snapshot(options: Namespace) -> int:
@@ -470,7 +484,7 @@ async def take_snapshot(options: Namespace) -> int:
         node_id = connection.node_id
     document = {"group": group_id, "node": node_id, "index": index, "term": term}
     text = f"node {node_id} has a snapshot of group {options.group} up to {index}@{term}"
-    return tell(options, document, [text])
+    return finish(options, document, [text])
 
 
 # --- named groups ---------------------------------------------------------------------------------
@@ -481,14 +495,14 @@ async def create_group(options: Namespace) -> int:
         group = await connection.call(
             "create-group", options.name, options.class_name, options.replicas
         )
-    return tell(options, group, [f"group {group['name']} is on nodes {listed(group['nodes'])}"])
+    return finish(options, group, [f"group {group['name']} is on nodes {listed(group['nodes'])}"])
 
 
 async def resize_group(options: Namespace) -> int:
     async with connect(options) as connection:
         await connection.call("resize-group", options.name, options.replicas)
     text = f"group {options.name} will have {options.replicas} replicas after `trioraft rebalance`"
-    return tell(options, {"name": options.name, "replicas": options.replicas}, [text])
+    return finish(options, {"name": options.name, "replicas": options.replicas}, [text])
 
 
 async def delete_group(options: Namespace) -> int:
@@ -496,7 +510,7 @@ async def delete_group(options: Namespace) -> int:
         raise ConfigError(f"this removes the last copy of group {options.name!r}, too: pass --yes")
     async with connect(options) as connection:
         await connection.call("delete-group", options.name)
-    return tell(options, {"name": options.name}, [f"group {options.name} is deleted"])
+    return finish(options, {"name": options.name}, [f"group {options.name} is deleted"])
 
 
 async def show_moves(options: Namespace) -> int:
@@ -508,7 +522,7 @@ async def show_moves(options: Namespace) -> int:
         for move in moves
     ]
     lines = table(("name", "group", "from", "to", "reason"), rows, indent="")
-    return tell(options, {"moves": moves}, lines if moves else ["nothing to move"])
+    return finish(options, {"moves": moves}, lines if moves else ["nothing to move"])
 
 
 # --- lost nodes and disks -------------------------------------------------------------------------
@@ -518,7 +532,7 @@ async def forget_node(options: Namespace) -> int:
     async with connect(options) as connection:
         await connection.call("forget-node", options.forgotten)
     text = f"node {options.forgotten} is forgotten; the other nodes will be notified"
-    return tell(options, {"node": options.forgotten}, [text])
+    return finish(options, {"node": options.forgotten}, [text])
 
 
 async def forget_store(options: Namespace) -> int:
@@ -535,7 +549,7 @@ async def forget_store(options: Namespace) -> int:
                     await other.call("forget-store", options.forgotten)
                 asked.append(node["node"])
             except TransportError as error:
-                complain(str(error))
+                print_error(str(error))
                 missed.append(node["node"])
     asked.sort()
     text = f"node {options.forgotten} may rejoin with an empty disk (notified: {listed(asked)})"
@@ -543,4 +557,4 @@ async def forget_store(options: Namespace) -> int:
     if missed:
         lines.append(f"no response from: {listed(missed)}. Run this again when all nodes are up")
     document = {"node": options.forgotten, "asked": asked, "missed": missed}
-    return tell(options, document, lines, FOUND if missed else WELL)
+    return finish(options, document, lines, EXIT_PROBLEM if missed else EXIT_OK)

@@ -19,7 +19,17 @@ from .._types import GroupId, NodeId
 from ..manager import DIRECTORY
 from ._connect import FoundGroup, Nodes, Report, find_group, open_nodes
 from ._node import read_groups
-from ._output import FOUND, WELL, RefusedError, complain, counted, nodes, say, size, tell
+from ._output import (
+    EXIT_OK,
+    EXIT_PROBLEM,
+    RefusedError,
+    counted,
+    finish,
+    nodes,
+    print_error,
+    print_line,
+    size,
+)
 
 _UNITS: Final = {
     "": 1,
@@ -47,14 +57,14 @@ async def upgrade(options: Namespace) -> int:
         for number, group in enumerate(groups, 1):
             rows.append(await _try_upgrade(cluster, group, options))
             if not options.json:
-                say(f"[{number}/{len(groups)}] group {group.label}: {_outcome(rows[-1])}")
+                print_line(f"[{number}/{len(groups)}] group {group.label}: {_outcome(rows[-1])}")
     failed = sum(row["error"] is not None for row in rows)
     raised = sum(row["before"] != row["after"] for row in rows)
     lines = [f"{counted(raised, 'group')} upgraded" + f", {failed:,} failed" * (failed > 0)]
     if missed:
         lines.append(f"{nodes(missed)} did not respond, and may have more groups: run this again")
     document = {"groups": rows, "missed": missed}
-    return tell(options, document, lines, FOUND if failed or missed else WELL)
+    return finish(options, document, lines, EXIT_PROBLEM if failed or missed else EXIT_OK)
 
 
 async def _find_all(cluster: Nodes) -> tuple[list[FoundGroup], list[NodeId]]:
@@ -64,7 +74,7 @@ async def _find_all(cluster: Nodes) -> tuple[list[FoundGroup], list[NodeId]]:
         try:
             rows = await read_groups(await cluster.any_of([node_id]))
         except TransportError as error:
-            complain(str(error))
+            print_error(str(error))
             missed.append(node_id)
             continue
         for row in rows:
@@ -155,4 +165,4 @@ async def quota(options: Namespace) -> int:
         found = await connection.call("quota", group.id)
     limit = "and has no quota" if found["limit"] is None else f"of {size(found['limit'])}"
     text = f"group {group.label} uses {size(found['used'])} {limit}"
-    return tell(options, {"group": group.id, **found}, [text])
+    return finish(options, {"group": group.id, **found}, [text])

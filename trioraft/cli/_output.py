@@ -15,7 +15,7 @@ from typing import Any, Final
 from .._errors import RaftError, printable
 from .._types import EntryId, NodeId
 
-WELL, FOUND, UNREADABLE = 0, 1, 2
+EXIT_OK, EXIT_PROBLEM, EXIT_UNUSABLE = 0, 1, 2
 """Exit codes: success; a problem was found or the request was rejected; a usage error, or something
 could not be read or reached.
 """
@@ -51,31 +51,31 @@ class _Progress:
 progress: Final = _Progress()
 
 
-def say(text: str = "") -> None:
+def print_line(text: str = "") -> None:
     """Print one line. Control characters are escaped, line breaks included."""
     progress.clear()
     sys.stdout.write(printable(text) + "\n")
 
 
-def remark(text: str) -> None:
-    """Print one line to standard error, escaped as by `say`."""
+def print_stderr(text: str) -> None:
+    """Print one line to standard error, escaped as by `print_line`."""
     progress.clear()
     sys.stderr.write(printable(text) + "\n")
 
 
-def complain(text: str) -> None:
-    remark(f"trioraft: {text}")
+def print_error(text: str) -> None:
+    print_stderr(f"trioraft: {text}")
 
 
-def tell(
-    options: Namespace, document: dict[str, Any], lines: Iterable[str], code: int = WELL
+def finish(
+    options: Namespace, document: dict[str, Any], lines: Iterable[str], code: int = EXIT_OK
 ) -> int:
     """Print a command's result as JSON or as text, and return `code`."""
     if options.json:
-        # JSON has its own escapes, and is printable ASCII here, so `say` changes no value.
+        # JSON has its own escapes, and is printable ASCII here, so `print_line` changes no value.
         lines = json.dumps({"version": JSON_VERSION, **document}, indent=2).splitlines()
     for line in lines:
-        say(line)
+        print_line(line)
     return code
 
 

@@ -53,9 +53,19 @@ from ..storage import (
 from ..transport import TcpTransportConfig, TlsConfig, check_distinct
 from ._connect import certificates_in
 from ._fsck import compare, present_members
-from ._output import FOUND, WELL, RefusedError, counted, nodes, position, progress, say, tell
+from ._output import (
+    EXIT_OK,
+    EXIT_PROBLEM,
+    RefusedError,
+    counted,
+    finish,
+    nodes,
+    position,
+    print_line,
+    progress,
+)
 
-ASK_SECONDS: Final = 3.0
+PROBE_TIMEOUT: Final = 3.0
 """How long to wait for a member to respond."""
 
 GROUPS_SHOWN: Final = 50
@@ -66,23 +76,25 @@ async def run(options: Namespace) -> int:
         raise ConfigError("pass --as-only-voter, or --new-node NODE=DIR")
     check_distinct(dict(options.address), "--address")
     targets = directories_of(options.new_node)
-    code = await _recover(options) if options.as_only_voter else WELL
-    if targets and code == WELL and not options.dry_run:
+    code = await _recover(options) if options.as_only_voter else EXIT_OK
+    if targets and code == EXIT_OK and not options.dry_run:
         keys = await make_joining(await inspect_directory(options.directories[0]), targets)
         for node_id, path in targets.items() if not options.json else ():
-            say(f"{path}: node {node_id} joins {counted(len(keys), 'group')} when it starts there")
+            print_line(
+                f"{path}: node {node_id} joins {counted(len(keys), 'group')} when it starts there"
+            )
     return code
 
 
 async def _recover(options: Namespace) -> int:
     base_dir = options.directories[0]
-    renewed: dict[GroupId, GroupKey] = {}
+    recovered: dict[GroupId, GroupKey] = {}
     if has_copies(base_dir):
         if options.dry_run:
             raise RefusedError(
                 f"{base_dir}: a recovery was interrupted here: run it again without --dry-run"
             )
-        renewed = await carry_out(await inspect_directory(base_dir), {})
+        recovered = await execute(await inspect_directory(base_dir), {})
     plan = await make_plan(
         [
             await inspect_directory(directory, deep=True, progress=progress)
@@ -93,31 +105,31 @@ async def _recover(options: Namespace) -> int:
     lost = plan.those("recover")
     if not options.json:
         for line in plan_lines(plan):
-            say(line)
-        if renewed:
-            say(f"{counted(len(renewed), 'group')} of an interrupted recovery finished")
+            print_line(line)
+        if recovered:
+            print_line(f"{counted(len(recovered), 'group')} of an interrupted recovery finished")
         if lost:
-            say(danger(plan))
+            print_line(split_brain_warning(plan))
     if lost and not options.dry_run:
         question = (
             f"Re-create {counted(len(lost), 'group')} with node {plan.node_id} as the only member?"
         )
-        if not options.yes and not _agrees(question):
+        if not options.yes and not _confirm(question):
             raise RefusedError("nothing was changed")
         sources = {group.key.group_id: plan.reports[group.source] for group in lost}
-        renewed |= await carry_out(plan.home, sources)
-    has_new = bool(renewed or plan.those("done")) and not options.dry_run
+        recovered |= await execute(plan.home, sources)
+    has_new = bool(recovered or plan.those("done")) and not options.dry_run
     steps = next_steps(plan) if has_new else []
     lines = list[str]()
-    if renewed:
-        lines.append(f"{counted(len(renewed), 'group')} recovered. Next:")
+    if recovered:
+        lines.append(f"{counted(len(recovered), 'group')} recovered. Next:")
         lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
-    is_refused = bool(plan.those("alive")) and not lost and not renewed
-    code = FOUND if is_refused or plan.those("damaged") else WELL
-    return tell(options, _document(plan, renewed, steps), lines, code)
+    is_refused = bool(plan.those("alive")) and not lost and not recovered
+    code = EXIT_PROBLEM if is_refused or plan.those("damaged") else EXIT_OK
+    return finish(options, _document(plan, recovered, steps), lines, code)
 
 
-def _agrees(question: str) -> bool:
+def _confirm(question: str) -> bool:
     """Ask the operator for confirmation.
 
     Raises:
@@ -216,7 +228,7 @@ async def make_plan(reports: Sequence[DirectoryReport], options: Namespace) -> P
     places = {**{peer.node_id: peer.address for peer in peers}, **dict(options.address)}
     asked = {node_id: places[node_id] for node_id in sorted(members) if node_id in places}
     tls = certificates_in(options.certificates) if options.certificates else None
-    answering = await ask_members(asked, home.cluster_id, tls)
+    answering = await probe_members(asked, home.cluster_id, tls)
     return Plan(
         reports[0],
         by_node,
@@ -242,7 +254,7 @@ def _by_node(reports: Sequence[DirectoryReport], *, force: bool) -> dict[NodeId,
         raise RefusedError(f"{cluster.findings[0]}. Name directories of one cluster, each once")
     # NB: ignore the invariants that assume one point in time. An old copy of a disk is better than
     # none.
-    against = [each for each in cluster.contradictions if not each[1].of_one_moment]
+    against = [each for each in cluster.contradictions if not each[1].needs_same_time]
     if against and not force:
         key, contradiction = against[0]
         raise RefusedError(
@@ -268,7 +280,7 @@ def _newest(reports: Mapping[NodeId, DirectoryReport]) -> dict[GroupId, tuple[Gr
     return {key.group_id: (key, found[key]) for key in sorted(found)}
 
 
-async def ask_members(
+async def probe_members(
     addresses: Mapping[NodeId, str], cluster_id: str, tls: TlsConfig | None
 ) -> dict[NodeId, str]:
     """Probe nodes concurrently. Return those that may be alive, with a description of each.
@@ -278,7 +290,7 @@ async def ask_members(
     Raises:
         ConfigError: an address or a certificate is invalid.
     """
-    config = TcpTransportConfig(connect_timeout=ASK_SECONDS, insecure=True)
+    config = TcpTransportConfig(connect_timeout=PROBE_TIMEOUT, insecure=True)
     found: dict[NodeId, str] = {}
     wrong = list[ConfigError]()
 
@@ -308,20 +320,20 @@ def plan_group(
     key: GroupKey, replicas: Replicas, home: NodeId, answering: Iterable[NodeId], *, force: bool
 ) -> GroupPlan:
     """Decide whether to recover a group, and from which replica."""
-    whole = {
+    intact = {
         node_id: group
         for node_id, group in replicas.items()
         if not group.is_damaged and group.found.record and not group.found.record.awaits_number
     }
-    if not whole:
+    if not intact:
         text = "no replica here is intact: add the directory of another member"
         return GroupPlan(key, "damaged", text)
     # The most up-to-date log (paper 5.4.1) has everything that any of them knows to be committed.
-    best = max(whole, key=lambda each: (whole[each].found.durable.outline.last, each == home))
-    last = whole[best].found.durable.outline.last
+    best = max(intact, key=lambda each: (intact[each].found.durable.outline.last, each == home))
+    last = intact[best].found.durable.outline.last
     commit = max(known_commit(group.found) for group in replicas.values())
-    configuration = whole[best].configurations[-1][1]
-    there = present_members(configuration, whole) | {*answering}
+    configuration = intact[best].configurations[-1][1]
+    there = present_members(configuration, intact) | {*answering}
     verdict: Verdict = "recover"
     if best == home and configuration.members() == (home,):
         verdict, text = "done", f"node {home} is the only member"
@@ -372,7 +384,7 @@ def plan_lines(plan: Plan) -> Iterator[str]:
         )
 
 
-def danger(plan: Plan) -> str:
+def split_brain_warning(plan: Plan) -> str:
     """Return the split-brain warning that precedes the confirmation."""
     others = plan.others()
     return (
@@ -411,8 +423,8 @@ def next_steps(plan: Plan) -> list[str]:
     return steps
 
 
-def _document(plan: Plan, renewed: Mapping[GroupId, GroupKey], steps: Sequence[str]) -> Any:
-    new = {group_id: key.incarnation for group_id, key in renewed.items()}
+def _document(plan: Plan, recovered: Mapping[GroupId, GroupKey], steps: Sequence[str]) -> Any:
+    new = {group_id: key.incarnation for group_id, key in recovered.items()}
     return {
         "directory": plan.home.base_dir,
         "node_id": plan.node_id,
@@ -439,7 +451,7 @@ def _document(plan: Plan, renewed: Mapping[GroupId, GroupKey], steps: Sequence[s
 # --- executing the plan ---------------------------------------------------------------------------
 
 
-async def carry_out(
+async def execute(
     home: DirectoryReport, sources: Mapping[GroupId, DirectoryReport]
 ) -> dict[GroupId, GroupKey]:
     """Re-create groups in `home`, each from its source directory, which may be `home` itself.

@@ -108,14 +108,14 @@ async def _dial(
     address: AnyAddress | str,
     credentials: Credentials | None,
     hello: Hello,
-    patience: float,
+    connect_timeout: float,
     network: MemoryNetwork | None,
 ) -> tuple[trio.abc.Stream, Welcome]:
     """Open a stream and perform the handshake. Every error message includes the address."""
     cluster_id = hello.cluster_id or (credentials.name.cluster if credentials else "")
     stream: trio.abc.Stream | None = None
     try:
-        with trio.fail_after(patience):
+        with trio.fail_after(connect_timeout):
             if network is not None:
                 stream = await network.dial_client(str(address))
             else:
@@ -124,10 +124,10 @@ async def _dial(
                 if credentials is not None and not isinstance(address, UnixAddress):
                     stream = await credentials.client_stream(stream)
                 welcome = await greet(stream, hello)
-                doubt = distrust(stream, cluster_id, welcome.sender)
-                if doubt is not None:
+                mismatch = distrust(stream, cluster_id, welcome.sender)
+                if mismatch is not None:
                     raise TransportError(
-                        doubt[0], welcome.sender, f"rejected by this client: {doubt[1]}"
+                        mismatch[0], welcome.sender, f"rejected by this client: {mismatch[1]}"
                     )
                 return stream, welcome
             except BaseException:
@@ -136,7 +136,7 @@ async def _dial(
     except trio.TooSlowError:
         # NB: a host that is powered off does not refuse the connection; the attempt times out.
         kind = "away" if stream is None else "timeout"
-        text = f"{address} did not respond within {patience:g} s"
+        text = f"{address} did not respond within {connect_timeout:g} s"
     except (OSError, UnicodeError) as error:
         kind, text = "away", f"{address} cannot be reached: {_reason(error)}"
     except TlsError as error:
@@ -306,21 +306,21 @@ class Parts:
         """The number of the request."""
         self._parts = deque[bytes]()
         self._end: Exception | None = None
-        self._news: Final = Wakeup()
+        self._wakeup: Final = Wakeup()
         self._taken = 0
 
     def add(self, data: bytes) -> None:
         if len(self._parts) >= _WINDOW:
             raise WireError("the node exceeded the stream's flow-control window")
         self._parts.append(data)
-        self._news.set()
+        self._wakeup.set()
 
     def succeed(self, _result: Any) -> None:
         self.fail(StopAsyncIteration())
 
     def fail(self, error: Exception) -> None:
         self._end = error
-        self._news.set()
+        self._wakeup.set()
 
     def __aiter__(self) -> Self:
         return self
@@ -337,7 +337,7 @@ class Parts:
         while not self._parts:
             if self._end is not None:
                 raise self._end
-            await self._news.wait()
+            await self._wakeup.wait()
         part = self._parts.popleft()
         self._taken += 1
         if self._taken * 2 >= _WINDOW and self._end is None:

@@ -48,7 +48,7 @@ from ._pool import ConnectionPool
 T = TypeVar("T")
 logger = logging.getLogger("trioraft.client")
 
-_REFUSALS: Final = (
+_RETRYABLE: Final = (
     NotLeaderError,
     BusyError,
     ProposalDroppedError,
@@ -59,24 +59,24 @@ _REFUSALS: Final = (
 )
 """Errors that are worth a retry, possibly on another node."""
 
-_PAUSE_MIN: Final = 0.01
-_PAUSE_MAX: Final = 0.25
+_BACKOFF_MIN: Final = 0.01
+_BACKOFF_MAX: Final = 0.25
 """Bounds of the exponential backoff between retries, in seconds."""
 
-_TOLD: Final = frozenset(
+_REQUIRED_FIELDS: Final = frozenset(
     {"class", "entry_bytes_max", "incarnation", "leader", "members", "version"}
 )
 """The fields that a node must report about an object before a client can call it."""
 
-_LOOK_INTERVAL: Final = 10.0
+_REFRESH_INTERVAL: Final = 10.0
 """Seconds after which an active client refreshes the leader and the version in use."""
 
-_TOLD_AFTER: Final = 3.0
+_WARN_AFTER: Final = 3.0
 """Seconds of failed attempts before a warning is logged, or a missing group is reported."""
 
 
 @attrs.frozen
-class Way:
+class Route:
     """The connection through which a group is reached, and what that node reported about it."""
 
     connection: Connection
@@ -94,15 +94,15 @@ class RemoteGroup:
         self.id: Final = group_id
         self.home: Final = LoopGuard()
         self._pool, self._stub = pool, stub
-        self._way: Way | None = None
+        self._route: Route | None = None
         self._members: dict[NodeId, str] = {}
         self.key: GroupKey | None = None
         """The key of the incarnation that was found most recently."""
-        self._seeking = trio.Lock()
-        self._refusal: tuple[float, RaftError] | None = None
+        self._search_lock = trio.Lock()
+        self._last_failure: tuple[float, RaftError] | None = None
         """The time and the error of the last failed search for a route."""
-        self._look_at = 0.0
-        self._turns = count()
+        self._refresh_at = 0.0
+        self._round_robin = count()
         self._seen: Index = 0
         """The highest index observed. Reads from other replicas never return an older state."""
         self._seen_before: Index = 0
@@ -110,7 +110,7 @@ class RemoteGroup:
         self._ahead = trio.current_time() - time.perf_counter()
         """The initial offset of Trio's clock. If a mock clock jumps ahead, `time` jumps too."""
         self._calls = 0
-        self._is_delay_told = False
+        self._has_warned = False
 
     # --- ObjectGroup
     # ----------------------------------------------------------------------------------
@@ -118,7 +118,9 @@ class RemoteGroup:
     def begin_session(self) -> Session:
         """See `RaftGroup.begin_session`."""
         # The node that receives this request fills in the session limit.
-        return Session(0, 1, encode=self._encode, retries=_Asking(self), opening=encode_open(1))
+        return Session(
+            0, 1, encode=self._encode, retries=_SessionSender(self), opening=encode_open(1)
+        )
 
     async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry `attempt` until it succeeds, for at most the client's `patience`.
@@ -130,45 +132,45 @@ class RemoteGroup:
         """
         pool = self._pool
         if self._calls >= pool.calls_max:
-            await trio.sleep(_PAUSE_MIN)
+            await trio.sleep(_BACKOFF_MIN)
             raise BusyError(
                 f"{self._calls} calls to group {self.id} are in flight, which is the calls_max"
                 " limit: reduce the concurrency"
             )
-        begun, pause = trio.current_time(), _PAUSE_MIN
-        missing_since = begun
+        started, pause = trio.current_time(), _BACKOFF_MIN
+        missing_since = started
         self._calls += 1
         try:
             while True:
-                way = self._way
+                route = self._route
                 try:
                     return await attempt()
-                except _REFUSALS as error:
-                    refusal = error
+                except _RETRYABLE as error:
+                    last_error = error
                 if pool.has_ended:
-                    raise refusal
+                    raise last_error
                 now = trio.current_time()
-                waited = now - begun
+                waited = now - started
                 # NB: a node that has just started accepts calls before it has opened its groups.
-                if not isinstance(refusal, GroupNotFoundError):
+                if not isinstance(last_error, GroupNotFoundError):
                     missing_since = now
-                elif now >= missing_since + _TOLD_AFTER:
-                    raise refusal
+                elif now >= missing_since + _WARN_AFTER:
+                    raise last_error
                 if waited >= pool.patience:
-                    text = f"group {self.id} has not responded for {waited:.1f} s: {refusal}"
-                    raise NotLeaderError(None, text) from refusal
-                self._tell_delay(waited, refusal)
-                if way is self._way and not isinstance(refusal, BusyError):
-                    self._way = None
+                    text = f"group {self.id} has not responded for {waited:.1f} s: {last_error}"
+                    raise NotLeaderError(None, text) from last_error
+                self._warn_if_slow(waited, last_error)
+                if route is self._route and not isinstance(last_error, BusyError):
+                    self._route = None
                 await trio.sleep(pause)
-                pause = min(2 * pause, _PAUSE_MAX)
+                pause = min(2 * pause, _BACKOFF_MAX)
         finally:
             self._calls -= 1
 
-    def _tell_delay(self, waited: float, refusal: RaftError) -> None:
-        if waited >= _TOLD_AFTER and not self._is_delay_told:
-            self._is_delay_told = True
-            logger.warning("calls to group %d are still being retried: %s", self.id, refusal)
+    def _warn_if_slow(self, waited: float, last_error: RaftError) -> None:
+        if waited >= _WARN_AFTER and not self._has_warned:
+            self._has_warned = True
+            logger.warning("calls to group %d are still being retried: %s", self.id, last_error)
 
     async def read(self, query: Any, *, level: ReadLevel = "linearizable") -> Any:
         """See `RaftGroup.read`. ``follower`` and ``stale`` reads are spread over the members, and
@@ -177,8 +179,8 @@ class RemoteGroup:
         if level == "linearizable":
             return await self.ask(await self.find(), RequestKind.QUERY, encode_value(query))
         if level == "lease":
-            way = await self.find()
-            return (await way.connection.call("read", self.id, query, level))[0]
+            route = await self.find()
+            return (await route.connection.call("read", self.id, query, level))[0]
         if level == "follower":
             return (await self._read_at_member(query, level))[0]
         return StaleRead(*await self.insist(partial(self._read_at_member, query, level)))
@@ -191,20 +193,20 @@ class RemoteGroup:
 
     async def read_barrier(self) -> Index:
         """Refresh the version in use, and return the highest index observed."""
-        if self._way is None:
+        if self._route is None:
             await self.find()
         else:
-            await self._look()
+            await self._refresh()
         return self._seen
 
     async def code_versions(self) -> dict[NodeId, int | None]:
         """Return the newest version that each member's code supports, or None if unknown."""
 
         async def ask() -> dict[NodeId, int | None]:
-            way = await self.find()
-            if not way.knows_versions:
-                return dict.fromkeys(way.members)
-            return dict((await way.connection.call("code-versions", self.id))["members"])
+            route = await self.find()
+            if not route.knows_versions:
+                return dict.fromkeys(route.members)
+            return dict((await route.connection.call("code-versions", self.id))["members"])
 
         return await self.insist(ask)
 
@@ -217,18 +219,18 @@ class RemoteGroup:
         while True:
             if self._seen + 1 < index <= self._seen_before + 1:
                 index = 0  # the group was re-created, so the caller's index no longer applies
-            with trio.move_on_after(_LOOK_INTERVAL):
+            with trio.move_on_after(_REFRESH_INTERVAL):
                 try:
                     return await self._wait_applied(index)
-                except _REFUSALS as error:
+                except _RETRYABLE as error:
                     logger.debug("waiting for an entry of group %d failed: %s", self.id, error)
-                    self._way = None
-                    await trio.sleep(_PAUSE_MAX)
+                    self._route = None
+                    await trio.sleep(_BACKOFF_MAX)
             await self.insist(partial(self._wait_applied, 0))  # raises if no node responds
 
     async def _wait_applied(self, index: Index) -> Index:
-        way = await self.find()
-        applied = await way.connection.call("wait-applied", self.id, index, way.key.incarnation)
+        route = await self.find()
+        applied = await route.connection.call("wait-applied", self.id, index, route.key.incarnation)
         self._seen = max(self._seen, applied)
         return self._seen
 
@@ -242,73 +244,73 @@ class RemoteGroup:
     # --- routing
     # --------------------------------------------------------------------------------------
 
-    async def ask(self, way: Way, kind: RequestKind, payload: bytes) -> Any:
+    async def ask(self, route: Route, kind: RequestKind, payload: bytes) -> Any:
         """Send a request to the leader, without retries, and return the response."""
         waiter = Waiter()
-        number = await way.connection.ask(way.key, kind, payload, waiter)
+        number = await route.connection.ask(route.key, kind, payload, waiter)
         try:
             answer = await waiter.wait()
         except trio.Cancelled:
             if kind is RequestKind.QUERY:
-                way.connection.cancel(number)
+                route.connection.cancel(number)
             raise
-        self._is_delay_told = False
+        self._has_warned = False
         return answer
 
     def _encode(self, command: Call) -> bytes:
         payload = CallCodec().encode(command)
-        if self._way is not None and len(payload) > self._way.entry_bytes_max:
+        if self._route is not None and len(payload) > self._route.entry_bytes_max:
             raise EntryTooLargeError(
                 f"the command is {len(payload)} bytes, but entry_bytes_max of group {self.id} is"
-                f" {self._way.entry_bytes_max}: split it"
+                f" {self._route.entry_bytes_max}: split it"
             )
         return payload
 
-    async def find(self) -> Way:
+    async def find(self) -> Route:
         """Return the route to the group, searching if necessary. Not a checkpoint if cached.
 
         Raises:
             NotLeaderError: no reachable node hosts the group and knows its leader.
             RaftError: a non-retryable error; see `_check`.
         """
-        begun = trio.current_time()
+        started = trio.current_time()
         # Check before locking: even a free trio.Lock admits only one task per event-loop pass.
-        if self._way is None or self._way.connection.has_ended:
-            async with self._seeking:
-                if self._refusal is not None and self._refusal[0] >= begun:
-                    raise self._refusal[1]  # concurrent callers share one search
-                if self._way is None or self._way.connection.has_ended:
-                    self._way = await self._seek()
-        elif begun >= self._look_at:
-            self._look_at = begun + _LOOK_INTERVAL
-            self._pool.start_soon(self._look)
-        return self._way
+        if self._route is None or self._route.connection.has_ended:
+            async with self._search_lock:
+                if self._last_failure is not None and self._last_failure[0] >= started:
+                    raise self._last_failure[1]  # concurrent callers share one search
+                if self._route is None or self._route.connection.has_ended:
+                    self._route = await self._search()
+        elif started >= self._refresh_at:
+            self._refresh_at = started + _REFRESH_INTERVAL
+            self._pool.start_soon(self._refresh)
+        return self._route
 
-    async def _look(self) -> None:
+    async def _refresh(self) -> None:
         """Refresh the leader and the version in use."""
-        async with self._seeking:
+        async with self._search_lock:
             try:
-                self._way = await self._seek()
+                self._route = await self._search()
             except RaftError as error:
                 logger.debug("group %d: %s", self.id, error)
 
-    async def _seek(self) -> Way:
+    async def _search(self) -> Route:
         """Query the nodes that may host the group, and return a route to its leader."""
-        self._look_at = trio.current_time() + _LOOK_INTERVAL
+        self._refresh_at = trio.current_time() + _REFRESH_INTERVAL
         reasons: dict[str, RaftError] = {}
         for addresses in self._pool.candidates(self._members.values()):
             found = await self._ask_nodes(addresses, reasons)
             if found is not None:
-                connection, about = found
-                return await self._prefer_leader(connection, about)
+                connection, info = found
+                return await self._prefer_leader(connection, info)
         texts = "; ".join(dict.fromkeys(explain(error) for error in reasons.values()))
         if reasons and all(isinstance(error, GroupNotFoundError) for error in reasons.values()):
             text = f"no node of the cluster has group {self.id}"
-            refusal: RaftError = GroupNotFoundError(f"{text}: {texts}")
+            last_error: RaftError = GroupNotFoundError(f"{text}: {texts}")
         else:
-            refusal = NotLeaderError(None, f"no leader of group {self.id} is reachable: {texts}")
-        self._refusal = trio.current_time(), refusal
-        raise refusal
+            last_error = NotLeaderError(None, f"no leader of group {self.id} is reachable: {texts}")
+        self._last_failure = trio.current_time(), last_error
+        raise last_error
 
     async def _ask_nodes(
         self, addresses: list[str], reasons: dict[str, RaftError]
@@ -321,14 +323,14 @@ class RemoteGroup:
             nonlocal found, failure
             try:
                 connection = await self._pool.connection(address)
-                about = await connection.call("object", self.id)
-            except _REFUSALS as error:
+                info = await connection.call("object", self.id)
+            except _RETRYABLE as error:
                 reasons[address] = error
             except RaftError as error:
                 failure = error
                 nursery.cancel_scope.cancel()
             else:
-                if not about.keys() >= _TOLD:
+                if not info.keys() >= _REQUIRED_FIELDS:
                     reasons[address] = TransportError(
                         "version",
                         connection.node_id,
@@ -336,10 +338,10 @@ class RemoteGroup:
                         " use a client of the same version",
                     )
                     return
-                if about["leader"] is None:
-                    reasons[address] = NotLeaderError(None, about["trouble"] or "no leader yet")
+                if info["leader"] is None:
+                    reasons[address] = NotLeaderError(None, info["trouble"] or "no leader yet")
                     return
-                found = connection, about
+                found = connection, info
                 nursery.cancel_scope.cancel()
 
         with trio.move_on_after(self._pool.reach_timeout) as scope:
@@ -354,32 +356,32 @@ class RemoteGroup:
                 reasons.setdefault(address, TransportError("timeout", None, text))
         return found
 
-    async def _prefer_leader(self, connection: Connection, about: dict[str, Any]) -> Way:
+    async def _prefer_leader(self, connection: Connection, info: dict[str, Any]) -> Route:
         """Connect to the leader if possible. Otherwise keep `connection`, whose node forwards
         requests.
         """
-        address = about["members"].get(about["leader"], "")
-        if about["leader"] != connection.node_id and address:
+        address = info["members"].get(info["leader"], "")
+        if info["leader"] != connection.node_id and address:
             with trio.move_on_after(self._pool.reach_timeout):
                 try:
                     leader = await self._pool.connection(address)
-                    about = await leader.call("object", self.id)
+                    info = await leader.call("object", self.id)
                     connection = leader
                 except RaftError as error:
                     logger.debug("cannot connect to the leader of group %d: %s", self.id, error)
-        key = GroupKey(self.id, about["incarnation"])
+        key = GroupKey(self.id, info["incarnation"])
         if key != self.key:  # the group was re-created, so cached indexes and versions are invalid
             self.key, self._seen, self._seen_before = key, 0, max(self._seen, self._seen_before)
             if self._stub is not None:
                 calls = calls_of(self._stub)
                 calls.version = calls.level = 0
-        self._check(about)
-        self._members = about["members"]
-        return Way(
-            connection, key, about["members"], about["entry_bytes_max"], "feature_level" in about
+        self._check(info)
+        self._members = info["members"]
+        return Route(
+            connection, key, info["members"], info["entry_bytes_max"], "feature_level" in info
         )
 
-    def _check(self, about: dict[str, Any]) -> None:
+    def _check(self, info: dict[str, Any]) -> None:
         """Check a node's description of the object, and record its version and feature level.
 
         Raises:
@@ -388,30 +390,32 @@ class RemoteGroup:
         if self._stub is None:
             return
         own = type(self._stub).__name__
-        if about["class"] != own:
+        if info["class"] != own:
             raise ConfigError(
-                f"group {self.id} has a {about['class']}, but was opened as {own}: use the class"
+                f"group {self.id} has a {info['class']}, but was opened as {own}: use the class"
                 " that the nodes pass to add_group"
             )
         calls = calls_of(self._stub)
-        calls.version = max(calls.version, about["version"])
-        calls.level = max(calls.level, about.get("feature_level", 0))
+        calls.version = max(calls.version, info["version"])
+        calls.level = max(calls.level, info.get("feature_level", 0))
 
     async def member(self) -> Connection:
         """Return a connection to a member, chosen round-robin."""
-        way = await self.find()
-        addresses = [address for address in way.members.values() if address]
+        route = await self.find()
+        addresses = [address for address in route.members.values() if address]
         if not addresses:
-            return way.connection
+            return route.connection
         with trio.move_on_after(self._pool.reach_timeout):
             try:
-                return await self._pool.connection(addresses[next(self._turns) % len(addresses)])
+                return await self._pool.connection(
+                    addresses[next(self._round_robin) % len(addresses)]
+                )
             except (TransportError, ConfigError):
                 pass  # unreachable: fall back to the current route
-        return way.connection
+        return route.connection
 
 
-class _Asking:
+class _SessionSender:
     """Sends the requests of one `Session`, and retries them."""
 
     def __init__(self, group: RemoteGroup) -> None:
@@ -427,12 +431,12 @@ class _Asking:
             SessionExpiredError: the group was re-created, so the session id may now belong to
                 another client.
         """
-        way = await self._group.find()
-        if self._opened is not None and self._opened[0] != way.key:
+        route = await self._group.find()
+        if self._opened is not None and self._opened[0] != route.key:
             raise SessionExpiredError(self._opened[1])
-        answer = await self._group.ask(way, RequestKind.SESSION, payload)
+        answer = await self._group.ask(route, RequestKind.SESSION, payload)
         if self._opened is None:  # the first response is the session id
-            self._opened = way.key, answer
+            self._opened = route.key, answer
         return answer
 
 
@@ -470,7 +474,7 @@ class RemoteTail:
         if before not in {None, self._key}:  # the group was re-created: start over
             return [Reset(EntryId(0, 0))]
         # NB: a partitioned member receives no entries, so time out and try the next one.
-        with trio.move_on_after(_LOOK_INTERVAL):
+        with trio.move_on_after(_REFRESH_INTERVAL):
             key = self._key or GroupKey(self._group.id)
             rows = await connection.call("tail", key.group_id, self._after, key.incarnation)
         return [*map(_read_entry, rows)]

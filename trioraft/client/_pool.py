@@ -17,7 +17,7 @@ from .._errors import (
 )
 from ._connection import Connection
 
-_ASKED_AT_ONCE: Final = 8
+_FAN_OUT: Final = 8
 """How many nodes are asked concurrently for the leader of a group."""
 
 
@@ -57,8 +57,8 @@ class ConnectionPool:
         """Yield all known addresses in batches, starting with those in `first`."""
         rest = [each for each in dict.fromkeys([*first, *self._addresses, *self._known]) if each]
         while rest:
-            yield rest[:_ASKED_AT_ONCE]
-            del rest[:_ASKED_AT_ONCE]
+            yield rest[:_FAN_OUT]
+            del rest[:_FAN_OUT]
 
     async def connection(self, address: str) -> Connection:
         """Return the connection to a node, opening it if necessary.

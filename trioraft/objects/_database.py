@@ -640,4 +640,4 @@ def place_database(
             f" on a real disk: pass one, as in {name}(directory)"
         )
     machine._trioraft_database.directory = Path(directory).absolute()
-    machine._trioraft_database.begins_anew = is_new
+    machine._trioraft_database.discards_old_files = is_new

@@ -74,7 +74,7 @@ _RETRIES: Final = 10
 GRACE: Final = 1.0
 """Seconds that a caller spends on a release after it was cancelled or lost its lease."""
 
-_SPREAD_MAX: Final = 0.1
+_JITTER_MAX: Final = 0.1
 """The maximum jitter, in seconds, before a waiter checks again."""
 
 _QUIET: Final = 1.0
@@ -133,14 +133,14 @@ async def keep_lease(
             await trio.sleep_until(due)
             asked = trio.current_time()
             try:
-                goes_on = await renew() is not False
+                is_renewed = await renew() is not False
             except LeaseLostError:
-                goes_on = False
+                is_renewed = False
             except RaftError as error:
                 reason = explain(error)
                 due = trio.current_time() + seconds / _RETRIES
                 continue
-            if not goes_on:
+            if not is_renewed:
                 reason = "it was not renewed in time, and was given to another process"
                 scope.cancel()
                 return
@@ -156,7 +156,7 @@ async def keep_lease(
         raise LeaseLostError(f"{what} was lost before the block finished: {reason}")
 
 
-class News:
+class ChangeWaiter:
     """Wakes a waiter when the object changes, with jitter.
 
     Many callers may wait for the same resource, and each attempt is itself a change. Under
@@ -166,7 +166,7 @@ class News:
     def __init__(self, machine: Replicated) -> None:
         self._machine = machine
         self._index = 0
-        self._spread = 0.0
+        self._jitter = 0.0
 
     async def wait(self, until: float = math.inf) -> None:
         """Wait for a change since the last call, or until `until` on Trio's clock. The first call
@@ -176,17 +176,17 @@ class News:
         with trio.move_on_at(until):
             self._index = await self._machine.wait_change(self._index)
             if trio.current_time() > began + _QUIET:
-                self._spread = 0.0
-            await trio.sleep(_RANDOM.uniform(0, self._spread))
-            self._spread = min(2 * self._spread + 0.001, _SPREAD_MAX)
+                self._jitter = 0.0
+            await trio.sleep(_RANDOM.uniform(0, self._jitter))
+            self._jitter = min(2 * self._jitter + 0.001, _JITTER_MAX)
 
 
-async def give_back(call: Callable[[], Awaitable[object]], patience: float) -> None:
-    """Release a lease with an idempotent call, on a best-effort basis. After `timeout` seconds, or
-    one second if cancelled, give up and let the lease expire.
+async def release_lease(call: Callable[[], Awaitable[object]], release_timeout: float) -> None:
+    """Release a lease with an idempotent call. Give up after `release_timeout` seconds, or after
+    one second if cancelled, and let the lease expire.
     """
     try:
-        with trio.move_on_after(patience), suppress(RaftError):
+        with trio.move_on_after(release_timeout), suppress(RaftError):
             await call()
     except trio.Cancelled:
         with trio.move_on_after(GRACE, shield=True), suppress(RaftError):
@@ -203,7 +203,7 @@ new versions of them.
 """
 
 PLACES_MAX: Final = 1_000
-_PATIENCE: Final = 1.25
+_EVICTION_FACTOR: Final = 1.25
 """How long a waiter must see the same stamp before evicting, as a multiple of the holder's `ttl`.
 """
 
@@ -334,14 +334,14 @@ class _Places(Replicated):
         key = _KEYS.getrandbits(63)
         owner = owner or f"{platform.node()}:{os.getpid()}"
         sent, grant = await self._wait_for_place(name, owner, key, ttl)
-        patience = GRACE
+        release_timeout = GRACE
         try:
             renew = partial(self._renew, name, key)
             async with keep_lease(f"{type(self).__name__} {name!r}", ttl, sent, renew):
                 yield grant
-            patience = ttl
+            release_timeout = ttl
         finally:
-            await give_back(partial(self._leave, name, key), patience)  # noqa: ASYNC102  # shielded
+            await release_lease(partial(self._leave, name, key), release_timeout)  # noqa: ASYNC102  # shielded
 
     async def _wait_for_place(
         self, name: str, owner: str, key: int, ttl: float
@@ -349,7 +349,7 @@ class _Places(Replicated):
         """Acquire a slot. Return when the request that took or renewed it was sent, and the
         grant.
         """
-        news, seen = News(self), dict[int, float]()
+        changes, seen = ChangeWaiter(self), dict[int, float]()
         overdue: list[tuple[str, int, int]] = []
         while True:
             try:
@@ -363,12 +363,12 @@ class _Places(Replicated):
                     if not await self._renew(name, key):
                         taken = None
             except (trio.Cancelled, OutcomeUnknownError):
-                await give_back(partial(self._leave, name, key), ttl)  # noqa: ASYNC102  # shielded
+                await release_lease(partial(self._leave, name, key), ttl)  # noqa: ASYNC102  # shielded
                 raise
-            overdue = await self._wait_for_room(name, news, seen)
+            overdue = await self._wait_for_room(name, changes, seen)
 
     async def _wait_for_room(
-        self, name: str, news: News, seen: dict[int, float]
+        self, name: str, changes: ChangeWaiter, seen: dict[int, float]
     ) -> list[tuple[str, int, int]]:
         """Wait until a slot may be free or holders are overdue, and return the overdue ones.
 
@@ -377,14 +377,14 @@ class _Places(Replicated):
         """
         until = math.inf
         while True:
-            await news.wait(until)
+            await changes.wait(until)
             in_the_way = await self._in_the_way(name)
             # NB: start the timer after the response, when the stamp is certainly in the log.
             now = trio.current_time()
             since = {stamp: seen.get(stamp, now) for _, _, stamp, _ in in_the_way}
             seen.clear()
             seen.update(since)
-            ends = [since[stamp] + _PATIENCE * ttl for _, _, stamp, ttl in in_the_way]
+            ends = [since[stamp] + _EVICTION_FACTOR * ttl for _, _, stamp, ttl in in_the_way]
             until = min(ends, default=now)
             if until <= now:
                 return [

@@ -35,13 +35,13 @@ from ._lock import (
     GRACE,
     LEASE_MAX,
     LEASE_MIN,
+    ChangeWaiter,
     LeaseLostError,
-    News,
     check_holder_key,
     check_lease,
     check_text,
-    give_back,
     keep_lease,
+    release_lease,
 )
 from ._quota import WithQuota, check_room
 
@@ -58,10 +58,10 @@ REMEMBERED: Final = 10_000
 
 ATTEMPTS_MAX: Final = 1_000
 
-_NAMELESS: Final = "#"
+_GENERATED_PREFIX: Final = "#"
 """The prefix of generated job ids."""
 
-_BURIED_MAX: Final = 100
+_DEAD_LETTERS_PER_COMMAND: Final = 100
 """The maximum number of jobs that one command turns into dead letters."""
 
 _KEYS: Final = random.SystemRandom()
@@ -172,8 +172,10 @@ class Queue(WithQuota, Generic[V]):
         """
         check_seconds("delay", delay, 0, DELAY_MAX)
         check_text("an id", id)
-        if id.startswith(_NAMELESS):
-            raise ConfigError(f"ids that begin with {_NAMELESS} are made by the queue, not {id!r}")
+        if id.startswith(_GENERATED_PREFIX):
+            raise ConfigError(
+                f"ids that begin with {_GENERATED_PREFIX} are made by the queue, not {id!r}"
+            )
         known = (self._jobs, self._dead, self._finished, self._finished_before)
         if any(id in ids for ids in known):
             return id
@@ -183,7 +185,7 @@ class Queue(WithQuota, Generic[V]):
                 " room for more: put the job again later, start more workers, or remove dead"
                 " letters"
             )
-        id = id or f"{_NAMELESS}{self.context.index}"
+        id = id or f"{_GENERATED_PREFIX}{self.context.index}"
         record = Record(body, 0, _place(self.context.time + delay, self.context.index), 0, "")
         check_room(self, self._jobs, id, tuple(record))
         self._plan(id, record, delay)
@@ -226,8 +228,8 @@ class Queue(WithQuota, Generic[V]):
                 settle = partial(self.fail, job.key, explain(error))
             else:
                 settle = partial(self.put_back, job.key)
-            patience = GRACE if isinstance(error, LeaseLostError) else lease
-            await give_back(settle, patience)  # noqa: ASYNC102  # shielded
+            release_timeout = GRACE if isinstance(error, LeaseLostError) else lease
+            await release_lease(settle, release_timeout)  # noqa: ASYNC102  # shielded
             raise
 
     async def take(self, lease: float = 60.0) -> Job[V]:
@@ -245,7 +247,7 @@ class Queue(WithQuota, Generic[V]):
     async def _wait_for_job(self, lease: float) -> tuple[float, Job[V]]:
         """Lease a job. Return when the request was sent, and the job."""
         check_seconds("lease", lease, LEASE_MIN, LEASE_MAX)
-        key, news = _KEYS.getrandbits(63), News(self)
+        key, changes = _KEYS.getrandbits(63), ChangeWaiter(self)
         # The offset of log time from Trio's clock.
         ahead: float | None = None
         while True:
@@ -255,12 +257,12 @@ class Queue(WithQuota, Generic[V]):
                 try:
                     answer = await self._take(key, lease)
                 except (trio.Cancelled, OutcomeUnknownError):
-                    await give_back(partial(self.put_back, key), lease)  # noqa: ASYNC102  # shielded
+                    await release_lease(partial(self.put_back, key), lease)  # noqa: ASYNC102  # shielded
                     raise
                 if isinstance(answer, tuple):
                     return sent, Job(*answer, key)
                 ahead = answer - trio.current_time()
-            await news.wait(math.inf if due is None or ahead is None else due - ahead)
+            await changes.wait(math.inf if due is None or ahead is None else due - ahead)
 
     @query
     def _next_due(self) -> float | None:
@@ -273,7 +275,7 @@ class Queue(WithQuota, Generic[V]):
     def _take(self, key: int, lease: float) -> tuple[str, V, int, int] | float:
         """Lease and return the job that has been due longest, or the log time if none is due."""
         now = self.context.time
-        for _ in range(_BURIED_MAX):
+        for _ in range(_DEAD_LETTERS_PER_COMMAND):
             first = self._schedule.first()
             if first is None or first[1][0] > now:
                 break
@@ -306,7 +308,7 @@ class Queue(WithQuota, Generic[V]):
         """
         id = self._find(key)
         self._remove(id)
-        if not id.startswith(_NAMELESS):
+        if not id.startswith(_GENERATED_PREFIX):
             if len(self._finished) >= REMEMBERED:
                 self._finished_before, self._finished = self._finished, SortedDict()
             self._finished[id] = None

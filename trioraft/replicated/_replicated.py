@@ -159,7 +159,7 @@ class Replicated(StateMachine):
     # NB: this returns a `cls`, but the annotation `Self` would hide the parameters of `__init__`.
     def __new__(cls, *_: Any, **__: Any) -> Replicated:  # noqa: PYI034  # see above
         if getattr(cls.__init__, "noting", None) is not cls:
-            _note_beginnings(cls)
+            _record_initial_state(cls)
         machine = super().__new__(cls)
         machine._trioraft = Calls(machine)
         return machine
@@ -614,7 +614,7 @@ def _is_of_library(value: object) -> bool:
     return isinstance(value, Method) and value.feature_level > 0
 
 
-def _note_beginnings(cls: type[Replicated]) -> None:
+def _record_initial_state(cls: type[Replicated]) -> None:
     """Wrap `__init__` so that it records the initial state, which `_check_fresh` compares against.
 
     This runs at the first instantiation, because `attrs.define` and `dataclass` add `__init__` only
@@ -623,14 +623,14 @@ def _note_beginnings(cls: type[Replicated]) -> None:
     init = cls.__init__
 
     @functools.wraps(init)
-    def init_and_note(machine: Replicated, *args: Any, **kwargs: Any) -> None:
+    def init_and_record(machine: Replicated, *args: Any, **kwargs: Any) -> None:
         init(machine, *args, **kwargs)
         if type(machine) is cls and machine._trioraft_saves_attributes():
             with contextlib.suppress(WireError):  # `check_replicated` raises it later
                 machine._trioraft.initial = _pack_state(machine)
 
-    init_and_note.noting = cls  # type: ignore[attr-defined]  # a function takes any attribute
-    cls.__init__ = init_and_note  # type: ignore[method-assign, assignment]  # on purpose
+    init_and_record.noting = cls  # type: ignore[attr-defined]  # a function takes any attribute
+    cls.__init__ = init_and_record  # type: ignore[method-assign, assignment]  # on purpose
 
 
 # --- for nodes and clients ------------------------------------------------------------------------

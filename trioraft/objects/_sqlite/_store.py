@@ -59,7 +59,7 @@ class Database:
         self.directory = directory or Path()
         self.script = script
         self.options: Final = options
-        self.begins_anew = False
+        self.discards_old_files = False
         """The directory's contents belong to another incarnation of the group, and are removed."""
         self.has_history = False
         """The replica has a log or snapshot, so it is too late to reject the first script."""
@@ -112,12 +112,12 @@ class Database:
         with self.explained():
             if self.directory.is_file():
                 raise ConfigError(f"{self.directory} is a file, not a directory. {_HOW_TO_IMPORT}")
-            if self.begins_anew and self.directory.exists():
+            if self.discards_old_files and self.directory.exists():
                 shutil.rmtree(self.directory)
             _files.make_directory(self.directory)
             self.number = _files.newest_number(self.directory)
             if self.number:
-                self._take_stock()
+                self._check_current_file()
             _files.remove_leftovers(self.directory, self.number)
             if not self.number:
                 if not self.has_history:
@@ -125,7 +125,7 @@ class Database:
                 self._name(self._build(_level0.statements(self.script)))
             self._connect(level)
 
-    def _take_stock(self) -> None:
+    def _check_current_file(self) -> None:
         """Check that the current file is ours before changing anything, and restrict its mode."""
         with contextlib.closing(connect(self.path, mode="ro")) as db:
             if not db.value("SELECT 1 FROM sqlite_master WHERE name = 'trioraft_state'"):
