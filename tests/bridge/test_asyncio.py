@@ -211,7 +211,7 @@ def test_wrong_uses() -> None:
 
     run(body)
     opening = trioraft.connect(["127.0.0.1:1"], cluster_id="demo").__aenter__()
-    with pytest.raises(RuntimeError, match="no event loop runs here"):
+    with pytest.raises(RuntimeError, match="no Trio or asyncio event loop is running"):
         opening.send(None)  # type: ignore[attr-defined]  # it is a coroutine
 
 

@@ -73,7 +73,10 @@ def test_a_block_that_loses_what_it_holds(things: Any, caplog: pytest.LogCapture
     with pytest.raises(Lost, match="while it was held"), things.hold():
         things.let_go()
         until(lambda: caplog.records)
-        assert "a block goes on although what it holds has ended: Lost: while" in caplog.text
+        assert (
+            "a block is still running although its context manager has exited: Lost: while"
+            in caplog.text
+        )
 
 
 def test_iterations(things: Any) -> None:

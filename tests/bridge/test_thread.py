@@ -119,7 +119,7 @@ def test_a_timeout_and_a_cancelled_call_end_their_tasks(bridge: Bridge) -> None:
         finally:
             log.append(f"no {name}")
 
-    with pytest.raises(TimeoutError, match=r"no answer after 0\.01 s; it may be carried out"):
+    with pytest.raises(TimeoutError, match=r"timed out after 0\.01 s; it may still be executed"):
         bridge.call(lambda: sleep("timeout"), timeout=0.01)
     assert log == ["timeout", "no timeout"]
     answers = SimpleQueue[Result]()
@@ -205,7 +205,7 @@ def test_a_loop_that_fails_says_so(bridge: Bridge) -> None:
     bridge.submit(trio.sleep_forever, answers.put)
     bridge.post(lambda: 1 / 0)  # Trio takes that for a defect of its own
     text = str(answers.get(timeout=20).error)
-    assert "the loop behind the connection has failed (TrioInternalError" in text
+    assert "background event loop failed (TrioInternalError" in text
 
 
 def test_a_loop_that_cannot_begin(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,7 +247,7 @@ def test_the_loop_does_not_wait_for_itself(bridge: Bridge) -> None:
     async def call() -> None:
         bridge.call(trio.lowlevel.checkpoint)
 
-    with pytest.raises(RuntimeError, match="call from another one"):
+    with pytest.raises(RuntimeError, match="call from another thread"):
         bridge.call(call)
 
 

@@ -32,6 +32,7 @@ async def main(node_id: int, base: str) -> None:
         transport=trioraft.TcpTransport(),
         server=trioraft.RpcServerConfig(bind_addr=addresses[node_id]),
         addresses=addresses,
+        config=trioraft.MultiRaftConfig(heartbeat_interval=0.05, election_timeout=0.5),
         placement=trioraft.PlacementConfig(objects=[Jobs], directory=[1, 2, 3]),
     ):
         await trio.to_thread.run_sync(sys.stdin.read, abandon_on_cancel=True)

@@ -94,6 +94,7 @@ async def _serve(
         storage=WalStorage(StorageConfig(base_dir=base_dir)),
         transport=trioraft.MemoryTransport(network),
         addresses={each: f"127.0.0.1:{5000 + each}" for each in NODES},
+        config=trioraft.MultiRaftConfig(heartbeat_interval=0.05, election_timeout=0.5),
         placement=trioraft.PlacementConfig(objects=[Notes], directory=NODES)
         if is_placing
         else None,
@@ -243,7 +244,7 @@ def test_a_new_cluster_needs_certificates_of_its_own(tmp_path: Path) -> None:
     """The commands that are printed make them."""
     path, _ = make(tmp_path)
     ran = run("restore", path, "--into", *into(tmp_path / "new"), "--cluster", "it's new")
-    assert "With TLS, the certificates of the old cluster are refused" in ran.out
+    assert "With TLS, the old cluster's certificates are rejected" in ran.out
     authority = tmp_path / "authority"
     for line in re.findall("^  trioraft (.*)", ran.out, re.MULTILINE):
         words = [str(authority) if word == "DIR" else word for word in shlex.split(line)]
@@ -345,10 +346,10 @@ def test_what_is_not_whole_makes_no_cluster(tmp_path: Path) -> None:
     bad = tmp_path / "bad"
     target = f"1={tmp_path / 'new'}"
     for change, text in (
-        (data[:-1], "cut short"),
-        (data[: len(data) // 2], "cut short"),
-        (b"", "cut short"),
-        (b"something else" * 100, "cut short, or is something else"),
+        (data[:-1], "it is truncated"),
+        (data[: len(data) // 2], "it is truncated"),
+        (b"", "it is truncated"),
+        (b"something else" * 100, "truncated, or another kind of file"),
         (data[:500] + bytes([data[500] ^ 1]) + data[501:], "wrong checksum"),
         (data[:8] + b"\x02" + data[9:], "the beginning does not match its checksum"),
     ):
@@ -391,7 +392,7 @@ def test_a_file_that_is_there_is_not_replaced(tmp_path: Path) -> None:
 
     async def work() -> None:
         async with cluster(tmp_path / "old", "old", groups=1) as managers:
-            with pytest.raises(trioraft.StorageError, match="there is such a file"):
+            with pytest.raises(trioraft.StorageError, match="the file already exists"):
                 await back_up(Direct(managers[0]), path)
 
     trio.run(work)
@@ -405,7 +406,7 @@ def test_a_part_that_is_no_backup_stays_as_it_is(tmp_path: Path) -> None:
         async with cluster(tmp_path / "old", "old", groups=1) as managers:
             for content in ("short", "a movie, half downloaded" * 100):
                 part.write_text(content)
-                with pytest.raises(trioraft.StorageError, match="name another file") as caught:
+                with pytest.raises(trioraft.StorageError, match="choose another name") as caught:
                     await back_up(Direct(managers[0]), tmp_path / "movie")
                 assert (caught.value.kind, caught.value.path) == ("backup", str(part))
                 assert part.read_text() == content
@@ -421,7 +422,7 @@ def test_one_backup_at_a_time_writes_a_file(tmp_path: Path) -> None:
 
         @asynccontextmanager
         async def stream(self, method: str, *arguments: Any) -> AsyncIterator[AsyncIterator[bytes]]:
-            with pytest.raises(trioraft.StorageError, match="wait for its end") as caught:
+            with pytest.raises(trioraft.StorageError, match="wait for it") as caught:
                 await back_up(Direct(self._manager), path)
             assert caught.value.kind == "locked"
             async with super().stream(method, *arguments) as parts:
@@ -448,7 +449,7 @@ def test_a_backup_that_ended_just_now_is_not_written(
 
     async def work() -> None:
         async with cluster(tmp_path / "old", "old", groups=1) as managers:
-            with pytest.raises(trioraft.StorageError, match="wait for its end"):
+            with pytest.raises(trioraft.StorageError, match="wait for it"):
                 await back_up(Direct(managers[0]), path)
 
     trio.run(work)
@@ -470,5 +471,5 @@ def test_the_node_of_a_backup_is_named_once(tmp_path: Path) -> None:
     ran = run("backup", *arguments, "--node", "127.0.0.1:2")
     assert (ran.code, "unrecognized arguments: --node" in ran.err) == (2, True)
     ran = run("backup", *arguments)
-    assert (ran.code, "Name it by ADDRESS" in ran.err) == (2, True)
-    assert "Name it by --node" in run("status", "--node", "127.0.0.1:1").err
+    assert (ran.code, "Set the address with ADDRESS" in ran.err) == (2, True)
+    assert "Set the address with --node" in run("status", "--node", "127.0.0.1:1").err

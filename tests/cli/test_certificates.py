@@ -153,7 +153,7 @@ def test_nothing_is_replaced_by_itself(authority: Path) -> None:
     ):
         ran = run("certificates", *again)
         assert ran.code == 2
-        assert "there already, and nothing was changed; --force replaces" in ran.err
+        assert "already present, so nothing was changed; --force overwrites" in ran.err
         assert contents(authority) == before
     (authority / "node-1" / "certificate.pem").unlink()
     assert run("certificates", "add-node", authority, "--node", "1").code == 2
@@ -227,18 +227,21 @@ def test_a_certificate_ends_with_its_authority(tmp_path: Path) -> None:
         (("add-node", "{empty}", "--node", "1"), "run `init` first"),
         (("add-node", "{authority}", "--node", "0"), "node id"),
         (("add-node", "{authority}", "--node", "1", "--days", "0"), "--days must be from 1"),
-        (("add-node", "{authority}", "--node", "1", "--host", "a..b"), "is no host name"),
+        (("add-node", "{authority}", "--node", "1", "--host", "a..b"), "is not a host name"),
         (
             ("add-node", "{authority}", "--node", "1", "--out", "{authority}/authority.pem/x"),
             "key.pem cannot be written: Not a directory",
         ),
-        (("add-client", "{authority}", "--name", "../x"), "--name has letters"),
+        (("add-client", "{authority}", "--name", "../x"), "--name must be up to 64 letters"),
         (("init", "{empty}", "--cluster", ""), "a cluster id is printable text"),
-        (("renew", "{authority}"), "there is no certificate below"),
+        (("renew", "{authority}"), "there is no certificate under"),
         (("renew", "{authority}", "{empty}/none.pem"), "cannot be read"),
         (("renew", "{authority}", "{other}/authority.pem"), "was not signed by the authority in"),
         (("renew", "{authority}", "{authority}/authority.key"), "has no certificate in PEM"),
-        (("renew", "{authority}", "{authority}/authority.pem"), "is for no node and no client"),
+        (
+            ("renew", "{authority}", "{authority}/authority.pem"),
+            "is not a node or client certificate",
+        ),
     ],
 )
 def test_what_cannot_be_done_changes_nothing(

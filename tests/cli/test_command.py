@@ -85,11 +85,14 @@ def test_inspect_shows_who_joined_and_who_may_come_back(tmp_path: Path, kind: St
     assert [
         (each["index"], each["configuration_index"]) for each in documents[4]["configurations"]
     ] == [(0, 0), (2, 4)]
-    assert "to join the group" in (one := run("inspect", path, "--group", "4").out)
+    assert "origin             joined" in (one := run("inspect", path, "--group", "4").out)
     assert [line.split()[:3] for line in one.splitlines() if "(1 2 3)" in line] == [
         ["2", "4", "(1"]
     ]
-    assert "never come again: all" in run("inspect", path, "--group", "3").out
+    assert (
+        "retired replica numbers of this incarnation: all"
+        in run("inspect", path, "--group", "3").out
+    )
     assert run("fsck", path).code == 0
 
 
@@ -97,7 +100,7 @@ def test_inspect_shows_one_group(tmp_path: Path) -> None:
     rich = make_rich_directory(tmp_path / "node")
     ran = run("inspect", rich, "--group", "1")
     assert ran.code == 0
-    assert "log begins behind  20@2" in ran.out
+    assert "log starts after   20@2" in ran.out
     assert "g2" not in ran.out
     ran = run("inspect", rich, "--group", "9")
     assert (ran.code, ran.out) == (2, "")
@@ -168,7 +171,7 @@ def test_a_damaged_group_is_shown_as_refused(tmp_path: Path) -> None:
     log.write_bytes(data)
     ran = run("inspect", directory)
     assert ran.code == 1
-    assert re.search(r"^  g1 +REFUSED", ran.out, re.MULTILINE)
+    assert re.search(r"^  g1 +CORRUPT", ran.out, re.MULTILINE)
     document = run("inspect", directory, "--json").document
     assert document["groups"][0]["state"] == "damaged"
     assert document["groups"][0]["failure"].startswith(f"{log}: corrupt at offset 1024: ")

@@ -184,7 +184,7 @@ def test_a_group_that_was_begun_twice(make: Make, tmp_path: Path) -> None:
     make(2, (1, 2), (2, 2), commit=4)
     make(3, (1, 2), (2, 2), commit=4)
     found = fsck(tmp_path).document["cluster"]["findings"]
-    assert "begun with members [1] on node 1, [1, 2, 3] on node 2" in found[0]["text"], found
+    assert "with initial voters [1] on node 1, [1, 2, 3] on node 2" in found[0]["text"], found
     assert contradictions(tmp_path) == ["one beginning"]
     assert contradictions(tmp_path, 2, 3) == []
 
@@ -253,7 +253,7 @@ def test_a_copy_another_cluster_and_a_second_directory_of_a_node(
         each["text"].removeprefix(f"{tmp_path}/") for each in ran.document["cluster"]["findings"]
     ]
     assert "have the same store id" in texts[0]
-    assert "are both of node 1" in texts[1]
+    assert "both belong to node 1" in texts[1]
     assert (
         texts[2] == "foreign belongs to cluster 'other', the others to 'demo'; it is not compared"
     )
@@ -274,7 +274,7 @@ async def test_beside_a_running_node_what_depends_on_the_moment_is_a_note(
     await storage.aclose()
     assert ran.code == 0
     notes = ran.document["cluster"]["notes"]
-    assert "are not of one moment" in notes[0]
+    assert "are from different times" in notes[0]
     assert "lost commits" in notes[1]
 
 
@@ -303,8 +303,8 @@ def test_a_damaged_node_is_no_survivor_but_may_know_what_is_lost(
     assert (found["node_id"], found["has_everything"]) == (2, False)
     assert (
         found["text"]
-        == "entries 8 to 9 would be lost, which are committed, as node 1 knows, and perhaps more:"
-        " only 1 of 3 voters are here and whole"
+        == "committed entries 8 to 9 would be lost (according to node 1), and possibly more:"
+        " only 1 of 3 voters are present and intact"
     )
 
 
@@ -318,9 +318,7 @@ def test_a_minority_does_not_know_what_the_others_have(make: Make, tmp_path: Pat
     ran = fsck(tmp_path, 1, 2)
     (found,) = ran.document["cluster"]["survivors"]
     assert (found["node_id"], found["has_everything"]) == (1, False)
-    assert found["text"].startswith(
-        "what the others have committed behind 5@1 would be lost, if anything"
-    )
+    assert found["text"].startswith("anything that the others committed after 5@1 would be lost")
 
 
 def test_who_came_back_with_nothing_is_not_the_voter_that_it_was(

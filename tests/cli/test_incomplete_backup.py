@@ -82,7 +82,7 @@ async def test_a_backup_does_not_write_through_a_link(tmp_path: Path, link: Any)
         link(tmp_path / "old", tmp_path / "new.part")
         (tmp_path / "dangling").symlink_to("nowhere")
         assert "this is a link" in (await command("backup", address, tmp_path / "new")).err
-        assert "such a file" in (await command("backup", address, tmp_path / "dangling")).err
+        assert "already exists" in (await command("backup", address, tmp_path / "dangling")).err
 
 
 async def test_mark_ready() -> None:

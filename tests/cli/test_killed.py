@@ -91,7 +91,8 @@ def steps_of(*arguments: str | Path, program: str = PROGRAM) -> int:
 
 
 @pytest.mark.processes
-def test_a_recovery_that_was_killed_is_finished(tmp_path: Path) -> None:
+@pytest.mark.parametrize("eighths", [(5,), pytest.param((2, 5, 7), marks=pytest.mark.slow)])
+def test_a_recovery_that_was_killed_is_finished(tmp_path: Path, eighths: tuple[int, ...]) -> None:
     def home(name: str) -> Path:
         log = made_of((1, 30))
         return make_node(tmp_path / name, 1, log, snapshot=EntryId(1, 20), start=EntryId(1, 20))
@@ -99,7 +100,7 @@ def test_a_recovery_that_was_killed_is_finished(tmp_path: Path) -> None:
     whole = home("whole")
     total = steps_of("recover", whole, "--as-only-voter", "--yes")
     refused = 0
-    for number in some_of(total, 2, 5, 7):
+    for number in some_of(total, *eighths):
         killed = home(str(number))
         ran = run_until(number, "recover", killed, "--as-only-voter", "--yes")
         assert ran.returncode == -9
@@ -119,14 +120,15 @@ def test_a_recovery_that_was_killed_is_finished(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-def test_a_restore_that_was_killed_is_finished(tmp_path: Path) -> None:
+@pytest.mark.parametrize("eighths", [(3,), pytest.param((3, 7), marks=pytest.mark.slow)])
+def test_a_restore_that_was_killed_is_finished(tmp_path: Path, eighths: tuple[int, ...]) -> None:
     backup, _ = make(tmp_path)
 
     def into(name: str) -> list[str]:
         return ["--into", *(f"{each}={tmp_path / name / str(each)}" for each in (1, 2))]
 
     total = steps_of("restore", backup, *into("whole"))
-    for number in some_of(total, 3, 7):
+    for number in some_of(total, *eighths):
         name = f"new-{number}"
         assert run_until(number, "restore", backup, *into(name)).returncode == -9
         nodes = [tmp_path / name / str(each) for each in (1, 2)]
@@ -148,11 +150,12 @@ def test_a_restore_that_was_killed_is_finished(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-def test_a_backup_that_was_killed_is_finished(tmp_path: Path) -> None:
+@pytest.mark.parametrize("eighths", [(3,), pytest.param((3, 7), marks=pytest.mark.slow)])
+def test_a_backup_that_was_killed_is_finished(tmp_path: Path, eighths: tuple[int, ...]) -> None:
     with four_nodes() as addresses:
         words = ["backup", addresses[1], "--group", "7", "--group", "8"]
         total = steps_of(*words, tmp_path / "whole", program=BACKUP)
-        for number in some_of(total, 3, 7):
+        for number in some_of(total, *eighths):
             path = tmp_path / str(number)
             assert run_until(number, *words, path, program=BACKUP).returncode == -9
             assert not path.exists()

@@ -68,16 +68,16 @@ def test_status(here: dict[int, str]) -> None:
 
 def test_groups(here: dict[int, str]) -> None:
     deadline = time.monotonic() + 30
-    while run("groups", "--troubled").out != "no groups\n":  # a busy machine lets them wait
-        assert time.monotonic() < deadline
+    while (out := run("groups", "--troubled").out) != "no groups\n":  # a busy host delays them
+        assert time.monotonic() < deadline, out
     groups, more = run("groups", "--count", "5").out.split("\n\n")
     lines = groups.splitlines()
     assert lines[0].split() == [
-        "group", "leader", "term", "voters", "learners", "committed", "trouble",
+        "group", "leader", "term", "voters", "learners", "committed", "problem",
     ]  # fmt: skip
     assert len(lines) == 6
     assert "1, 2, 3" in lines[1]
-    assert more == "there are more than these 5: --count 0 shows all\n"
+    assert more == "showing the first 5 groups: --count 0 shows all\n"
     rows = run("groups", "--json", "--count", "0").document["groups"]
     assert [row["group"] for row in rows] == list(range(1, 31))
 
@@ -90,7 +90,7 @@ def test_members_are_shown_as_their_leader_sees_them(here: dict[int, str]) -> No
         assert ran.out.startswith(f"group 8: node {leader} leads in term ")
         rows = {line.split()[0]: line for line in ran.out.splitlines()[3:]}
         assert rows[str(leader)].split()[1:3] == ["leader", "up"]
-        assert all("all" in row for row in rows.values()), ran.out
+        assert all("up to date" in row for row in rows.values()), ran.out
 
 
 def test_members_and_leader_are_changed(here: dict[int, str]) -> None:
@@ -107,7 +107,7 @@ def test_members_and_leader_are_changed(here: dict[int, str]) -> None:
     assert "3" in ran.err
     ran = run("change-members", "7", "--voters", "1,2,3")
     assert (ran.code, ran.out) == (0, "group 7 has voters 1, 2 and 3 now\n")
-    assert "name who shall be in the group" in run("change-members", "7").err
+    assert "pass --voters, --learners, or both" in run("change-members", "7").err
 
 
 def test_snapshot_and_explain(here: dict[int, str]) -> None:
@@ -115,14 +115,14 @@ def test_snapshot_and_explain(here: dict[int, str]) -> None:
     assert (document["group"], document["node"]) == (9, 3)
     assert document["index"] >= 1
     ran = run("explain", "9")
-    assert (ran.code, ran.out) == (0, "group 9 commits and answers\n")
+    assert (ran.code, ran.out) == (0, "group 9 is healthy\n")
 
 
 def test_top(here: dict[int, str]) -> None:
     ran = run("top", "--times", "2", "--interval", "0.05")
     assert ran.code == 0
     assert ran.out.count("node 1 of cluster") == 2
-    assert "a second   0 proposals" in ran.out
+    assert "per second 0 proposals" in ran.out
     documents = [
         json.loads(line)
         for line in run("top", "--times", "2", "--interval", "0", "--json").out.splitlines()
@@ -148,12 +148,12 @@ def test_top_ends_by_an_interrupt(here: dict[int, str]) -> None:
     "arguments, text",
     [
         (("members", "99"), "group 99 is not on node 1: run `trioraft groups` to list its groups"),
-        (("status", "--cluster", "other"), "of cluster 'other', and this node is not; name its"),
+        (("status", "--cluster", "other"), "of cluster 'other', and this node is not; pass its"),
         (("status", "--node", "nowhere"), "'nowhere' is no address"),
         (("status", "--node", "127.0.0.1:1"), "127.0.0.1:1 cannot be reached: Connection refused"),
         (("status", "--node", "unix:/no/such"), "unix:/no/such cannot be reached: No such file"),
         (("change-members", "7", "--voters", "a"), "'a' is not a list of node ids, such as 1,2,4"),
-        (("top", "--interval", "nan"), "'nan' is no time from 0 to 86400 seconds"),
+        (("top", "--interval", "nan"), "'nan' is not a duration from 0 to 86400 seconds"),
         (("change-members", "7", "--add", "x"), "'x' is not NODE=..., such as 4=10.0.0.4:5001"),
         (("change-members", "7", "--add", "4="), "'4=' is not NODE=..."),
     ],
@@ -180,7 +180,7 @@ def test_a_disk_and_a_node_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> Non
             {"version": 1, "node": 4, "asked": [1, 2, 3], "missed": []},
         )
         ran = run("forget-node", "4")
-        assert (ran.code, ran.out) == (0, "node 4 is forgotten: the other nodes hear of it\n")
+        assert (ran.code, ran.out) == (0, "node 4 is forgotten; the other nodes will be notified\n")
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])

@@ -61,12 +61,12 @@ def test_groups_are_made_found_moved_and_removed(
         titles, *rows = run("groups").out.splitlines()
         assert titles.split()[:2] == ["name", "group"]
         assert {row.split()[0] for row in rows} == {"directory", "jobs"}
-        assert run("plan").out == "nothing is to be moved\n"
+        assert run("plan").out == "nothing to move\n"
         moves = run("plan", "--without", "3", "--json").document["moves"]
         assert [(move["name"], move["out"], move["into"]) for move in moves] == [("jobs", 3, None)]
-        assert run("rebalance").out == "nothing is to be moved\n"
+        assert run("rebalance").out == "nothing to move\n"
         assert "can only get more" in run("resize-group", "jobs", "--replicas", "1").err
-        text = "group jobs gets 4 members by `trioraft rebalance`\n"
+        text = "group jobs will have 4 replicas after `trioraft rebalance`\n"
         assert run("resize-group", "jobs", "--replicas", "4").out == text
         assert "the last copy of group 'jobs', too: pass --yes" in run("delete-group", "jobs").err
         assert run("delete-group", "jobs", "--yes").out == "group jobs is deleted\n"

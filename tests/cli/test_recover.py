@@ -35,10 +35,10 @@ def test_the_plan_says_what_may_be_lost(tmp_path: Path) -> None:
     assert (ran.code, ran.err) == (0, "")
     assert (
         "group g1: lost its majority, log up to 5@4; known to be committed up to 4; entries 5 to 5"
-        " may never have been acknowledged, and count from now on; what others had behind 5@4 is"
-        " lost"
+        " may never have been acknowledged, but will be committed; any entries after 5@4"
+        " on other nodes are lost"
     ) in ran.out
-    assert "nodes 2 and 3: not asked, because no address is known; pass --address 2=" in ran.out
+    assert "nodes 2 and 3: not probed, because no address is known; pass --address 2=" in ran.out
     assert "old replicas of these groups on nodes 2 and 3 never run again" in ran.out
     after = state_of(home)
     assert {path: after[path].content for path in after if not path.endswith("lock")} == {
@@ -51,7 +51,7 @@ def test_nothing_happens_without_a_yes(tmp_path: Path) -> None:
     before = state_of(home)
     ran = run("recover", home, "--as-only-voter")
     assert ran.code == 1
-    assert "nothing was changed: there is no terminal to ask at, so pass --yes" in ran.err
+    assert "nothing was changed: there is no terminal for confirmation, so pass --yes" in ran.err
     assert state_of(home) == before
 
 
@@ -66,7 +66,7 @@ def test_the_operator_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("sys.stdin", Terminal("n\n"))
     ran = run("recover", home, "--as-only-voter")
     assert ran.code == 1
-    assert "Begin 1 group anew, with node 1 alone? [y/N]" in ran.err
+    assert "Re-create 1 group with node 1 as the only member? [y/N]" in ran.err
     assert state_of(home) == before
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
     assert run("recover", home, "--as-only-voter").code == 0
@@ -96,7 +96,7 @@ def test_a_node_becomes_the_only_member(tmp_path: Path, kind: Any) -> None:
     )
     ran = run("recover", home, *ALONE)
     assert (ran.code, ran.err) == (0, "")
-    assert "1 group begun anew. Next:\n  1. Start node 1 as before." in ran.out
+    assert "1 group recovered. Next:\n  1. Start node 1 as before." in ran.out
     assert f"trioraft recover {home} --new-node 2=NEW-DIRECTORY 3=NEW-DIRECTORY" in ran.out
     document = run("inspect", home, "--json").document["groups"][0]
     assert document["incarnation"] >= 1 << 31
@@ -127,7 +127,7 @@ def test_enough_directories_need_no_recovery(tmp_path: Path) -> None:
     before = [state_of(home) for home in homes]
     ran = run("recover", *homes, *ALONE)
     assert ran.code == 1
-    assert "LEFT AS IT IS, log up to 3@1; nodes 1 and 2 are a majority: start them" in ran.out
+    assert "UNCHANGED, log up to 3@1; nodes 1 and 2 are a majority: start them" in ran.out
     assert [state_of(home) for home in homes] == before
     assert run("recover", *homes, *ALONE, "--force").code == 0
 
@@ -171,11 +171,11 @@ def test_it_refuses_while_a_majority_answers(tmp_path: Path) -> None:
         ran = run("recover", home, *ALONE, "--address", f"2={address}")
         assert ran.code == 1
         assert "nodes 1 and 2 are a majority: start them, and nothing is lost" in ran.out
-        assert f"node 2 is there: node 2 answers at {address}" in ran.out
+        assert f"node 2 is alive: node 2 responds at {address}" in ran.out
         assert run("inspect", home, "--json").document["groups"][0]["incarnation"] == 1
         ran = run("recover", home, *ALONE, "--address", f"2={address}", "--force")
         assert ran.code == 0
-        assert "On node 2, which runs: keep a copy" in ran.out
+        assert "On node 2 (still running): keep a copy" in ran.out
 
 
 def test_only_the_groups_that_need_it_are_begun_anew(tmp_path: Path) -> None:
@@ -193,7 +193,7 @@ def test_only_the_groups_that_need_it_are_begun_anew(tmp_path: Path) -> None:
     with answering(2) as address:
         ran = run("recover", home, *ALONE, "--address", f"2={address}")
     assert ran.code == 0
-    assert "group g1: LEFT AS IT IS" in ran.out
+    assert "group g1: UNCHANGED" in ran.out
     assert "group g2: lost its majority" in ran.out
     assert "Move the old directories of nodes 4 and 5 away" in ran.out
     document = run("inspect", home, "--json").document
@@ -252,7 +252,7 @@ def test_what_answers_without_a_greeting_may_be_a_node(tmp_path: Path) -> None:
         address = f"127.0.0.1:{mute.getsockname()[1]}"
         ran = run("recover", home, *ALONE, "--address", f"2={address}")
         assert ran.code == 1
-        assert f"something at {address} lets no caller in (timeout)" in ran.out
+        assert f"something listens at {address}, but the handshake failed (timeout)" in ran.out
 
 
 def test_a_machine_that_is_off_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -268,7 +268,7 @@ def test_a_machine_that_is_off_is_lost(tmp_path: Path, monkeypatch: pytest.Monke
         "recover", home, *ALONE, "--address", "2=10.0.0.2:5001", "--address", "3=10.0.0.3:5001"
     )
     assert (ran.code, ran.err) == (0, "")
-    assert "nodes 2 and 3: no answer" in ran.out
+    assert "nodes 2 and 3: no response" in ran.out
 
 
 def test_new_nodes_get_directories_of_their_own(tmp_path: Path) -> None:
@@ -304,7 +304,7 @@ def test_bad_input_is_refused_with_the_next_step(tmp_path: Path) -> None:
         ((home, *ALONE, "--address", "2=h:1", "--certificates", "/none"), 2, "/none"),
         ((home, "--new-node", "2=x", "2=y"), 2, "each directory once"),
         ((home, *ALONE, "--new-node", "2=x", "3=x"), 2, "each directory once"),
-        ((home, "--new-node", f"1={tmp_path / 'x'}"), 1, "name the others only"),
+        ((home, "--new-node", f"1={tmp_path / 'x'}"), 1, "list only the others"),
     ):
         ran = run("recover", *arguments)
         assert ran.code == code, ran

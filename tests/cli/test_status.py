@@ -10,7 +10,7 @@ import trio
 
 from tests.cli.kit import run
 from trioraft import StorageError, TransportError
-from trioraft.cli import _node
+from trioraft.cli import _connect, _node
 from trioraft.cli._node import (
     Screen,
     change_text,
@@ -67,11 +67,11 @@ WARNING: Node 3 is silent. Start it.
      1  this node                 5  -
      2  up                        0  b
      3  silent for 3 minutes      0  c
-     4  not heard yet             0  d
+     4  never seen                0  d
 
 groups     1,200 open, 5 led here, 2 without a leader
 disk       works, 40 syncs by fdatasync
-a write    disk 2.0 ms, majority 0.5 s, machine 0.1 ms
+latency    disk 2.0 ms, majority 0.5 s, apply 0.1 ms
 snapshot   of group 7 to node 2: 1.0 KiB of 4.0 KiB"""
     )
 
@@ -84,7 +84,7 @@ def test_top_adds_the_rates() -> None:
     }
     assert list(top_lines(None, STATUS)) == list(status_lines(STATUS))
     *_, rates = top_lines(STATUS, later)
-    assert rates.startswith("a second   1,500 proposals, 0 syncs, ")
+    assert rates.startswith("per second 1,500 proposals, 0 syncs, ")
 
 
 def trouble(kind: str, text: str, since: float | None = 8) -> dict[str, Any]:
@@ -106,7 +106,7 @@ def test_one_reason_is_told_for_each_kind_of_trouble() -> None:
     assert (
         "\n".join(group_lines(rows))
         == """\
-group  leader  term  voters  learners  committed  trouble
+group  leader  term  voters  learners  committed  problem
     3  -       3     1, 2    -         12         no leader for 8 s
     5  -       3     1, 2    -         12         no leader
     1  node 1  3     1, 2    -         12
@@ -137,33 +137,35 @@ def test_members() -> None:
         == """\
 group 7: node 1 leads in term 3
 
-  node  part            state   log        machine
-     1  leader          up      all        all
-     2  voter, leaving  up      all        at most 2 behind
-     4  voter, new      silent  15 behind  -
-     5  learner         up      all        all"""
+  node  role            state   log         applied
+     1  leader          up      up to date  up to date
+     2  voter, leaving  up      up to date  at most 2 behind
+     4  voter, new      silent  15 behind   -
+     5  learner         up      up to date  up to date"""
     )
     lines = list(member_lines(REPORT | {"leader": None, "trouble": trouble("x", "start it")}, 2))
     assert lines[:2] == ["group 7: it has no leader", "start it"]
-    assert lines[-1] == "as node 2 sees it; only the leader knows who is how far"
+    assert lines[-1] == "as seen by node 2; only the leader knows the replication progress"
     closed = {"group": 9, "leader": None, "trouble": None}
     assert list(member_lines(closed, 2))[-1] == "it is not open on node 2 yet"
 
 
 def test_why_a_group_does_not_answer() -> None:
-    assert explain_text(REPORT) == "group 7 commits and answers"
+    assert explain_text(REPORT) == "group 7 is healthy"
     assert explain_text(REPORT | {"trouble": trouble("x", "start node 4")}) == "start node 4"
-    assert "has not been needed yet" in explain_text(REPORT | {"role": None})
+    assert "is not open on this node yet" in explain_text(REPORT | {"role": None})
 
 
 def test_what_is_waited_for() -> None:
-    both = "the new voters and the old ones decide together, until both know of the change"
+    both = "waiting for the joint configuration to commit"
     assert change_text(REPORT, [1, 4]) == both
     learning = REPORT | {"outgoing": [], "members": [member(4, votes=False, match_index=5)]}
-    assert change_text(learning, [1, 4]).startswith("node 4 gets the log before it votes: 15")
-    assert change_text(learning, [1]) == "group 7: the change is under way"
-    assert transfer_text(REPORT) == "node 1 brings its successor up to date"
-    assert transfer_text(REPORT | {"leader": None}) == "group 7 elects its leader"
+    assert change_text(learning, [1, 4]).startswith(
+        "node 4 is catching up before it becomes a voter: 15"
+    )
+    assert change_text(learning, [1]) == "group 7: the change is in progress"
+    assert transfer_text(REPORT) == "node 1 is waiting for its successor to catch up"
+    assert transfer_text(REPORT | {"leader": None}) == "group 7 is electing a leader"
 
 
 def test_a_terminal_shows_the_newest_in_place(
@@ -228,7 +230,7 @@ def test_a_node_whose_disk_is_full_was_reached(monkeypatch: pytest.MonkeyPatch) 
             await trio.lowlevel.checkpoint()
             raise StorageError("full", "raft-data", "no space left")
 
-    monkeypatch.setattr(_node, "connect", Full(STATUS))
+    monkeypatch.setattr(_connect, "connect", Full(STATUS))
     ran = run("snapshot", "7")
     assert (ran.code, ran.err) == (1, "trioraft: raft-data: no space left\n")
 

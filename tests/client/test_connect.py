@@ -218,19 +218,24 @@ async def test_the_errors_say_what_is_wrong(autojump_clock: object) -> None:
     with trio.fail_after(120):
         async with running_tallies() as cluster:
             async with connect(cluster, patience=5) as client:
-                with pytest.raises(ConfigError, match="has a Tally, and this program has opened"):
+                with pytest.raises(ConfigError, match="has a Tally, but was opened"):
                     await client.open(1, Other).count()
                 with pytest.raises(GroupNotFoundError, match="no node of the cluster has group 9"):
                     await client.open(9, Tally).put(1)
-                for bad, text in ((1, int), "a Replicated class"), (("x", Tally), "a whole number"):
+                for bad, text in (
+                    ((1, int), "a Replicated class"),
+                    (("x", Tally), "a non-negative integer"),
+                ):
                     with pytest.raises(ConfigError, match=text):
                         client.open(*bad)
                 tally = client.open(1, Tally)
                 await tally.put(1)
                 await cluster.crash(1, 2)
-                with pytest.raises(OutcomeUnknownError, match="no answer for .*1 and 2 are silent"):
+                with pytest.raises(
+                    OutcomeUnknownError, match="not responded for .*1 and 2 are silent"
+                ):
                     await tally.put(2)
-                with pytest.raises(NotLeaderError, match="no answer for 5.*1 and 2 are silent"):
+                with pytest.raises(NotLeaderError, match="not responded for 5.*1 and 2 are silent"):
                     await tally.put(3)
                 await cluster.start(1, 2)
                 assert await tally.count() >= 1
@@ -238,7 +243,7 @@ async def test_the_errors_say_what_is_wrong(autojump_clock: object) -> None:
             with pytest.raises(TransportError, match="no node can be reached: .*5001"):
                 async with connect(cluster):
                     pass
-            with pytest.raises(ConfigError, match="names no node"):
+            with pytest.raises(ConfigError, match="is empty"):
                 async with trioraft.connect([], cluster_id="sim"):
                     pass
 
@@ -357,7 +362,7 @@ async def test_too_many_calls_are_refused(autojump_clock: object) -> None:
                 for value in range(3):
                     nursery.start_soon(tally.put, value)
                 await trio.sleep(0.1)
-                with pytest.raises(BusyError, match="calls_max allows no more"):
+                with pytest.raises(BusyError, match="which is the calls_max limit"):
                     await tally.put(9)
             assert await tally.count() == 4
 

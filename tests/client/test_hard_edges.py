@@ -153,11 +153,11 @@ async def test_calls_after_the_end_of_the_connection_fail_at_once(autojump_clock
                 await tally.put(1)
             with trio.fail_after(1):
                 for call in partial(tally.put, 2), tally.count, tally.count_lately:
-                    with pytest.raises(NotLeaderError, match="the block of `connect` has ended"):
+                    with pytest.raises(NotLeaderError, match="the `connect` block has exited"):
                         await call()
-                with pytest.raises(TransportError, match="the block of `connect` has ended"):
+                with pytest.raises(TransportError, match="the `connect` block has exited"):
                     await client.find_group("jobs", Tally)
-                with pytest.raises(NotLeaderError, match="the block of `connect` has ended"):
+                with pytest.raises(NotLeaderError, match="the `connect` block has exited"):
                     await tally.wait_change(9)
 
 

@@ -499,7 +499,7 @@ def test_an_upgrade_changes_the_tables(tmp_path: Path) -> None:
 
 def test_classes_that_cannot_be(tmp_path: Path) -> None:
     for name in ("db", "save", "blocking", "apply"):
-        with pytest.raises(TypeError, match=f"Mine.{name} is a name"):
+        with pytest.raises(TypeError, match=f"Mine.{name} is reserved by Replicated"):
             type("Mine", (ReplicatedDatabase,), {name: None})
     with pytest.raises(TypeError, match="from 1 on, not 0"):
         type("Mine", (ReplicatedDatabase,), {"schema": {0: ""}})

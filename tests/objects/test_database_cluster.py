@@ -376,7 +376,7 @@ async def test_a_node_without_a_disk_has_no_place_for_a_database(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=1) as cluster:
-        with pytest.raises(ConfigError, match=r"the Orders of group 5 .* pass a directory, Orders"):
+        with pytest.raises(ConfigError, match=r"the Orders of group 5 .* pass one, as in Orders"):
             await cluster.nodes[1].up.add_group(5, Orders(), members={1})
 
 

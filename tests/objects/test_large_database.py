@@ -79,6 +79,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.time_limit(60 + STATE_MIB)
 def test_a_database_larger_than_the_memory_is_sent_and_restored(tmp_path: Path) -> None:
     ran = subprocess.run(

@@ -204,7 +204,7 @@ async def test_a_lease_lasts_from_when_its_renewal_was_sent(
         return True
 
     began = trio.current_time()
-    with pytest.raises(LeaseLostError, match="it was lost before the block had ended: no renewal"):
+    with pytest.raises(LeaseLostError, match="it was lost before the block finished: no renewal"):
         async with keep_lease("it", 9.0, began, renew):
             await trio.sleep_forever()
     assert trio.current_time() == began + 9 / 3 + 9
@@ -224,7 +224,7 @@ async def test_a_lock_that_was_renewed_is_not_taken_over() -> None:
 
 async def test_a_block_that_ends_too_late_says_so(autojump_clock: trio.testing.MockClock) -> None:
     async with locks() as (cluster, lock):
-        with pytest.raises(LeaseLostError, match="Lock 'x' was lost before the block had"):
+        with pytest.raises(LeaseLostError, match="Lock 'x' was lost before the block finished"):
             async with lock.hold("x"):
                 autojump_clock.jump(11)  # code without `await`
         async with cluster.object(3).hold("x"):

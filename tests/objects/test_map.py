@@ -193,7 +193,7 @@ async def test_the_keys_of_all_shards_come_in_order() -> None:
         assert [(key, value) for key, value, _ in found] == [(key, int(key)) for key in keys]
     with pytest.raises(ConfigError, match="limit"):
         await store.scan(limit=0)
-    with pytest.raises(ConfigError, match="one shard or more"):
+    with pytest.raises(ConfigError, match="at least one shard"):
         ShardedMap([])
 
 

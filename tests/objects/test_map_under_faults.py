@@ -90,7 +90,9 @@ async def watch_on(cluster: ObjectCluster, node_id: int, changes: list[Change[An
             await trio.sleep(0.1)
 
 
-@pytest.mark.parametrize("seed", range(1, SEEDS + 1))
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, SEEDS + 1))]
+)
 async def test_a_map_under_faults(autojump_clock: trio.testing.MockClock, seed: int) -> None:
     """All answers are those of one map. A watcher on each node, and one in a client, see each
     change once, in order.

@@ -249,7 +249,7 @@ async def test_work_is_cancelled_when_another_worker_has_the_job(
 ) -> None:
     async with queues() as (_, queue, _):
         await queue.put("x", id="x")
-        with pytest.raises(LeaseLostError, match="job 'x' was lost before the block had ended: it"):
+        with pytest.raises(LeaseLostError, match="job 'x' was lost before the block finished: it"):
             async with queue.work(lease=3.0):
                 await queue.remove("x")
                 await trio.sleep_forever()

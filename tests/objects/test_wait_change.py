@@ -82,7 +82,7 @@ async def test_a_client_waits_for_long_and_over_lost_nodes(
     with trio.fail_after(1000):
         async with (
             running_objects(Register, seed=1) as cluster,
-            connect(cluster) as remote,
+            connect(cluster, patience=20) as remote,
             trio.open_nursery() as nursery,
         ):
             register, seen = remote.open(1, Register), list[int]()
@@ -95,7 +95,7 @@ async def test_a_client_waits_for_long_and_over_lost_nodes(
 
             await register.set(1)
             nursery.start_soon(follow)
-            await trio.sleep(100)  # longer than the client's patience
+            await trio.sleep(35)  # longer than the client's patience
             for node_id in (1, 2, 3):
                 await cluster.kill(node_id)
                 await cluster.start(node_id)

@@ -218,7 +218,7 @@ class TestRefusedBeforeTheLog:
     async def test_what_is_no_call(self) -> None:
         bag = Bag()
         log = OneLog(bag)
-        with pytest.raises(TypeError, match="calls of its methods only, not int"):
+        with pytest.raises(TypeError, match="only calls of its methods, not int"):
             await log.propose(5)
         with pytest.raises(TypeError, match="read by the methods"):
             await log.read(5, level="stale")
@@ -283,7 +283,7 @@ def test_an_error_that_the_asking_node_does_not_declare() -> None:
 
 def test_state_does_not_belong_to_the_class() -> None:
     """No snapshot would have it."""
-    with pytest.raises(TypeError, match=r"Notes.lines belongs to the class, .*: set it in `__init"):
+    with pytest.raises(TypeError, match=r"Notes.lines is a class attribute, .*: set it in `__init"):
 
         class Notes(Replicated):
             lines: list[str] = []  # noqa: RUF012  # as users write it
@@ -352,7 +352,7 @@ class TestClasses:
         ],
     )
     def test_names_that_are_taken(self, name: str) -> None:
-        with pytest.raises(TypeError, match=f"Mine.{name} is a name"):
+        with pytest.raises(TypeError, match=f"Mine.{name} is reserved by Replicated"):
             type("Mine", (Replicated,), {name: None})
 
     @pytest.mark.parametrize(
@@ -371,7 +371,7 @@ class TestClasses:
 
         for decorator in (command, query):
             for function in (wait, generate):
-                with pytest.raises(TypeError, match="plain function"):
+                with pytest.raises(TypeError, match="regular function"):
                     decorator(function)
             with pytest.raises(TypeError, match="must be a method"):
                 decorator(len)
@@ -379,7 +379,7 @@ class TestClasses:
                 decorator(lambda: None)
 
     def test_a_second_name(self) -> None:
-        with pytest.raises(TypeError, match="goes by the name of its function, put"):
+        with pytest.raises(TypeError, match="must keep the name of its function, put"):
             type("Mine", (Replicated,), {"put": Bag.put, "add": Bag.put})
 
     def test_levels(self) -> None:
@@ -414,7 +414,7 @@ class TestClasses:
     def test_an_object_is_for_one_group(self) -> None:
         bag = Bag()
         OneLog(bag)
-        with pytest.raises(ConfigError, match="in group 7 already"):
+        with pytest.raises(ConfigError, match="already used for group 7"):
             check_replicated(8, bag)
 
     def test_a_shallow_copy_would_share_what_the_library_keeps(self) -> None:
@@ -520,7 +520,7 @@ class TestFreshObjects:
             with pytest.raises(
                 ConfigError,
                 match=(
-                    f"group 8: attribute '{name}' of {kind.__name__} is not as `__init__` left it"
+                    f"group 8: attribute '{name}' of {kind.__name__} was modified after `__init__`"
                 ),
             ):
                 check_replicated(8, machine)

@@ -119,7 +119,7 @@ def test_attributes_that_the_snapshot_lacks_are_as_at_the_beginning() -> None:
 def test_the_snapshot_of_another_class_is_refused() -> None:
     """It would leave the attributes of the other class beside those of an empty object."""
     slotted = Slotted()
-    with pytest.raises(WireError, match="it has the attributes count, names, point, rows, of"):
+    with pytest.raises(WireError, match=r"none of its attributes \(count, names, point, rows\)"):
         restored(slotted, Store().snapshot())
     assert slotted.x == 1
 
@@ -139,7 +139,7 @@ def test_attributes_that_only_commands_set_need_a_first_value_beside_new_ones() 
 
     lazy = Lazy()
     lazy.value = 3
-    with pytest.raises(WireError, match="or have `__init__` set them, too"):
+    with pytest.raises(WireError, match="or set them in `__init__`"):
         restored(Newer(), lazy.snapshot())
     right = restored(Right(), lazy.snapshot())
     assert (right.value, right.notes) == (3, [])
@@ -193,7 +193,7 @@ def test_an_attribute_that_cannot_be_kept_is_named() -> None:
 @pytest.mark.parametrize("records", [[], [5], [["replicated object"]], [["another", 1, 1]]])
 def test_a_snapshot_of_something_else_is_refused(records: list[Any]) -> None:
     store = Store()
-    with pytest.raises(WireError, match="none of a replicated object"):
+    with pytest.raises(WireError, match="not (from|an attribute of) a replicated object"):
         store.restore(iter(records))
 
 

@@ -173,7 +173,7 @@ def test_what_the_code_does_not_know_changes_nothing_and_names_both_versions(
     "entry", [5, [], ["add"], ["add", 1, [5]], [1, 1, {}], ["add", "1", {}]], ids=repr
 )
 def test_entries_that_are_no_calls(entry: Any) -> None:
-    with pytest.raises(WireError, match="no call"):
+    with pytest.raises(WireError, match="not a method call"):
         replay(Ledger(), encode_value(entry), 1)
 
 
@@ -222,7 +222,7 @@ class TestDeclarations:
 
     @pytest.mark.parametrize("version", [0, -1, True, 1.0, "2"])
     def test_versions_are_numbers_from_one(self, version: Any) -> None:
-        with pytest.raises(TypeError, match="whole numbers from 1"):
+        with pytest.raises(TypeError, match="must be a positive integer"):
             command(version=version)(lambda self: None)
 
     async def test_an_upgrade_inside_of_a_body_or_without_a_group(self) -> None:
