@@ -540,10 +540,10 @@ async def make_joining(report: DirectoryReport, targets: Mapping[NodeId, str]) -
     keys = sorted(classes)
     if not keys:
         raise RefusedError(
-            "nothing was changed: --new-node is only for groups that were recovered with"
-            f" --as-only-voter, and {report.base_dir} has none. Use that only if a majority is"
-            " permanently lost. To add a node to a group that has its majority, see"
-            " docs/backup.md#replace-a-lost-disk"
+            "nothing was changed: to add a node to a group that has its majority, see"
+            " docs/backup.md#replace-a-lost-disk. --new-node is only for recovered groups, and"
+            f" {report.base_dir} has none. Only if a majority is permanently lost, recover them"
+            " with --as-only-voter"
         )
 
     async def fill(node_id: NodeId, storage: DirectoryStorage) -> None:
