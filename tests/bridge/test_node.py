@@ -94,7 +94,7 @@ def test_objects_of_a_node_and_of_its_clients() -> None:
                 counter.add()
             with pytest.raises(ConfigError, match="positive number of seconds, not 0"):
                 place.open(7, Counter, timeout=0)
-            with pytest.raises(TimeoutError, match="no answer after 1e-06 s"):
+            with pytest.raises(TimeoutError, match="timed out after 1e-06 s"):
                 place.open(7, Counter, timeout=1e-6).add(1)
         cluster.close()
 

@@ -91,8 +91,7 @@ def steps_of(*arguments: str | Path, program: str = PROGRAM) -> int:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("eighths", [(5,), pytest.param((2, 5, 7), marks=pytest.mark.slow)])
-def test_a_recovery_that_was_killed_is_finished(tmp_path: Path, eighths: tuple[int, ...]) -> None:
+def test_a_recovery_that_was_killed_is_finished(tmp_path: Path) -> None:
     def home(name: str) -> Path:
         log = made_of((1, 30))
         return make_node(tmp_path / name, 1, log, snapshot=EntryId(1, 20), start=EntryId(1, 20))
@@ -100,7 +99,7 @@ def test_a_recovery_that_was_killed_is_finished(tmp_path: Path, eighths: tuple[i
     whole = home("whole")
     total = steps_of("recover", whole, "--as-only-voter", "--yes")
     refused = 0
-    for number in some_of(total, *eighths):
+    for number in some_of(total, 2, 5, 7):
         killed = home(str(number))
         ran = run_until(number, "recover", killed, "--as-only-voter", "--yes")
         assert ran.returncode == -9

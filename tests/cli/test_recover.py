@@ -247,7 +247,7 @@ def test_what_answers_without_a_greeting_may_be_a_node(tmp_path: Path) -> None:
     home = make_node(tmp_path / "1", 1, made_of((1, 3)))
     with answering(2, "another") as address:
         plan = run("recover", home, "--as-only-voter", "--dry-run", "--address", f"2={address}")
-        assert (plan.code, "node 2: no answer" in plan.out) == (0, True)
+        assert (plan.code, "node 2: no response" in plan.out) == (0, True)
     with socket.create_server(("127.0.0.1", 0)) as mute:
         address = f"127.0.0.1:{mute.getsockname()[1]}"
         ran = run("recover", home, *ALONE, "--address", f"2={address}")

@@ -223,7 +223,7 @@ async def test_the_errors_say_what_is_wrong(autojump_clock: object) -> None:
                 with pytest.raises(GroupNotFoundError, match="no node of the cluster has group 9"):
                     await client.open(9, Tally).put(1)
                 for bad, text in (
-                    ((1, int), "a Replicated class"),
+                    ((1, int), "a Replicated subclass"),
                     (("x", Tally), "a non-negative integer"),
                 ):
                     with pytest.raises(ConfigError, match=text):

@@ -501,7 +501,7 @@ def test_classes_that_cannot_be(tmp_path: Path) -> None:
     for name in ("db", "save", "blocking", "apply"):
         with pytest.raises(TypeError, match=f"Mine.{name} is reserved by Replicated"):
             type("Mine", (ReplicatedDatabase,), {name: None})
-    with pytest.raises(TypeError, match="from 1 on, not 0"):
+    with pytest.raises(TypeError, match="from 1, to SQL scripts, not 0"):
         type("Mine", (ReplicatedDatabase,), {"schema": {0: ""}})
     broken: Any = type("Broken", (Orders,), {"schema": {1: "CREATE TABLET x"}})
     with pytest.raises(ConfigError, match=r"schema\[1\] .*TABLET"):

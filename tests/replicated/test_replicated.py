@@ -220,7 +220,7 @@ class TestRefusedBeforeTheLog:
         log = OneLog(bag)
         with pytest.raises(TypeError, match="only calls of its methods, not int"):
             await log.propose(5)
-        with pytest.raises(TypeError, match="read by the methods"):
+        with pytest.raises(TypeError, match="query methods, not with int"):
             await log.read(5, level="stale")
         assert log.log == []
 
