@@ -63,11 +63,11 @@ node 1 of cluster 'demo'
 FAILURE: 2 groups cannot answer. Start node 3.
 WARNING: Node 3 is silent. Start it.
 
-  node  state                 leads  address
-     1  this node                 5  -
-     2  up                        0  b
-     3  silent for 3 minutes      0  c
-     4  never seen                0  d
+  node  state                      leads  address
+     1  this node                      5  -
+     2  up                             0  b
+     3  unreachable for 3 minutes      0  c
+     4  never seen                     0  d
 
 groups     1,200 open, 5 led here, 2 without a leader
 disk       works, 40 syncs by fdatasync
@@ -137,11 +137,11 @@ def test_members() -> None:
         == """\
 group 7: node 1 leads in term 3
 
-  node  role            state   log         applied
-     1  leader          up      up to date  up to date
-     2  voter, leaving  up      up to date  at most 2 behind
-     4  voter, new      silent  15 behind   -
-     5  learner         up      up to date  up to date"""
+  node  role            state        log         applied
+     1  leader          up           up to date  up to date
+     2  voter, leaving  up           up to date  at most 2 behind
+     4  voter, new      unreachable  15 behind   -
+     5  learner         up           up to date  up to date"""
     )
     lines = list(member_lines(REPORT | {"leader": None, "trouble": trouble("x", "start it")}, 2))
     assert lines[:2] == ["group 7: it has no leader", "start it"]

@@ -232,10 +232,12 @@ async def test_the_errors_say_what_is_wrong(autojump_clock: object) -> None:
                 await tally.put(1)
                 await cluster.crash(1, 2)
                 with pytest.raises(
-                    OutcomeUnknownError, match="not responded for .*1 and 2 are silent"
+                    OutcomeUnknownError, match="not responded for .*1 and 2 are unreachable"
                 ):
                     await tally.put(2)
-                with pytest.raises(NotLeaderError, match="not responded for 5.*1 and 2 are silent"):
+                with pytest.raises(
+                    NotLeaderError, match="not responded for 5.*1 and 2 are unreachable"
+                ):
                     await tally.put(3)
                 await cluster.start(1, 2)
                 assert await tally.count() >= 1

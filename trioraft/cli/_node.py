@@ -184,7 +184,9 @@ def _state(node: Report) -> str:
         return "this node" if node["is_live"] else "this node, and its disk has failed"
     if node["is_live"]:
         return "up"
-    return "never seen" if node["silence"] is None else f"silent for {duration(node['silence'])}"
+    return (
+        "never seen" if node["silence"] is None else f"unreachable for {duration(node['silence'])}"
+    )
 
 
 def duration(seconds: float) -> str:
@@ -348,7 +350,7 @@ def member_lines(report: Report, node_id: NodeId) -> Iterator[str]:
         (
             each["node"],
             _role(report, each),
-            "up" if each["is_live"] else "silent",
+            "up" if each["is_live"] else "unreachable",
             _behind(last, each["match_index"]),
             # An index reported by another node may be out of date.
             _behind(last, each["applied_index"], "at most " * (each["node"] != node_id)),
