@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Sequence
 from types import TracebackType
 from typing import Final, Generic, TypeVar
 
@@ -51,6 +52,13 @@ class FairQueue(Generic[K, T]):
         self._arrived.append((group, item, size))
         self.size += size
         self.count += 1
+
+    def extend(self, items: Sequence[tuple[K, T, int]]) -> None:
+        """Queue several items, each given as the arguments of `put`."""
+        self._arrived += items
+        for _, _, size in items:
+            self.size += size
+        self.count += len(items)
 
     def take(self, size_max: int, *, may_exceed: bool = False) -> list[T]:
         """Remove and return what goes into one batch: as much as fits into `size_max`, and at least

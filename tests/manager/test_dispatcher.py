@@ -8,6 +8,7 @@ from typing import Any
 from trioraft._types import NOTHING, GroupKey, Member
 from trioraft.core import AppendEntries, Attach, Heartbeat, Message
 from trioraft.manager._dispatcher import Dispatcher
+from trioraft.manager._load import LoadGauge
 from trioraft.observe import Counters
 from trioraft.wire import Envelope
 
@@ -39,7 +40,7 @@ class Heard:
 
 def test_the_messages_of_a_round_leave_together_in_order_and_before_its_end() -> None:
     heard: Any = Heard()
-    dispatcher = Dispatcher(heard, heard, counters := Counters())
+    dispatcher = Dispatcher(heard, heard, counters := Counters(), LoadGauge())
     first, second, third = (AppendEntries(ME, to, 1, NOTHING, 0) for to in (TWO, THREE, TWO))
     heartbeat, attach = Heartbeat(ME, TWO, 1, 0), Attach(ME, TWO, 1)
     dispatcher.begin_round()
@@ -58,7 +59,10 @@ def test_the_messages_of_a_round_leave_together_in_order_and_before_its_end() ->
 
 def test_outside_of_a_round_a_message_leaves_at_once_and_only_once() -> None:
     heard: Any = Heard()
-    dispatcher, heartbeat = Dispatcher(heard, heard, Counters()), Heartbeat(ME, TWO, 1, 0)
+    dispatcher, heartbeat = (
+        Dispatcher(heard, heard, Counters(), LoadGauge()),
+        Heartbeat(ME, TWO, 1, 0),
+    )
     dispatcher.begin_round()
     dispatcher.end_round(at_once=False)
     for _ in range(2):

@@ -113,7 +113,7 @@ def has_one_queue_for_both_lanes(patch: Patch) -> None:
         patch.setattr(
             control,
             "put",
-            lambda envelopes: control.lose(len(envelopes)) if append.queue.size else None,
+            lambda envelopes: control.lose(len(envelopes)) if append.size else None,
         )
 
     patch.setattr(Peer, "__init__", init_sharing)
@@ -141,8 +141,9 @@ def keeps_messages_for_a_lane_that_is_shut(patch: Patch) -> None:
     def put(self: Outbox, envelopes: Any) -> None:
         for envelope in envelopes:
             source, target = envelope.message.source.node_id, envelope.message.target.node_id
-            self.queue.put(envelope.group, encode_message(envelope, source, target), 100)
-        self.news.set()
+            self._backlog.put(envelope.group, encode_message(envelope, source, target), 100)
+        self.count, self.size = self._backlog.count, self._backlog.size
+        self.wake()
 
     patch.setattr(Outbox, "put", put)
 
@@ -165,10 +166,10 @@ def loses_all_of_a_call_with_one_bad_message(patch: Patch) -> None:
 
 @found_by("test_message_that_cannot_go_costs_only_itself")
 def does_not_count_what_it_cannot_send(patch: Patch) -> None:
-    def refuse(self: Outbox, what: str, error: RaftError) -> None:
+    def uncount(self: Outbox, what: str, error: RaftError) -> None:
         self.dropped -= 1
 
-    patch.setattr(Outbox, "refuse", refuse)
+    patch.setattr(Outbox, "log_unsendable", uncount)
 
 
 @found_by("test_payload_bytes_max_is_true")

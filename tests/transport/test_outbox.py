@@ -1,13 +1,16 @@
 from __future__ import annotations
 
 import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from itertools import chain
 from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
-from tests.transport.kit import append, pulse, vote
+from tests.transport.kit import append, pulse
 from trioraft._types import GroupKey
 from trioraft.observe import Repeats
 from trioraft.transport._outbox import Outbox, Overflow, SendRound
@@ -31,6 +34,7 @@ class Box:
         is_open: bool = True,
     ) -> None:
         self.incidents = 0
+        self.round = SendRound()
         self.box = Outbox(
             2,
             overflow,
@@ -38,7 +42,7 @@ class Box:
             messages_max=messages_max,
             frame_bytes_max=20 * SIZE,
             on_incident=self.note,
-            send_round=SendRound(),
+            send_round=self.round,
             repeats=Repeats(lambda: 0.0),
         )
         if is_open:
@@ -58,9 +62,9 @@ def test_everything_that_waits_makes_one_batch_in_order() -> None:
     box = Box()
     box.put(1, 2)
     box.put(3)
-    assert box.box.queue.size == 3 * SIZE
+    assert box.box.size == 3 * SIZE
     assert box.take() == [1, 2, 3]
-    assert (box.box.queue.size, box.box.queue.count, box.take()) == (0, 0, [])
+    assert (box.box.size, box.box.count, box.take()) == (0, 0, [])
 
 
 def test_batch_ends_before_its_limit() -> None:
@@ -83,7 +87,7 @@ def test_control_lane_gives_up_the_oldest(limit: dict[str, Any]) -> None:
     box = Box(Overflow.DROP_OLDEST, **limit)
     box.put(1, 2, 3, 4, 5)
     assert (box.take(), box.box.dropped, box.incidents) == ([3, 4, 5], 2, 1)
-    assert box.box.queue.size == 0
+    assert box.box.size == 0
 
 
 def test_control_lane_gives_up_the_oldest_of_a_flood_and_not_the_newest_of_others() -> None:
@@ -102,7 +106,7 @@ def test_MG_17_a_group_with_many_messages_delays_another_by_one_of_them() -> Non
     box.put(2, 3, 3)
     assert box.take(4 * SIZE) == [1, 2, 3, 1]
     assert box.take(4 * SIZE) == [3, 1, 1, 1]
-    assert (box.box.queue.count, box.box.queue.size) == (91, 91 * SIZE)
+    assert (box.box.count, box.box.size) == (91, 91 * SIZE)
 
 
 def test_MG_17_a_small_message_behind_ten_huge_ones_waits_for_one_of_them() -> None:
@@ -134,7 +138,7 @@ def test_messages_of_a_group_keep_their_order_whatever_the_load(seed: int) -> No
         for envelope in decoded(taken):
             got.setdefault(envelope.group.group_id, []).append(envelope)
     assert got == put
-    assert (box.box.queue.count, box.box.queue.size) == (0, 0)
+    assert (box.box.count, box.box.size) == (0, 0)
 
 
 def test_what_waits_for_its_turn_counts_against_the_limits_and_is_lost_with_the_connection() -> (
@@ -144,9 +148,9 @@ def test_what_waits_for_its_turn_counts_against_the_limits_and_is_lost_with_the_
     box.put(1, 1, 1, 2)
     assert box.take(SIZE) == [1]
     box.put(2, 3)
-    assert (box.box.dropped, box.box.queue.count) == (1, 4)
+    assert (box.box.dropped, box.box.count) == (1, 4)
     box.box.shut()
-    assert (box.box.dropped, box.box.queue.count, box.box.queue.size) == (5, 0, 0)
+    assert (box.box.dropped, box.box.count, box.box.size) == (5, 0, 0)
     box.box.open(1)
     assert box.take() == []
 
@@ -189,7 +193,7 @@ def test_shutting_is_an_incident_even_if_nothing_waits() -> None:
     box = Box()
     box.put(1)
     box.box.shut()
-    assert (box.incidents, box.box.dropped, box.box.queue.size) == (1, 1, 0)
+    assert (box.incidents, box.box.dropped, box.box.size) == (1, 1, 0)
     box.put(2)
     box.box.shut()
     assert box.incidents == 1
@@ -208,13 +212,76 @@ def test_room_is_for_open_boxes_that_are_not_full() -> None:
     assert seen == [False, True, False]
 
 
-async def test_one_wake_up_for_many_messages(autojump_clock: trio.testing.MockClock) -> None:
+@asynccontextmanager
+async def waiting_sender(box: Box) -> AsyncIterator[list[list[int]]]:
+    """Run a sender task that is blocked on the channel. Yield the frames that it builds."""
+    frames: list[list[int]] = []
+
+    async def send() -> None:
+        with suppress(trio.EndOfChannel):
+            while True:
+                await box.box.wait()
+                frames.append(box.take())
+
+    with trio.fail_after(60):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(send)
+            await trio.testing.wait_all_tasks_blocked()
+            yield frames
+            await trio.testing.wait_all_tasks_blocked()
+            box.box.shut()  # closing the channel ends the task
+
+
+async def test_sender_merges_the_waiting_batches_into_one_frame() -> None:
     box = Box()
-    box.put(1)
-    box.put(2)
-    await box.box.news.wait()
-    with trio.move_on_after(1) as patience:
-        await box.box.news.wait()
-    assert patience.cancelled_caught, "two puts are one wake-up"
-    box.box.put([vote(1, 2)])
-    await box.box.news.wait()
+    async with waiting_sender(box) as frames:
+        box.put(1, 2)
+        box.put(3)
+        box.put(4)
+    assert frames == [[1, 2, 3, 4]]
+
+
+async def test_heartbeat_wakes_the_sender_once() -> None:
+    box = Box()
+    async with waiting_sender(box) as frames:
+        for sequence in range(1, 2000):
+            box.box.put_pulse(pulse(sequence))
+    assert frames == [[]]
+
+
+async def test_batch_that_woke_the_sender_is_still_the_first_to_be_dropped() -> None:
+    box = Box(Overflow.DROP_OLDEST, messages_max=3)
+    async with waiting_sender(box) as frames:
+        for group in range(1, 6):
+            box.put(group)
+    assert (frames, box.box.dropped) == ([[3, 4, 5]], 2)
+
+
+async def test_direct_write_does_not_overtake_or_repeat_batches_in_the_channel() -> None:
+    box = Box()
+    async with waiting_sender(box) as frames:
+        box.put(1)
+        box.put(2)
+        box.round.is_active = True
+        box.put(3)
+        assert box.take() == [1, 2, 3]
+        box.round.end(at_once=False)
+    assert frames == [[]]
+
+
+async def test_batch_that_woke_the_sender_is_lost_with_the_connection() -> None:
+    box = Box()
+    async with waiting_sender(box) as frames:
+        box.put(1)
+        box.box.shut()
+    assert (frames, box.box.dropped, box.box.count) == ([[]], 1, 0)
+
+
+def test_a_round_is_one_channel_item() -> None:
+    box = Box()
+    box.round.is_active = True
+    for group in range(1, 6):
+        box.put(group)
+    box.round.end(at_once=False)
+    assert box.box._send.statistics().current_buffer_used == 1
+    assert box.take() == [1, 2, 3, 4, 5]

@@ -158,7 +158,7 @@ async def test_a_ping_waits_for_the_rest_of_a_frame(autojump_clock: trio.testing
         reader, bodies = FrameReader(1 << 23), list[bytes]()
         # As if the ping were due in the same pass of the event loop.
         autojump_clock.jump(10)
-        send_round.is_under_way = True
+        send_round.is_active = True
         outbox.put([append(1, 2, size=100_000)])
         send_round.end(at_once=True)
         while len(bodies) < 2:
@@ -170,7 +170,7 @@ async def test_a_ping_waits_for_the_rest_of_a_frame(autojump_clock: trio.testing
 
 async def test_nothing_goes_past_a_stream_that_encrypts() -> None:
     async with connection(Sealed, TcpTransportConfig()) as (outbox, send_round, theirs):
-        send_round.is_under_way = True
+        send_round.is_active = True
         outbox.put([append(1, 2)])
         send_round.end(at_once=True)
         reader = FrameReader(1 << 20)

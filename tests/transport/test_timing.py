@@ -192,7 +192,7 @@ async def test_pulse_that_cannot_be_encoded_costs_only_itself(
         await two.receiver.wait(lambda: len(two.receiver.frames) == 1)
         one.transport.send_heartbeat_batch(2, pulse(2))
         await two.receiver.wait(lambda: two.receiver.pulses == [(1, pulse(2))])
-        assert "a pulse to node 2 cannot be sent" in caplog.text
+        assert "node heartbeat to node 2 that cannot be sent" in caplog.text
 
 
 async def test_TP_14_peer_that_is_away_for_an_hour(autojump_clock: MockClock) -> None:

@@ -19,6 +19,7 @@ from ..transport import MultiplexedTransport
 from ..wire import (
     Envelope,
 )
+from ._load import LoadGauge
 from ._peers import Peers, PulseMessage
 
 LANES: Final = 2
@@ -42,7 +43,10 @@ class Dispatcher:
     - Outside of a round, messages are handed over at once.
     """
 
-    def __init__(self, transport: MultiplexedTransport, peers: Peers, counters: Counters) -> None:
+    def __init__(
+        self, transport: MultiplexedTransport, peers: Peers, counters: Counters, load: LoadGauge
+    ) -> None:
+        self._load = load
         self._transport, self._peers, self._counters = transport, peers, counters
         self._appends: _Lane = defaultdict(list)
         self._votes: _Lane = defaultdict(list)
@@ -69,10 +73,14 @@ class Dispatcher:
     def end_round(self, *, at_once: bool) -> None:
         self._is_in_round = False
         self._hand_over()
-        self._transport.end_round(at_once=at_once)
+        self._transport.end_round(at_once=at_once and self._load.is_nearly_idle())
 
     def _hand_over(self) -> None:
         while self._appends:
-            self._transport.send_append_entries(*self._appends.popitem())
+            peer, batch = self._appends.popitem()
+            self._load.record(batch)
+            self._transport.send_append_entries(peer, batch)
         while self._votes:
-            self._transport.send_vote(*self._votes.popitem())
+            peer, batch = self._votes.popitem()
+            self._load.record(batch)
+            self._transport.send_vote(peer, batch)

@@ -54,6 +54,7 @@ from ._config import NodeContext
 from ._dispatcher import Dispatcher
 from ._forwards import Forwards
 from ._lease_promise import LeasePromise
+from ._load import LoadGauge
 from ._peers import Peers
 from ._router import REFUSALS, reaches
 from ._snapshot_traffic import NodeSnapshotTraffic
@@ -96,7 +97,8 @@ class Node:
         self.snapshot_retry_interval: Final = config.snapshot_retry_interval
         self.forward_timeout: Final = config.forward_timeout
         self.tracing: Final = given.tracing
-        dispatcher = Dispatcher(transport, peers, announcer.counters)
+        self.load: Final = LoadGauge()
+        dispatcher = Dispatcher(transport, peers, announcer.counters, self.load)
         self.engine: Final = GroupScheduler(clock.now, dispatcher)
         self.send = dispatcher.send
         self._log_memory = LogMemory(config.log_memory_bytes_max, self._trim)

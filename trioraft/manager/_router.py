@@ -47,6 +47,7 @@ from ._config import NodeContext
 from ._dispatcher import LANES
 from ._forwards import Forwards, RemoteToken, SeenRequests, unknown_reply
 from ._hosting import Hosting, WakingLines
+from ._load import LoadGauge
 from ._peers import Peers, line_as_message
 from ._snapshot_traffic import NodeSnapshotTraffic
 from ._versions import CodeVersions
@@ -96,6 +97,7 @@ class Router:
         snapshot_traffic: NodeSnapshotTraffic,
         versions: CodeVersions,
         ring: Callable[[], None],
+        load: LoadGauge | None = None,
     ) -> None:
         """
         Args:
@@ -112,6 +114,7 @@ class Router:
         self._snapshot_traffic, self._versions = snapshot_traffic, versions
         self._seen: dict[NodeId, SeenRequests] = {}
         self._tracing = given.tracing
+        self._load = load or LoadGauge()
         self._parents: dict[NodeId, TraceParent] = {}  # of the next request of each peer
 
     # --- who is there -----------------------------------------------------------------------------
@@ -187,10 +190,14 @@ class Router:
 
     # --- what they say ----------------------------------------------------------------------------
 
+    def is_nearly_idle(self) -> bool:
+        return self._load.is_nearly_idle()
+
     def messages(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
         if peer not in self._stores.known:
             self._hear_addresses(peer, envelopes)
             return
+        self._load.record(envelopes)
         with self._engine as (now, end):
             self._route(peer, envelopes, now, end)
 

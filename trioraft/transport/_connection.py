@@ -38,7 +38,7 @@ from ..wire import (
 )
 from ._config import TcpTransportConfig
 from ._contract import LaneCounters
-from ._outbox import Outbox, _cannot
+from ._outbox import Outbox, cannot_write
 from ._tls import TlsError, TlsStream
 
 _PONG_BODY = PONG[FRAME_HEADER_SIZE:]
@@ -90,7 +90,7 @@ class OutgoingConnection:
                 nursery.start_soon(self._part, self._read_answers, nursery.cancel_scope)
                 await self._part(self._write, nursery.cancel_scope)
         finally:
-            self._outbox.write_now = _cannot
+            self._outbox.write_now = cannot_write
             await trio.aclose_forcefully(self._stream)
         return self._reason
 
@@ -100,6 +100,8 @@ class OutgoingConnection:
         """
         try:
             reason = await part()
+        except trio.EndOfChannel:
+            reason = self._reason
         except TlsError as error:
             reason = f"{error.kind}: {error}"
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -127,13 +129,14 @@ class OutgoingConnection:
                 self._ping_wanted = False
                 self._silence.deadline = trio.current_time() + self._config.read_timeout
                 await self._send(PING if self._seal is None else self._seal(PING))
+                continue
             if not outbox.write_now():
                 frame = self._rest or self._next_frame()
                 if frame is not None:
                     await self._send(frame)
                     self._rest = b""
                     continue
-            await outbox.news.wait()
+            await outbox.wait()
 
     def _write_now(self, socket: socket_module.socket) -> bool:
         """Write the next frame, unless the writer's task is sending one. Return False if that task
@@ -154,7 +157,7 @@ class OutgoingConnection:
         self._rest = frame[sent:]
         self._counters.frames_sent += not self._rest
         self._counters.bytes_sent += sent
-        return not self._rest and not self._outbox.queue.count
+        return not self._rest and not self._outbox.count
 
     def _next_frame(self) -> bytes | None:
         """Return the next frame to write, or None if nothing waits. The pulse goes first, because
@@ -167,7 +170,7 @@ class OutgoingConnection:
                 frame = encode_frame([encode_pulse(pulse)])
                 return frame if seal is None else seal(frame)
             except RaftError as error:
-                self._outbox.refuse("pulse", error)
+                self._outbox.log_unsendable("node heartbeat", error)
         messages = self._outbox.take(self._config.batch_bytes_max - len(MESSAGES_START))
         if not messages:
             return None
@@ -193,7 +196,7 @@ class OutgoingConnection:
                     unasked = await self._stream.receive_some(_ANSWER_BYTES_MAX)
                     return "protocol: the peer talks without being asked" if unasked else _CLOSED
                 self._ping_wanted = True
-                self._outbox.news.set()
+                self._outbox.wake()
                 body = await self._read_frame(answers)
                 if body is None:
                     return _CLOSED

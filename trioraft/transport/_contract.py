@@ -108,6 +108,14 @@ class SnapshotReceiver(Protocol):
         """
 
 
+@runtime_checkable
+class LoadReporter(Protocol):
+    """Optional extension of `Receiver`, which lets a listener favour latency at low load."""
+
+    def is_nearly_idle(self) -> bool:
+        """Return whether the node has handled only small batches recently."""
+
+
 @attrs.frozen
 class Caller:
     """A program that is no node, and calls one."""

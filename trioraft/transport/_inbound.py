@@ -1,4 +1,23 @@
-"""The reader of one accepted connection."""
+"""Reads one connection from a peer and delivers its frames to the node's groups.
+
+Two tasks share the work, joined by a bounded memory channel. The *reader* reads the socket, checks
+the frames and sends all complete frames of one read as one batch. The *delivery task* decodes them
+in order, passes them to the `Receiver` and answers pings.
+
+- Nothing is dropped here. When the channel is full the reader blocks, TCP flow control slows the
+  peer down, and the peer's `Outbox` decides what to drop.
+- A connection holds at most three batches: one being delivered, one in the channel and one in the
+  blocked reader. A batch is at most one read (64 KiB) plus the one frame that this read completed.
+- Each connection has its own channel, so a flood of entries cannot queue ahead of votes, heartbeats
+  or other peers. Cancelling a connection discards its batches: no message from a peer's old
+  incarnation is delivered after the new one has connected.
+- When the stream ends or a frame is corrupt, the reader closes its end of the channel, and the
+  frames before that point are still delivered.
+- On a nearly idle node (`LoadReporter`) the reader delivers a batch itself, provided that no
+  earlier batch is pending. This saves a task switch per frame.
+
+Snapshot connections need no channel: the reader awaits the receiver for each piece.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +44,7 @@ from ._config import RpcServerConfig
 from ._connection import DEADLINE_SLACK
 from ._contract import (
     InboundCounters,
+    LoadReporter,
     Receiver,
     SnapshotReceiver,
 )
@@ -46,6 +66,15 @@ class BadFrame(Exception):
     """The bytes that came in cannot be read, so the connection ends. This error never leaves the
     package.
     """
+
+
+_CONNECTION_ERRORS: Final = (
+    BadFrame,
+    WireError,
+    trio.BrokenResourceError,
+    trio.ClosedResourceError,
+)
+"""Errors that end one connection, but not the node."""
 
 
 class InboundReader:
@@ -71,6 +100,9 @@ class InboundReader:
         self._counters, self._repeats = counters, repeats
         self._frames = FrameReader(frame_bytes_max)
         self._silence = trio.CancelScope()
+        self._load = receiver if isinstance(receiver, LoadReporter) else None
+        self._pending = 0  # batches sent to the delivery task that it has not finished
+        self._error: Exception | None = None
 
     async def run(self, *, is_snapshot: bool) -> str:
         """Read until the connection ends.
@@ -113,23 +145,72 @@ class InboundReader:
         return bool(data)
 
     async def _read_frames(self) -> None:
+        """Run the reader and the delivery task. Raise the earliest error in stream order."""
+        send, receive = trio.open_memory_channel[list[bytes]](1)
+        async with trio.open_nursery() as nursery:
+            name = f"deliver frames from node {self._peer}"
+            nursery.start_soon(self._deliver_batches, receive, nursery.cancel_scope, name=name)
+            with send:
+                try:
+                    await self._read_batches(send)
+                except _CONNECTION_ERRORS as error:
+                    self._error = self._error or error
+        if self._error is not None:
+            raise self._error
+
+    async def _read_batches(self, channel: trio.MemorySendChannel[list[bytes]]) -> None:
         while await self._receive():
-            end = perf_counter() + STRETCH_SECONDS
-            while (body := self._frames.next_frame()) is not None:
-                # NB: busy groups take what a frame brings at once, and their machines compute then.
-                if perf_counter() >= end:
-                    await trio.lowlevel.checkpoint()
-                    end = perf_counter() + STRETCH_SECONDS
-                self._counters.frames += 1
-                kind = body_kind(body)
-                if kind is BodyKind.MESSAGES:
-                    self._take_messages(body)
-                elif kind is BodyKind.PULSE:
-                    self._take_pulse(body)
-                elif kind is BodyKind.PING:
-                    await self._answer_ping()
-                else:
-                    raise BadFrame("a body that does not belong on this connection")
+            batch: list[bytes] = []
+            try:
+                while (body := self._frames.next_frame()) is not None:
+                    batch.append(body)
+            except WireError:
+                await channel.send(batch)  # the intact frames before the corrupt one
+                raise
+            if not batch:
+                continue
+            if not self._pending and self._load is not None and self._load.is_nearly_idle():
+                await self._deliver(batch)
+                continue
+            self._pending += 1
+            try:
+                channel.send_nowait(batch)  # `send` would add a checkpoint to each read
+            except trio.WouldBlock:
+                await channel.send(batch)
+
+    async def _deliver_batches(
+        self, channel: trio.MemoryReceiveChannel[list[bytes]], scope: trio.CancelScope
+    ) -> None:
+        with channel:
+            try:
+                async for batch in channel:
+                    # NB: the connection may have been replaced after the batch was handed over.
+                    await trio.lowlevel.checkpoint_if_cancelled()
+                    await self._deliver(batch)
+                    self._pending -= 1
+            except _CONNECTION_ERRORS as error:
+                self._error = error
+                scope.cancel()
+
+    async def _deliver(self, batch: list[bytes]) -> None:
+        """Deliver the frames of a batch in order, and empty it."""
+        end = perf_counter() + STRETCH_SECONDS
+        for body in batch:
+            # NB: busy groups process a frame synchronously, which includes applying commands.
+            if perf_counter() >= end:
+                await trio.lowlevel.checkpoint()
+                end = perf_counter() + STRETCH_SECONDS
+            self._counters.frames += 1
+            kind = body_kind(body)
+            if kind is BodyKind.MESSAGES:
+                self._take_messages(body)
+            elif kind is BodyKind.PULSE:
+                self._take_pulse(body)
+            elif kind is BodyKind.PING:
+                await self._answer_ping()
+            else:
+                raise BadFrame("a body that does not belong on this connection")
+        batch.clear()  # a task that waits for the next batch must not keep this one in memory
 
     async def _read_pieces(self) -> None:
         """Read a connection for snapshots. Each body is a piece. The next piece is read when the

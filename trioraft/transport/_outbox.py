@@ -1,17 +1,23 @@
-"""The queue. Each lane of each peer has one `Outbox`. It is bounded in bytes and in messages, and
-one task empties it.
+"""The send queue of one connection: a bounded memory channel from the groups to a sender task.
 
-- Messages are encoded when they are put, once. So their size is known, and one that cannot be sent
-  costs no other one.
-- While the lane is shut, only the newest pulse is kept. By the time the lane opens, a vote would be
-  of an older term, and the core probes the follower instead of continuing where it was.
-- On overflow the control lane drops its oldest message, because a newer vote supersedes it. The
-  append lane drops the newest message, because the earlier ones are still a prefix that the
-  follower can use.
-- When more waits on the append lane than fits into one frame, the groups take turns, message by
-  message (`FairQueue`). Messages of one group never overtake each other.
-- A loss is reported once per *incident*. An incident begins with the first message lost. It ends
-  when the lane is opened, or when the queue of an open lane has drained to half its limits.
+The transport's send methods encode messages and collect them into a batch. At the end of a
+scheduler round (or immediately, outside a round) the batch is sent through the channel as one item.
+The sender task (`OutgoingConnection`) receives all waiting batches and merges them into frames.
+Messages that do not fit into the next frame stay in its backlog, where groups are served
+round-robin. Messages of one group are never reordered.
+
+- Producers never block, because one slow peer must not stall the scheduler. The byte and message
+  limits cover the current batch, the channel and the backlog together.
+- On overflow the control connection drops its oldest message, which a newer vote supersedes. The
+  append connection drops the newest, so the follower still receives a usable prefix.
+- The channel lives as long as the connection. While the peer is disconnected only the latest node
+  heartbeat is kept: votes would be stale by then, and the leader probes a follower that returns.
+- A node heartbeat replaces an unsent one, so it has a slot of its own beside the channel.
+- Loss is reported once per *incident*. An incident starts with the first lost message and ends when
+  the connection reopens or the queue drains to half its limits.
+
+A nearly idle node skips the channel and writes the batch straight to the socket (`SendRound.end`),
+because a task switch would be a large part of its latency.
 """
 
 from __future__ import annotations
@@ -19,71 +25,74 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from enum import Enum
-from typing import Final
+from typing import TypeAlias
+
+import trio
 
 from .._errors import RaftError, WireError
 from .._fairness import FairQueue
 from .._types import GroupKey, NodeId
-from .._wakeup import Wakeup
 from ..core import AppendEntries
 from ..observe import Repeats
-from ..wire import (
-    MESSAGES_START,
-    Envelope,
-    Pulse,
-    encode_message,
-)
+from ..wire import MESSAGES_START, Envelope, Pulse, encode_message
 
 logger = logging.getLogger("trioraft.transport")
 
+_Encoded: TypeAlias = tuple[bytes, bytes]
+_Batch: TypeAlias = list[tuple[GroupKey | None, _Encoded, int]]
+"""Encoded messages, each with its group and its size in bytes."""
+
 
 class Overflow(Enum):
-    """Which message is dropped when there is no room."""
+    """Which message a full queue drops."""
 
     DROP_OLDEST = "oldest"
     DROP_NEWEST = "newest"
 
 
 def _is_one_entry(envelope: Envelope) -> bool:
-    """Return whether a message carries a single entry. No limit holds back such a message: the
-    entry is in the log, perhaps from a leader with a higher limit, and followers need it.
+    """Return whether the message carries exactly one log entry.
+
+    Such messages are exempt from the frame limit: the entry may have been written under a higher
+    limit, and followers cannot catch up without it.
     """
     message = envelope.message
     return type(message) is AppendEntries and len(message.entries) == 1
 
 
-class SendRound:
-    """The lanes of a node that got messages in the present round of turns. Their writers are woken
-    once, at its end.
-    """
-
-    def __init__(self) -> None:
-        self.is_under_way = False
-        self._lanes: dict[Outbox, None] = {}
-
-    def note(self, outbox: Outbox) -> None:
-        """Remember a lane that has got a message in this round."""
-        self._lanes[outbox] = None
-
-    def end(self, *, at_once: bool) -> None:
-        """End the round.
-
-        Args:
-            at_once: write without the writers' tasks, where that is possible.
-        """
-        self.is_under_way = False
-        lanes, self._lanes = self._lanes, {}
-        for outbox in lanes:
-            if not (at_once and outbox.write_now()):
-                outbox.news.set()
-
-
-def _cannot() -> bool:
+def cannot_write() -> bool:
+    """Stand in for `Outbox.write_now` while there is no socket to write to directly."""
     return False
 
 
+class SendRound:
+    """Tracks the outboxes that received messages in this scheduler round, to flush each once."""
+
+    def __init__(self) -> None:
+        self.is_active = False
+        self._outboxes: dict[Outbox, None] = {}
+
+    def add(self, outbox: Outbox) -> None:
+        self._outboxes[outbox] = None
+
+    def end(self, *, at_once: bool) -> None:
+        """Flush the outboxes.
+
+        Args:
+            at_once: write directly to the sockets where possible, bypassing the channels.
+        """
+        self.is_active = False
+        outboxes, self._outboxes = self._outboxes, {}
+        for outbox in outboxes:
+            if not (at_once and outbox.write_now()):
+                outbox.flush()
+
+
 class Outbox:
-    """The queue of one lane. The verbs put messages in; the lane's writer takes them out."""
+    """The send queue of one connection. It owns both ends of the channel, from `open` to `shut`."""
+
+    _send: trio.MemorySendChannel[_Batch]
+    _receive: trio.MemoryReceiveChannel[_Batch]
 
     def __init__(
         self,
@@ -99,9 +108,9 @@ class Outbox:
     ) -> None:
         """
         Args:
-            frame_bytes_max: a message that needs a larger frame is dropped even if there is room,
-                unless it carries a single entry.
-            on_incident: called synchronously when an incident begins, also from inside `put`.
+            frame_bytes_max: a message that needs a larger frame is dropped, unless it carries a
+                single entry.
+            on_incident: called synchronously when an incident starts, possibly from inside `put`.
         """
         self._source: NodeId = 0
         self._target = target
@@ -109,32 +118,72 @@ class Outbox:
         self._bytes_max, self._messages_max = bytes_max, messages_max
         self._message_bytes_max = frame_bytes_max - len(MESSAGES_START)
         self._on_incident, self._round, self._repeats = on_incident, send_round, repeats
-        self.queue: Final = FairQueue[GroupKey | None, tuple[bytes, bytes]]()
-        """The messages that wait, with their number and their size."""
-        self.pulse: Pulse | None = None
-        """The pulse that waits."""
-        self.news: Final = Wakeup()
-        """Set when a message or a pulse is put, and by others that want the writer to wake."""
-        self.write_now: Callable[[], bool] = _cannot
-        """Writes what waits, without the writer's task. False: the task has to write."""
+        self._batch: _Batch = []
+        self._backlog = FairQueue[GroupKey | None, _Encoded]()
+        self._is_sender_waiting = False
+        # Trio gives an item directly to a waiting receiver. Until that task runs, the batch is out
+        # of the channel's buffer, but it still holds the oldest messages.
+        self._handed_over: _Batch = []
         self._in_incident = False
+        self.count = 0
+        """Messages in the current batch, the channel and the backlog."""
+        self.size = 0
+        """Their total size in bytes."""
+        self.pulse: Pulse | None = None
+        """The unsent node heartbeat."""
+        self.write_now: Callable[[], bool] = cannot_write
+        """Writes the next frame directly to the socket. Returns False if work remains for the
+        sender task.
+        """
         self.is_open = False
         self.dropped = 0
         self.replaced_pulses = 0
 
+    def open(self, source: NodeId) -> None:
+        """Start accepting messages for a new connection from node `source`. Ends an incident."""
+        # A batch has at least one message, so the message limit is reached before the channel is
+        # full. The extra slot is for the empty batch that `wake` sends.
+        self._send, self._receive = trio.open_memory_channel[_Batch](self._messages_max + 1)
+        self._source = source
+        self.is_open = True
+        self._in_incident = False
+
+    def shut(self) -> None:
+        """Close the channel and drop all queued messages. Does nothing if already shut."""
+        if not self.is_open:
+            return
+        self._collect()
+        self._send.close()
+        self._receive.close()
+        self.is_open = self._is_sender_waiting = False
+        self.count = self.size = 0
+        # NB: frames that were already written may be lost too, so this is an incident even if the
+        # queue was empty.
+        self._in_incident = False
+        self.lose(len(self._backlog.take_all()))
+
+    def lose(self, count: int) -> None:
+        """Count lost messages, and report the loss once per incident."""
+        self.dropped += count
+        if not self._in_incident:
+            self._in_incident = True
+            self._on_incident()
+
+    def log_unsendable(self, what: str, error: RaftError) -> None:
+        text = "dropping a %s to node %d that cannot be sent: %s"
+        subject = f"{what} {self._target}"
+        self._repeats.log(logger, logging.ERROR, subject, text, what, self._target, error)
+
+    # The producer side.
+
     @property
     def has_room(self) -> bool:
-        """True if the next message will most likely be kept. After an overflow this stays False
-        until the incident is over.
-        """
-        queue = self.queue
-        is_full = queue.size >= self._bytes_max or queue.count >= self._messages_max
+        """Whether the next message is likely to be accepted. False until an incident has ended."""
+        is_full = self.size >= self._bytes_max or self.count >= self._messages_max
         return self.is_open and not self._in_incident and not is_full
 
-    # Called by the verbs.
-
     def put(self, envelopes: Sequence[Envelope]) -> None:
-        """Queue messages in this order, as far as there is room."""
+        """Encode messages and queue them in order, applying the overflow policy."""
         if not self.is_open:
             self.lose(len(envelopes))
             return
@@ -143,101 +192,112 @@ class Outbox:
                 message = encode_message(envelope, self._source, self._target)
                 size = len(message[0]) + len(message[1])
                 if size > self._message_bytes_max and not _is_one_entry(envelope):
-                    raise WireError(
-                        f"{size} bytes do not fit into frame_bytes_max of the transport"
-                    )
+                    raise WireError(f"{size} bytes exceed the transport's frame_bytes_max")
             except RaftError as error:
-                self.refuse("message", error)
+                self.log_unsendable("message", error)
                 self.lose(1)
                 continue
-            queue = self.queue
-            # NB: nearly always there is room. So the test is written out, for each message.
+            # NB: the common case is tested inline, to save a call per message.
             if (
-                queue.size + size <= self._bytes_max and queue.count < self._messages_max
+                self.size + size <= self._bytes_max and self.count < self._messages_max
             ) or self._make_room(size):
-                # NB: turns would mix up which message is the oldest. So the lane that drops the
-                # oldest one has no turns: all its messages count as those of one group.
-                queue.put(envelope.group if self._drops_newest else None, message, size)
-        if self._round.is_under_way:
-            self._round.note(self)
+                # NB: round-robin would lose track of the oldest message, so a queue that drops the
+                # oldest treats all messages as one group.
+                self._batch.append((envelope.group if self._drops_newest else None, message, size))
+                self.size += size
+                self.count += 1
+        if self._round.is_active:
+            self._round.add(self)
         else:
-            self.news.set()
-
-    def put_pulse(self, pulse: Pulse) -> None:
-        """Queue a pulse in place of an earlier one. No line is lost with the replaced pulse: the
-        lines of a pulse are all changes since the last acknowledged pulse.
-        """
-        if self.pulse is not None:
-            self.replaced_pulses += 1
-        self.pulse = pulse
-        self.news.set()
-
-    # Called by the lane's sender and its writer.
-
-    def open(self, source: NodeId) -> None:
-        """The lane has a connection from node `source`: accept messages from now on. This ends an
-        incident.
-        """
-        self._source = source
-        self.is_open = True
-        self._in_incident = False
-
-    def shut(self) -> None:
-        """The connection is gone: drop all messages. Shutting an open lane is an incident, even if
-        the queue is empty.
-        """
-        was_open, self.is_open = self.is_open, False
-        lost = len(self.queue.take_all())
-        if was_open:
-            # NB: the frames that the connection had taken may be lost too, so this is an incident
-            # even with an empty queue.
-            self._in_incident = False
-            self.lose(lost)
-
-    def lose(self, count: int) -> None:
-        """Count lost messages, and report them once per incident."""
-        self.dropped += count
-        if not self._in_incident:
-            self._in_incident = True
-            self._on_incident()
-
-    def refuse(self, what: str, error: RaftError) -> None:
-        """Log that a message or a pulse cannot be sent."""
-        text = "a %s to node %d cannot be sent and is dropped: %s"
-        subject = f"{what} {self._target}"
-        self._repeats.log(logger, logging.ERROR, subject, text, what, self._target, error)
-
-    def take_pulse(self) -> Pulse | None:
-        """Remove the pulse and return it; None if there is none."""
-        pulse, self.pulse = self.pulse, None
-        return pulse
-
-    def take(self, bytes_max: int) -> list[tuple[bytes, bytes]]:
-        """Remove and return the messages for one frame: all that wait, up to `bytes_max`, and at
-        least one message if there is any.
-        """
-        queue = self.queue
-        taken = queue.take(bytes_max)
-        if (
-            self._in_incident
-            and queue.size * 2 <= self._bytes_max
-            and queue.count * 2 <= self._messages_max
-        ):
-            self._in_incident = False
-        return taken
+            self.flush()
 
     def _make_room(self, size: int) -> bool:
-        """Make room for a message of that size, if there is none. False: the message itself is to
-        be dropped.
-        """
-        queue = self.queue
-        # NB: an empty queue accepts any message: otherwise a message above the limit would never be
-        # sent.
-        while queue.count and (
-            queue.size + size > self._bytes_max or queue.count >= self._messages_max
+        """Make room for a message of `size` bytes. Return False if it must be dropped instead."""
+        # NB: an empty queue accepts any message, or one above the byte limit could never be sent.
+        while self.count and (
+            self.size + size > self._bytes_max or self.count >= self._messages_max
         ):
             self.lose(1)
             if self._drops_newest:
                 return False
-            queue.drop()
+            self._collect()
+            self._backlog.drop()
+            self.count, self.size = self._backlog.count, self._backlog.size
         return True
+
+    def put_pulse(self, pulse: Pulse) -> None:
+        """Queue a node heartbeat, replacing an unsent one.
+
+        Nothing is lost: each heartbeat repeats all changes since the last acknowledged one.
+        """
+        if self.pulse is not None:
+            self.replaced_pulses += 1
+        self.pulse = pulse
+        self.wake()
+
+    def flush(self) -> None:
+        """Send the current batch through the channel. An empty one only wakes the sender task."""
+        batch = self._batch
+        if self._is_sender_waiting:
+            self._is_sender_waiting, self._handed_over = False, batch
+        elif not batch:
+            return
+        self._batch = []
+        self._send.send_nowait(batch)
+
+    def wake(self) -> None:
+        """Wake the sender task for a heartbeat or a ping. A running task finds those itself."""
+        if self._is_sender_waiting:
+            self.flush()
+
+    # The sender task's side.
+
+    async def wait(self) -> None:
+        """Wait for the next batch or a call of `wake`.
+
+        Raises:
+            trio.EndOfChannel: the outbox has been shut.
+        """
+        if not self.is_open:
+            raise trio.EndOfChannel
+        if self.count:
+            await trio.lowlevel.checkpoint()
+            return
+        self._is_sender_waiting = True
+        try:
+            self._add_to_backlog(await self._receive.receive())
+        finally:
+            self._is_sender_waiting = False
+
+    def take_pulse(self) -> Pulse | None:
+        """Remove and return the unsent node heartbeat, if any."""
+        pulse, self.pulse = self.pulse, None
+        return pulse
+
+    def take(self, bytes_max: int) -> list[_Encoded]:
+        """Remove and return the messages for one frame: up to `bytes_max`, but at least one."""
+        if not self.count:
+            return []
+        self._collect()
+        taken = self._backlog.take(bytes_max)
+        self.count, self.size = self._backlog.count, self._backlog.size
+        if (
+            self._in_incident
+            and self.size * 2 <= self._bytes_max
+            and self.count * 2 <= self._messages_max
+        ):
+            self._in_incident = False
+        return taken
+
+    def _collect(self) -> None:
+        """Move all queued messages into the backlog, oldest first."""
+        if self._handed_over:
+            self._add_to_backlog(self._handed_over)
+        while self._backlog.count + len(self._batch) < self.count:
+            self._add_to_backlog(self._receive.receive_nowait())
+        if self._batch:
+            self._add_to_backlog(self._batch)
+
+    def _add_to_backlog(self, batch: _Batch) -> None:
+        self._backlog.extend(batch)
+        batch.clear()  # so that a batch that was handed over is not added twice

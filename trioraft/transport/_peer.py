@@ -173,8 +173,7 @@ class Sender:
         """End the connection or the attempt. What waits is dropped at once, before the writer hears
         of it.
         """
-        if self.outbox.is_open:
-            self.outbox.shut()
+        self.outbox.shut()
         self._attempt.cancel()
 
     def retry_now(self) -> None:
@@ -378,8 +377,9 @@ class Peer:
         try:
             with self._scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self.control.run, me, receiver)
-                    nursery.start_soon(self.append.run, me, receiver)
+                    for sender in (self.control, self.append):
+                        name = f"{sender.lane} sender for node {self.node_id}"
+                        nursery.start_soon(sender.run, me, receiver, name=name)
         finally:
             self._who = None
             self.snapshots.close_all()
@@ -417,8 +417,8 @@ class Peer:
             encrypted_lanes=sum(
                 sender.outbox.is_open and sender.counters.is_encrypted for sender in lanes
             ),
-            queued_messages=sum(sender.outbox.queue.count for sender in lanes),
-            queued_bytes=sum(sender.outbox.queue.size for sender in lanes),
+            queued_messages=sum(sender.outbox.count for sender in lanes),
+            queued_bytes=sum(sender.outbox.size for sender in lanes),
             dropped_messages=sum(sender.outbox.dropped for sender in lanes),
             replaced_pulses=self.control.outbox.replaced_pulses,
             messages_sent=sum(one.messages_sent for one in counters),

@@ -512,7 +512,7 @@ class TcpTransport(MultiplexedTransport):
         return target.snapshots.open()
 
     def begin_round(self) -> None:
-        self._round.is_under_way = True
+        self._round.is_active = True
 
     def end_round(self, *, at_once: bool) -> None:
         self._round.end(at_once=at_once)
