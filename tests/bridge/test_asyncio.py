@@ -1,4 +1,4 @@
-"""Objects of the loop on asyncio, as its users expect them: calls, blocks, iterations."""
+"""Calls, context managers and iterators through the bridge, on asyncio."""
 
 from __future__ import annotations
 

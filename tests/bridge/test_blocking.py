@@ -1,4 +1,4 @@
-"""Objects of the loop in blocking code."""
+"""Calls, context managers and iterators through the bridge, in blocking code."""
 
 from __future__ import annotations
 

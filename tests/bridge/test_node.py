@@ -1,4 +1,4 @@
-"""A node inside of a program on asyncio, or in threads: start, failure and stop in order."""
+"""A node in an asyncio or threaded program: startup, failure and clean shutdown."""
 
 from __future__ import annotations
 

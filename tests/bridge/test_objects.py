@@ -1,4 +1,4 @@
-"""The ready-made objects on asyncio and in blocking code, by a client of a real node."""
+"""The built-in types on asyncio and in blocking code, through a client of a real node."""
 
 from __future__ import annotations
 

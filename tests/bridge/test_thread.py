@@ -1,4 +1,4 @@
-"""A Trio loop in a thread: each call is answered once, also if the loop ends."""
+"""The bridge's Trio thread completes each call exactly once, even if its loop exits."""
 
 from __future__ import annotations
 

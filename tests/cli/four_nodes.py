@@ -1,6 +1,6 @@
-"""Four nodes on sockets of this machine, for the tests of the commands that ask running nodes.
-Groups 1 to 30 are on nodes 1 to 3; node 4 is ready to join group 7. Prints the addresses as JSON,
-and ends when standard input does.
+"""Four nodes on loopback sockets, for the tests of online commands. Groups 1 to 30 are on nodes 1
+to 3, and node 4 is ready to join group 7. Prints the addresses as JSON, and exits at the end of
+standard input.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""What the tests of the command share: directories as real storages leave them, and
-the command run on them.
-"""
+"""Helpers for CLI tests: build real data directories, and run the command in this process."""
 
 from __future__ import annotations
 

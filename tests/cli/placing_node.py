@@ -1,5 +1,5 @@
-"""One node that takes part in placement, for `test_placed_groups`: its id and the directory of all
-nodes are arguments. It ends when standard input does.
+"""A node with placement, for `test_placed_groups`. Takes its id and the base directory of all
+nodes, and exits at the end of standard input.
 """
 
 from __future__ import annotations

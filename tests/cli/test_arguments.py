@@ -1,4 +1,4 @@
-"""What people type is understood or rejected, never misread."""
+"""Command-line arguments are parsed correctly or rejected, never misread."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""``trioraft backup`` and ``trioraft restore``: a new cluster has what the old one had, and a file
-that is not whole makes none.
-"""
+"""``trioraft backup`` and ``restore``: the state survives, and a corrupt backup is rejected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``trioraft certificates``: what it makes is accepted, and it replaces nothing by itself."""
+"""``trioraft certificates``: its output is accepted, and it overwrites only on request."""
 
 from __future__ import annotations
 

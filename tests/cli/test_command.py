@@ -1,4 +1,4 @@
-"""The command itself: arguments, what it prints, exit codes."""
+"""Arguments, output and exit codes of ``inspect`` and ``fsck``."""
 
 from __future__ import annotations
 

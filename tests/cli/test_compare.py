@@ -1,6 +1,4 @@
-"""Several directories: what contradicts itself is found, what is normal is not, and the
-safest survivor is named.
-"""
+"""``fsck`` across nodes: violations, normal differences, and the safest survivor."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One directory: everything that is not as it was written is found, and nothing is touched."""
+"""``fsck`` of one directory detects all corruption, and modifies nothing."""
 
 from __future__ import annotations
 

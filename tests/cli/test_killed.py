@@ -1,6 +1,5 @@
-"""``kill -9`` in the middle of ``trioraft recover``, ``restore`` and ``backup``: the same command,
-given again, finishes the work. With ``KILLED_EVERYWHERE`` in the environment, they are killed
-before each step of the disk.
+"""``recover``, ``restore`` and ``backup`` resume after ``kill -9``. With ``KILLED_EVERYWHERE`` in
+the environment, they are killed before every disk operation.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""A state that is larger than the memory that the commands and the node may take.
-``STATE_MIB=1024`` makes it one of 1 GiB.
+"""A state that exceeds the memory limit of the commands and the node. ``STATE_MIB=1024`` makes it 1
+GiB.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The commands that ask running nodes, against real ones."""
+"""The online commands, against real nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The commands about placed groups, against three processes on real disks."""
+"""The commands for named groups, against three processes on real disks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``trioraft recover``: what it decides, what it refuses, and that a node then goes on."""
+"""``trioraft recover``: its plan, its safety checks, and the recovered node."""
 
 from __future__ import annotations
 

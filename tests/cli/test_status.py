@@ -1,4 +1,4 @@
-"""What the commands that ask a running node print of its reports."""
+"""The formatting of node and group reports."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Programs that are no members use replicated objects: each command is applied once, over lost
-answers, killed leaders and their own reconnections.
-"""
+"""Clients apply each command once, despite lost responses, leader crashes and reconnects."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Clients of groups that were begun anew, of members that are cut off, and of nodes that take no
-unfair wishes.
-"""
+"""Clients with re-created groups, partitioned members and invalid requests."""
 
 from __future__ import annotations
 

@@ -1,24 +1,22 @@
-"""Objects in use while nodes fail: three real nodes in virtual time, on simulated disks and a
-network in memory, and clients on them.
+"""Runs replicated objects under faults: three real nodes in virtual time, on simulated disks and an
+in-memory network.
 
     async with running_objects(Map, seed=seed) as cluster:
         await cluster.run_clients(workload)
     assert find_violation(cluster.history, model, initial) is None
 
-`workload` is called for each client, and makes its calls with `Client.call`. Meanwhile one node
-after the other is
+`workload` runs once per client, and makes its calls with `Client.call`. Meanwhile, one node at a
+time is
 
-- *killed*: what its disk had not synced may be lost; the node starts again a while later;
-- *cut off* from the other two;
-- *stopped*, like a process by SIGSTOP, often for longer than a lease: its tasks do not run. When
-  they go on, they find that time has passed, and that messages have arrived.
+- *killed*: unsynced writes may be lost, and the node restarts later;
+- *partitioned* from the other two;
+- *paused*, as by SIGSTOP, often for longer than a lease.
 
-A client makes each call in the process of a node that it draws. If the node is killed, or no answer
-comes for `PATIENCE` seconds, the client goes on without an answer: the call may have been carried
-out, or may still be.
+Each call runs on a random node. If that node is killed, or there is no result within `PATIENCE`
+seconds, the client continues, and the outcome is unknown.
 
-`trioraft.testing.raft_cluster` has such faults, too, and compares the answers with what the code of
-the object says. These tests compare them with a model, and run code in the process of a node.
+`trioraft.testing.raft_cluster` injects such faults too, but checks results against the object's own
+code. These tests use an independent model, and can run code inside a node's process.
 """
 
 from __future__ import annotations

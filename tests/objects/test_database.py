@@ -1,5 +1,5 @@
-"""Replicated databases without nodes: replicas that apply one log, each in batches and lives of its
-own. What they answer and what they store must be equal.
+"""Replicas of a database apply one log with different batches and restarts, without nodes. Their
+results and stored states must be equal.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""Replicated databases in whole managers: nodes are killed, fall behind, lose their database, and
-run out of space.
-"""
+"""Replicated databases on real nodes that crash, lag, lose their database, and run out of space."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Maintenance of databases in whole managers: import, vacuum, copies and interruption."""
+"""Database maintenance on real nodes: import, vacuum, copies and interrupted queries."""
 
 from __future__ import annotations
 

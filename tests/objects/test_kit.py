@@ -1,4 +1,4 @@
-"""The kit itself: it hurts nodes as it says, and finds an object that is wrong."""
+"""The test kit injects the faults that it claims to, and detects an incorrect object."""
 
 from __future__ import annotations
 

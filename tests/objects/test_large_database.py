@@ -1,5 +1,5 @@
-"""A database that is larger than the memory that its node may take. ``STATE_MIB=4096`` makes it one
-of 4 GiB, and ``-s`` shows how long each step takes.
+"""A database that exceeds its node's memory limit. ``STATE_MIB=4096`` makes it 4 GiB, and ``-s``
+shows the time of each step.
 """
 
 from __future__ import annotations

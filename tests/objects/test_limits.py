@@ -1,4 +1,4 @@
-"""What a call is allowed to bring, and that whatever was accepted stays usable."""
+"""Limits on arguments, and that accepted values stay usable."""
 
 from __future__ import annotations
 

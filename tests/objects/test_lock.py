@@ -1,4 +1,4 @@
-"""Locks, semaphores and elections: by themselves, and on nodes that fail."""
+"""Locks, semaphores and elections, with and without node failures."""
 
 from __future__ import annotations
 

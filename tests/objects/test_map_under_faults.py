@@ -1,4 +1,4 @@
-"""What a `Map` promises holds while nodes fail."""
+"""`Map` stays linearizable, and its watchers complete, while nodes fail."""
 
 from __future__ import annotations
 

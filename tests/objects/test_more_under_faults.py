@@ -1,5 +1,5 @@
-"""`Semaphore` and `ShardedMap` while nodes are killed, cut off and stopped, and 5 clients use them.
-`raft_cluster` checks every answer.
+"""`Semaphore` and `ShardedMap` with 5 clients, while nodes are killed, partitioned and paused.
+`raft_cluster` checks every result.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The queue of jobs: by itself, and on nodes that fail."""
+"""`Queue`, with and without node failures."""
 
 from __future__ import annotations
 

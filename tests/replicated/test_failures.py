@@ -1,6 +1,4 @@
-"""What the body of a command may raise: results, alike on all replicas, and what
-tells of one process only.
-"""
+"""Exceptions in command bodies: deterministic results and process-local errors."""
 
 from __future__ import annotations
 

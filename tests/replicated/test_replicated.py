@@ -1,4 +1,4 @@
-"""Replicated objects: calls, answers, and what is refused before anything is in the log."""
+"""Replicated objects: calls, results, and the checks before a call is proposed."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""A replicated object that was restored is what the others are, in ways that
-its attributes do not show.
-"""
+"""A restored object behaves like the other replicas, beyond having equal attributes."""
 
 from __future__ import annotations
 

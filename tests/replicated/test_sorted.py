@@ -1,4 +1,4 @@
-"""`SortedDict`: like a dict in order, and its copies stay as they are."""
+"""`SortedDict` behaves like a sorted dict, and its copies are independent."""
 
 from __future__ import annotations
 

@@ -128,8 +128,8 @@ def explain(error: BaseException, path: Path) -> StorageError | None:
         return StorageError("busy", str(path), text)
     if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
         text = (
-            f"the database is damaged ({error}): stop the node, move {path.parent} away, and start"
-            " the node again; it takes the state from the group's snapshot and log"
+            f"the database is corrupt ({error}): stop the node, move {path.parent} away, and start"
+            " the node again; it rebuilds the state from the snapshot and the log"
         )
         return StorageError("corrupt", str(path), text)
     return None

@@ -75,7 +75,7 @@ class View:
                 if _codes.code_of(error) & 0xFF != sqlite3.SQLITE_CORRUPT:
                     raise
                 # The log must not be compacted on the basis of such a snapshot.
-                raise StorageError("corrupt", str(self._copy.parent), f"damaged: {error}") from None
+                raise StorageError("corrupt", str(self._copy.parent), f"corrupt: {error}") from None
 
     def copy_to(self, path: Path) -> None:
         """Write a plain SQLite file, which appears under its name only when it is complete."""
