@@ -135,8 +135,8 @@ async def start_once(storage: MultiRaftStorage) -> None:
 
 async def until_cleaned(storage: WalStorage) -> None:
     """Wait until nothing is moved, and each log file holds something that is needed."""
-    table = storage._opened().table
-    while len(table.files.numbers) > 2 or OldestFile(table).is_emptied():
+    table = storage._opened().metadata_index
+    while len(table.files.numbers) > 2 or OldestFile(table).is_unused():
         await trio.lowlevel.checkpoint()
 
 

@@ -367,7 +367,7 @@ def test_a_restore_refuses_what_would_mix_old_and_new(tmp_path: Path) -> None:
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "letter").write_text("dear")
     for arguments, code, text in (
-        ((f"1={old}",), 2, "this is the directory of a node: name a new directory, or move"),
+        ((f"1={old}",), 2, "this is the directory of a node: specify a new directory, or move"),
         ((f"1={tmp_path / 'full'}",), 2, "it is not empty"),
         ((f"1={path}",), 2, "this is a file"),
         ((f"1={tmp_path / 'x'}", "--cluster", "old"), 1, "the new cluster needs another id"),

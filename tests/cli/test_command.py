@@ -205,7 +205,7 @@ def test_a_format_of_the_future_is_refused_with_both_numbers(tmp_path: Path, kin
     for command in ("inspect", "fsck"):
         ran = run(command, directory)
         assert ran.code == 2
-        assert "format 7, this one knows 1" in ran.err
+        assert "format 7, this version supports 1" in ran.err
         assert str(path) in ran.err
     assert state_of(directory) == before
 

@@ -301,8 +301,8 @@ def test_the_directory_of_a_group_that_the_log_does_not_know_is_found(tmp_path: 
     (rich / "group-77").mkdir()
     assert found_in(rich) == [
         (
-            "group-77: the directory of a group that the log knows nothing of: no crash leaves one,"
-            " so a part of the log may be lost"
+            "group-77: the directory of a group that is not in the log: a crash cannot cause this,"
+            " so part of the log may be lost"
         )
     ]
 
@@ -353,7 +353,10 @@ def test_a_snapshot_of_another_group_or_position_is_found(tmp_path: Path) -> Non
     path = directory / "group-1/snapshots/4-1.snap"
     shutil.copy(path, path.with_name("5-1.snap"))
     assert found_in(directory) == [
-        "group-1/snapshots/5-1.snap: at offset 0: the snapshot reaches up to 4@1, its name says 5@1"
+        (
+            "group-1/snapshots/5-1.snap: at offset 0: the snapshot ends at 4@1, but its name"
+            " specifies 5@1"
+        )
     ]
 
 
@@ -364,7 +367,7 @@ def test_a_snapshot_that_the_log_counts_on_is_missed(tmp_path: Path) -> None:
     path = directory / "group-1/snapshots/4-1.snap"
     path.unlink()
     assert found_in(directory) == [
-        "group-1/snapshots/4-1.snap: the file is missing; the log begins behind this snapshot"
+        "group-1/snapshots/4-1.snap: the file is missing; the log starts after this snapshot"
     ]
 
 
@@ -443,6 +446,6 @@ def test_what_a_running_node_found_out_of_replicas_is_told(tmp_path: Path, kind:
     assert ran.code == 1
     (found,) = [line for line in ran.out.splitlines() if "FOUND" in line]
     assert "group 1: the replica of node 3 differs" in found
-    assert found.endswith("Remove this file when the cause is mended")
+    assert found.endswith("Remove this file once the cause is fixed")
     (tmp_path / "group-1/snapshots/differs.txt").unlink()
     assert run("fsck", tmp_path).code == 0

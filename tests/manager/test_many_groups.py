@@ -20,8 +20,8 @@ from trioraft.group import _scheduler as _turn
 from trioraft.group._driver import KEPT_SECONDS, Driver
 from trioraft.manager._hosting import Openings
 from trioraft.manager._ticker import Elections
-from trioraft.storage._committer import Mark
-from trioraft.storage._group_metadata import Row
+from trioraft.storage._committer import SyncPoint
+from trioraft.storage._group_metadata import GroupMetadata
 from trioraft.wire import Envelope
 
 from .cluster import Cluster, SimNode, eventually, propose_until_done, running_cluster, slow
@@ -260,13 +260,13 @@ async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
 ) -> None:
     """While thousands of groups elect their leaders, each pass takes milliseconds."""
     loop, count = Loop(), 640
-    read, durable = Counter[GroupId](), Row.durable
+    read, durable = Counter[GroupId](), GroupMetadata.durable
 
-    def counted(row: Row) -> Durable:
+    def counted(row: GroupMetadata) -> Durable:
         read[row.group_id] += 1
         return durable(row)
 
-    monkeypatch.setattr(Row, "durable", counted)
+    monkeypatch.setattr(GroupMetadata, "durable", counted)
 
     async def open_all(manager: MultiRaftManager, *, in_order: bool) -> int:
         before = loop.passes
@@ -338,7 +338,7 @@ async def test_a_new_group_leaves_no_mark_to_the_garbage_collector(
     """The guide advises `gc.freeze`, which would keep all of them for ever."""
 
     def count() -> int:
-        return sum(type(each) is Mark for each in gc.get_objects())
+        return sum(type(each) is SyncPoint for each in gc.get_objects())
 
     gc.disable()
     try:

@@ -35,7 +35,7 @@ from trioraft.core import (
 from trioraft.core._configuration import BadConfigurationError
 from trioraft.storage import GroupRecord, NodeRecord, PeerRecord
 from trioraft.storage._log_file import BadBytesError, LogEnd
-from trioraft.storage._metadata_index import Body, Table
+from trioraft.storage._metadata_index import BatchBody, MetadataIndex
 from trioraft.storage._node_directory import NodeFile, parse_node_file, render_node_file
 from trioraft.storage._segment import (
     encode_compacted,
@@ -102,10 +102,10 @@ def read_messages(body: bytes) -> None:
 
 def read_batch(content: bytes) -> None:
     """Replay a batch body with a valid checksum, after a batch that created its group."""
-    table = Table("log")
+    table = MetadataIndex("log")
     table.add_file(1)
     for body in (SEGMENTS[0], content):
-        table.apply(Body({KEY.group_id}, 1, 0, body, 0, len(body), 0))
+        table.apply(BatchBody({KEY.group_id}, 1, 0, body, 0, len(body), 0))
 
 
 def read_node_file(content: bytes) -> None:

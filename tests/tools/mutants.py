@@ -722,18 +722,18 @@ MUTANTS: Final = (
         "damage-taken-for-a-torn-write",
         "a corrupt sector in the last batch silently removes what was acknowledged",
         "storage/_recovery.py",
-        "if count_zero_sectors(self.data, place, end) <= header.zero_sectors:",
+        "if count_zero_sectors(self.data, position, end) <= header.zero_sectors:",
         "if False:",
     ),
     Mutant(
         "last-batch-dropped-at-start",
         "the last batch of a killed process is mistaken for a torn write, and its entries are lost",
         "storage/_recovery.py",
-        "        group_ids = decode_group_ids(log.data, place, header)\n        if group_ids",
-        "        if is_newest and place + header.size == len(log.data):\n"
+        "        group_ids = decode_group_ids(log.data, position, header)\n        if group_ids",
+        "        if is_newest and position + header.size == len(log.data):\n"
         "            self.cut = offset\n"
         "            return False\n"
-        "        group_ids = decode_group_ids(log.data, place, header)\n        if group_ids",
+        "        group_ids = decode_group_ids(log.data, position, header)\n        if group_ids",
     ),
     Mutant(
         "damaged-body-is-read",
@@ -746,21 +746,21 @@ MUTANTS: Final = (
         "missing-batch-is-not-noticed",
         "the log continues after a gap",
         "storage/_recovery.py",
-        "if header.sequence != self.end.sequence + 1 and not self.place_lost:",
+        "if header.sequence != self.end.sequence + 1 and not self.position_lost:",
         "if False:",
     ),
     Mutant(
         "failed-sync-is-tried-again",
         "the second sync succeeds although the first has lost the data",
         "storage/_committer.py",
-        '                common.fail(StorageError("io", self._log.directory, text))\n',
+        '                shared.fail(StorageError("io", self._log.directory, text))\n',
         "                del text\n",
     ),
     Mutant(
         "checkpoint-without-the-refused",
         "a group that was rejected as corrupt comes back empty, and votes a second time",
         "storage/_committer.py",
-        "is_whole = not self._table.has_damage",
+        "is_whole = not self._metadata_index.has_corruption",
         "is_whole = True",
     ),
     Mutant(
