@@ -87,7 +87,7 @@ def test_the_drill_runs_as_printed(tmp_path: Path) -> None:
     assert first == "written by three nodes\n"
     assert replaced.endswith("group 1 has voters 1, 2 and 3 now\n")
     assert back.endswith(BLOCKS["be-back-prints"])
-    assert "1 group begun anew. Next:" in back
+    assert "1 group recovered. Next:" in back
     assert rest.endswith(BLOCKS["restore-prints"])
 
 

@@ -176,7 +176,9 @@ async def test_what_answers_must_be_the_node_that_it_says(mint: Mint) -> None:
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             (address,) = await nursery.start(server.serve)
-            with pytest.raises(TransportError, match="refused by us: .* of client ops") as refused:
+            with pytest.raises(
+                TransportError, match="rejected by this client: .* of client ops"
+            ) as refused:
                 async with connect_node(address, tls=mint.make("new")):
                     pass
             assert refused.value.kind == "wrong-node"
@@ -209,8 +211,11 @@ async def test_the_command_shows_its_certificate(mint: Mint) -> None:
         assert ran.code == 2
         assert "grant it in `clients` of open_manager" in ran.err
         ran = await ask("status")
-        assert (ran.code, "name the directory with yours by --certificates" in ran.err) == (2, True)
+        assert (ran.code, "pass your certificate directory with --certificates" in ran.err) == (
+            2,
+            True,
+        )
         ran = await ask("status", "--certificates", "/nowhere")
         assert "/nowhere/certificate.pem cannot be read: No such file" in ran.err
         ran = await trio.to_thread.run_sync(run, "status", "--node", "192.0.2.1:5001")
-        assert "192.0.2.1:5001 is on another machine" in ran.err
+        assert "192.0.2.1:5001 is on another host" in ran.err

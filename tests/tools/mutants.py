@@ -832,8 +832,8 @@ MUTANTS: Final = (
         "lock-taken-over-too-early",
         "a partitioned holder continues while another process has the lock",
         "objects/_lock.py",
-        "_PATIENCE: Final = 1.25",
-        "_PATIENCE: Final = 0.5",
+        "_EVICTION_FACTOR: Final = 1.25",
+        "_EVICTION_FACTOR: Final = 0.5",
     ),
     Mutant(
         "lock-taken-over-although-renewed",

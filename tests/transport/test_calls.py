@@ -238,7 +238,7 @@ async def test_an_error_of_the_block_comes_out_as_it_is(
         (encode_call(Request(1, "echo")), False),
         (encode_call(Part(1, b"x")) * 9, False),
     ],
-    ids=["closed", "cut inside a frame", "garbage", "a question", "more than there is room for"],
+    ids=["closed", "cut inside a frame", "garbage", "a question", "flow-control window"],
 )
 async def test_a_lost_connection_fails_the_calls_at_once(
     autojump_clock: object, office: Office, last_words: bytes, is_closed: bool
@@ -246,7 +246,7 @@ async def test_a_lost_connection_fails_the_calls_at_once(
     errors: list[Exception] = []
 
     async def ask() -> None:
-        with pytest.raises(OutcomeUnknownError, match="has ended while the node") as caught:
+        with pytest.raises(OutcomeUnknownError, match="was closed while the request") as caught:
             await connection.call("wait", 1)
         errors.append(caught.value)
 
@@ -259,12 +259,12 @@ async def test_a_lost_connection_fails_the_calls_at_once(
             await node_end.send_all(last_words)
             if is_closed:
                 await node_end.aclose()
-            with pytest.raises(OutcomeUnknownError, match="has ended while the node"):
+            with pytest.raises(OutcomeUnknownError, match="was closed while the request"):
                 async for _ in parts:
                     pass
         await wait_all_tasks_blocked()
         assert len(errors) == 1
-        with pytest.raises(TransportError, match="node 1 at 127.0.0.1:5001 has ended: "):
+        with pytest.raises(TransportError, match="node 1 at 127.0.0.1:5001 was closed: "):
             await connection.call("echo", 1)
 
 
@@ -402,7 +402,7 @@ async def test_answers_of_groups_that_wait_are_bounded(
 async def test_too_large_is_told_by_name(autojump_clock: object, office: Office) -> None:
     limit = office.server._config.frame_bytes_max
     async with calling() as connection:
-        with pytest.raises(EntryTooLargeError, match=f"node 1 reads up to {limit}"):
+        with pytest.raises(EntryTooLargeError, match=f"node 1 accepts at most {limit}"):
             await connection.call("echo", bytes(limit))
         with pytest.raises(ResultError, match=f"a frame takes up to {limit}"):
             await connection.call("fill", limit)
@@ -567,7 +567,7 @@ async def test_an_older_node_refuses_without_harm(
 ) -> None:
     monkeypatch.setattr("trioraft.wire._handshake.LANES", ("control", "append", "snapshot"))
     monkeypatch.setattr("trioraft.client._connection.greet", partial(greet_as_before, office))
-    with pytest.raises(TransportError, match="a node of an older version"):
+    with pytest.raises(TransportError, match="it may run an older version"):
         async with calling():
             pass
     assert "lane must be one of control, append, snapshot" in caplog.text
@@ -587,8 +587,8 @@ HELLO_FRAME = encode_frame([encode_hello(Hello("", 0, 0, NO_STORE, 0, CLIENT))])
     "answer, kind, text",
     [
         (b"HTTP/1.1 400 Bad Request\r\n\r\n", "protocol", "no node of ours"),
-        (b"", "closed", "has closed the connection without an answer: a node of an older"),
-        (None, "timeout", "did not answer within 10 s"),
+        (b"", "closed", "closed the connection without responding: it may run an older"),
+        (None, "timeout", "did not respond within 10 s"),
     ],
     ids=["http", "closed", "silent"],
 )
@@ -626,7 +626,7 @@ async def test_a_machine_that_is_off_is_away(
         await trio.sleep_forever()
 
     monkeypatch.setattr("trioraft.client._connection._open_stream", open_stream)
-    with pytest.raises(TransportError, match="did not answer within 10 s") as caught:
+    with pytest.raises(TransportError, match="did not respond within 10 s") as caught:
         async with calling():
             pass
     assert caught.value.kind == "away"

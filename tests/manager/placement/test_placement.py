@@ -296,7 +296,7 @@ async def test_a_client_creates_a_group_and_uses_it(autojump_clock: MockClock) -
             assert await jobs.finish() == 2
         async with connect(cluster, 4, patience=3) as client:
             await cluster.crash(1, 2)
-            with pytest.raises(trioraft.NotLeaderError, match="has not answered within 3 s"):
+            with pytest.raises(trioraft.NotLeaderError, match="did not respond within 3 s"):
                 await client.find_group("jobs", Jobs)
 
 
