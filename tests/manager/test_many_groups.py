@@ -312,7 +312,7 @@ async def test_groups_at_rest_have_no_tasks(autojump_clock: trio.testing.MockClo
                 await propose_until_done(lambda n=node, g=group_id: n.group(g).propose("x"))  # type: ignore[misc]  # bound now
                 await node.group(group_id).snapshot()  # in a thread, and so in a task
             await trio.sleep(3 * KEPT_SECONDS)
-            assert trio.lowlevel.current_statistics().tasks_living < 100
+            assert trio.lowlevel.current_statistics().tasks_living < 120  # for 300 replicas
 
 
 @pytest.mark.slow

@@ -124,6 +124,7 @@ class NodeRuntime:
             engine=self._node.engine,
             snapshot_traffic=self._node.snapshot_traffic,
             versions=versions,
+            load=self._node.load,
             ring=self._alarm.ring,
         )
 
