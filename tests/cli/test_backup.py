@@ -348,8 +348,8 @@ def test_what_is_not_whole_makes_no_cluster(tmp_path: Path) -> None:
         (data[: len(data) // 2], "it is truncated"),
         (b"", "it is truncated"),
         (b"something else" * 100, "truncated, or another kind of file"),
-        (data[:500] + bytes([data[500] ^ 1]) + data[501:], "wrong checksum"),
-        (data[:8] + b"\x02" + data[9:], "the beginning does not match its checksum"),
+        (data[:500] + bytes([data[500] ^ 1]) + data[501:], "checksum mismatch"),
+        (data[:8] + b"\x02" + data[9:], "the file prefix does not match its checksum"),
     ):
         bad.write_bytes(change)
         ran = run("restore", bad, "--into", target)

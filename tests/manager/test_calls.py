@@ -545,7 +545,7 @@ class TestTheEnd:
                 with raises_in_all(
                     trioraft.NotLeaderError,
                     20,
-                    match="in the group no more.*the command is in no log",
+                    match="removed from the group.*the command is in no log",
                 ) as call:
                     async with trio.open_nursery() as nursery:
                         for _ in range(20):
@@ -575,7 +575,7 @@ class TestTheEnd:
                 with (
                     pytest.raises(
                         trioraft.NotLeaderError,
-                        match="in the group no more.*the command is in no log",
+                        match="removed from the group.*the command is in no log",
                     ),
                     trio.fail_after(3 * E),
                 ):

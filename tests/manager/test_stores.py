@@ -73,7 +73,7 @@ async def test_callers_at_a_node_with_another_disk_hear_that_it_is_refused(
         await replace_disk(cluster, 3)
         await cluster.start(3)
         await trio.sleep(5)
-        with pytest.raises(trioraft.NotLeaderError, match="are silent.*node 1 .*wrong-store"):
+        with pytest.raises(trioraft.NotLeaderError, match="are unreachable.*node 1 .*wrong-store"):
             await cluster.nodes[3].group().propose("x")
 
 

@@ -69,7 +69,7 @@ async def test_beside_a_leader_that_has_lost_its_majority(
                     ask, "follower", lambda: node.group().read("count", level="follower")
                 )
                 nursery.start_soon(ask, "barrier", node.group().read_barrier)
-            names = "nodes {}, {} and {} are silent".format(*silent)
+            names = "nodes {}, {} and {} are unreachable".format(*silent)
             assert all(names in str(error) for error in errors.values()), errors
             proposed = errors.pop("propose")
             assert isinstance(proposed, OutcomeUnknownError)
@@ -281,7 +281,7 @@ async def test_who_asks_again_at_once_does_not_spin_without_a_leader(
                 errors = await errors_in_a_loop(call)
                 assert 4 <= len(errors) <= 5
                 assert all(type(error) is NotLeaderError for error in errors)
-                assert "are silent, and without them there is no majority" in str(errors[-1])
+                assert "are unreachable, and there is no majority without them" in str(errors[-1])
 
 
 async def test_who_asks_again_at_once_does_not_spin_beside_a_full_queue(
@@ -335,7 +335,7 @@ async def test_a_node_without_a_connection_to_the_leader_waits_for_one(
             errors = await errors_in_a_loop(lambda: other.group().propose("y"))
             assert 4 <= len(errors) <= 5
             assert all(type(error) is NotLeaderError for error in errors)
-            assert "they follow a leader that it does not hear" in str(errors[-1])
+            assert "they follow a leader that it cannot reach" in str(errors[-1])
 
 
 async def test_a_leader_whose_node_comes_back_without_the_group_is_not_asked_again_and_again(
@@ -388,7 +388,7 @@ async def test_beside_a_leader_whose_replica_is_removed_meanwhile(
                 assert 4 <= len(errors) <= 5
                 assert all(type(error) is NotLeaderError for error in errors)
                 assert (
-                    f"node {leader.node_id} is in the group no more: ask one of its members"
+                    f"node {leader.node_id} has been removed from the group: use one of its members"
                     in str(errors[0])
                 )
 
@@ -401,13 +401,15 @@ async def test_a_group_that_is_not_open_on_a_majority_says_so(
             group = await cluster.nodes[1].up.add_group(5, members={1, 2, 3})
             errors = await errors_in_a_loop(lambda: group.propose("x"))
             assert any(
-                "nodes 2 and 3 are there, but not for this group: is it open on a majority?"
+                "nodes 2 and 3 are up but not responding for this group: check that the group"
                 in str(error)
                 for error in errors
             ), errors
             joining = await cluster.nodes[2].up.add_group(1, join=True)
             error = await fail(lambda: joining.propose("x"))
-            assert "node 2 joins the group, and no leader has called it yet" in str(error)
+            assert "node 2 is waiting to join the group, and no leader has contacted it yet" in str(
+                error
+            )
 
 
 async def test_who_asks_again_at_once_does_not_spin_beside_a_replica_that_is_gone(

@@ -44,7 +44,7 @@ async def test_both_sides_say_how_each_was_begun(
         await eventually(lambda: bool(told(cluster, 1) and told(cluster, leader)))
         for first, second, node_id in (("[1, 2, 3]", "[1]", 1), ("[1]", "[1, 2, 3]", leader)):
             text = told(cluster, node_id)[0]
-            assert f"begun with members {first}, and this one was begun with {second}" in text
+            assert f"members {first}, and this one was bootstrapped with {second}" in text
             assert "add_group with join=True" in text
         records = [record for record in caplog.records if "another group" in record.message]
         assert {record.levelno for record in records} == {logging.ERROR}
@@ -106,7 +106,7 @@ async def test_a_founder_whose_group_is_given_up_joins_the_other(
         await cluster.nodes[1].up.add_group(1, join=True)
         leader = (await cluster.leader(among={2, 3})).node_id
         await eventually(
-            lambda: any("joins the group anew" in text for text in told(cluster, leader))
+            lambda: any("is rejoining the group" in text for text in told(cluster, leader))
         )
         # The text says what to do.
         await two.change_membership(voters={2, 3})
@@ -121,10 +121,10 @@ async def test_callers_on_both_sides_hear_the_reason(
     """No list has a majority that began with it."""
     async with begun_with({1, 2}, {1, 2, 3}, set()) as cluster:
         for node_id in (1, 2):
-            with pytest.raises(trioraft.NotLeaderError, match="another group of the same name"):
+            with pytest.raises(trioraft.NotLeaderError, match="different group with the same id"):
                 await cluster.nodes[node_id].group().propose("lost?")
         # Neither can take in the other's nodes, so the text has another way out.
-        assert "remove both, and begin one" in told(cluster, 1)[0]
+        assert "remove both and bootstrap again" in told(cluster, 1)[0]
         for node_id in (1, 2):
             await cluster.nodes[node_id].up.remove_group(1, force=True)
             with pytest.raises(

@@ -152,8 +152,8 @@ MUTANTS: Final = (
         "transfer-to-a-lagging-voter",
         "the target of a transfer campaigns without the end of the log, and cannot win",
         "core/_election.py",
-        "    if progress.match == replica.log.last_index:\n        call_election(",
-        "    if True:\n        call_election(",
+        "    if progress.match == replica.log.last_index:\n        send_timeout_now(",
+        "    if True:\n        send_timeout_now(",
         is_safety=False,
     ),
     Mutant(
@@ -499,7 +499,7 @@ MUTANTS: Final = (
         "lease-survives-a-call-for-election",
         "a leader that has told another one to campaign keeps serving lease reads",
         "core/_reads.py",
-        " or state.has_called_election:",
+        " or state.has_sent_timeout_now:",
         ":",
     ),
     Mutant(
@@ -677,7 +677,7 @@ MUTANTS: Final = (
         "votes-of-another-term-are-ignored",
         "a voter rejects with a higher term, and the candidate never learns that term",
         "core/_raft.py",
-        "[type(message)] is _ignore and self._is_plain(message)",
+        "[type(message)] is _ignore and self._is_current(message)",
         "[type(message)] is _ignore",
         is_safety=False,
     ),

@@ -447,7 +447,7 @@ async def raw(office: Office, **fields: Any) -> Any:
     "frames, reason",
     [
         ([b"\xff" * 100], "frame of 4294967295 bytes"),
-        ([encode_frame([b"what?"])], "the body ends inside its head"),
+        ([encode_frame([b"what?"])], "the body ends inside its header"),
         ([encode_call(Answer(1, 1))], "a caller asks, and does not answer"),
         ([encode_call(Request(2, "echo", [1]))] * 2, "request 2 follows request 2"),
         ([encode_call(Request(1, "wait", [1]))[:-1]], "cut inside a frame"),

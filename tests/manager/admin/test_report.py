@@ -67,14 +67,14 @@ async def test_silent_nodes_and_a_lost_majority(autojump_clock: trio.testing.Moc
         await is_named(first, "Node 3 is unreachable", r"last seen \d s ago: start it")
         await eventually(lambda: first.group().explain() is None)  # two of three are a majority
         await cluster.crash(2)
-        why = "nodes 2 and 3 are silent, and without them there is no majority: start them"
+        why = "nodes 2 and 3 are unreachable, and there is no majority without them: start them"
         await is_named(first, "3 groups are unavailable", why)
         await trio.sleep(3)
         problem = next(p for p in report_of(first)["problems"] if p["kind"] == "groups-stuck")
         assert problem["severity"] == "failure"
         explained = first.group().explain()
         assert explained is not None
-        assert re.search(r"node 2 was last heard \d s ago, node 3 was last heard \d+ s", explained)
+        assert re.search(r"node 2 last responded \d s ago, node 3 last responded \d+ s", explained)
         assert [row["group"] for row in group_rows(first.up, troubled=True, after=1)] == [2, 3]
         await cluster.start(2)
         await eventually(lambda: not group_rows(first.up, troubled=True))
@@ -161,7 +161,7 @@ async def test_a_member_that_takes_nothing(autojump_clock: trio.testing.MockCloc
         assert leader.group().explain() is None
         behind = {node["node"]: node["behind"] for node in report_of(leader)["nodes"]}
         assert behind.pop(other) > 50 > max(behind.values())
-        text = rf"Node {other} is up and \d+ entries behind: if that lasts, look at its disk"
+        text = rf"Node {other} is up but \d+ entries behind: if this persists, check its disk"
         await is_named(leader, "Group 1 is degraded", text)
 
 
@@ -184,9 +184,7 @@ async def test_replicas_that_are_no_members(autojump_clock: trio.testing.MockClo
         await cluster.leader()
         await cluster.join(4)
         newcomer = cluster.nodes[4]
-        assert "no leader has called it yet: have a member name it" in str(
-            newcomer.group().explain()
-        )
+        assert "no leader has contacted it yet: add it" in str(newcomer.group().explain())
         assert group_rows(newcomer.up, troubled=True) == [], "it may wait"
         removed = newcomer.group()
         await newcomer.up.remove_group(1)
@@ -199,7 +197,7 @@ async def test_a_group_that_was_begun_twice(autojump_clock: trio.testing.MockClo
         await first.up.add_group(7, Journal(), members={1})
         for node in (second, third):
             await node.up.add_group(7, Journal(), members={1, 2, 3})
-        await is_named(first, "Group 7 is degraded", "another group of the same name")
+        await is_named(first, "Group 7 is degraded", "different group with the same id")
 
 
 class Unsaved(Journal):
