@@ -1,22 +1,17 @@
-"""Who gets its turn: groups that share a log or a connection, tasks that wait for work, and threads
-beside the event loop.
+"""Fairness between groups that share a resource, and between the event loop and threads.
 
-**Groups** (`FairQueue`). What fits into one batch is taken as a whole, in the order in which it
-came. When more than that waits, the groups take turns, item by item. So a group that floods the
-queue fills the room that the others leave, and delays none of them by more than one of its items.
-The items of one group never overtake each other.
+**Groups** (`FairQueue`). If everything queued fits into one batch, it is taken in arrival order.
+Otherwise groups are served round-robin, item by item, so a flooding group delays each other group
+by at most one item. Each group's items stay in order.
 
-**Tasks** (`Wakeup`). A task that empties a queue sleeps until there is something in it.
+**Threads** (`giving_way`). A thread that returns from a system call needs the GIL, and forces a
+switch only after `sys.getswitchinterval()`. That timer restarts whenever the GIL is released. A
+busy event loop releases it at every poll, but too briefly for the thread to wake up, so the thread
+starves: a write and sync can take 5 to 16 seconds beside an application that computes in 1 ms
+slices.
 
-**Threads** (`giving_way`). A thread that comes back from a system call needs the interpreter's
-lock. It asks for the lock after `sys.getswitchinterval()`, but that time begins anew whenever the
-loop releases the lock. A loop that has work releases it at each poll, for a microsecond, in which
-the thread cannot even wake up. So, left to itself, a write with its sync takes 5 to 16 seconds
-beside an application that computes in pieces of 1 ms.
-
-While a thread of the library is at work, the loop therefore *gives way*: at a poll that would not
-wait, it sleeps for a moment. That costs a tenth of the loop's time at most, even if the threads
-make no use of it.
+While a library thread is working, the loop therefore sleeps briefly at polls that would not block.
+This costs at most a tenth of the loop's time.
 """
 
 from __future__ import annotations
@@ -34,7 +29,7 @@ T = TypeVar("T")
 
 
 class FairQueue(Generic[K, T]):
-    """Items of many groups, each with its size in bytes."""
+    """A queue of sized items that serves groups round-robin when it is backlogged."""
 
     def __init__(self) -> None:
         self.size = 0
@@ -42,8 +37,8 @@ class FairQueue(Generic[K, T]):
         self.count = 0
         # Items in the order of arrival, since the last batch that could not take everything.
         self._arrived: deque[tuple[K, T, int]] = deque()
-        # For each group with items left over: these items, oldest first. Only these groups have a
-        # place in `_turns`, one each.
+        # The leftover items of each group, oldest first. Each of these groups is in `_turns`
+        # exactly once.
         self._waiting: dict[K, deque[tuple[T, int]]] = {}
         self._turns: deque[K] = deque()
 
@@ -61,14 +56,13 @@ class FairQueue(Generic[K, T]):
         self.count += len(items)
 
     def take(self, size_max: int, *, may_exceed: bool = False) -> list[T]:
-        """Remove and return what goes into one batch: as much as fits into `size_max`, and at least
-        one item if there is any.
+        """Remove and return one batch: up to `size_max` bytes, but at least one item.
 
         Args:
-            may_exceed: a group whose next item does not fit is passed over, and keeps its place. An
-                item that is larger than `size_max` goes behind the others of a batch, as soon as no
-                group before it has been passed over. False: the batch ends with the first item that
-                does not fit, which saves a look at each group; a larger one goes alone.
+            may_exceed: if True, a group whose next item does not fit is skipped and keeps its
+                position. An item larger than `size_max` is appended to the batch once its group is
+                the first one skipped. If False, the batch ends at the first item that does not fit,
+                which avoids scanning all groups, and an oversized item is returned alone.
         """
         if self.size <= size_max and not self._turns:
             items = [item for _, item, _ in self._arrived]
@@ -85,9 +79,7 @@ class FairQueue(Generic[K, T]):
         return self._take_turns(size_max, may_exceed)
 
     def drop(self) -> None:
-        """Remove the item that has waited longest. If several groups take turns, it is the oldest
-        item of the group that is next.
-        """
+        """Discard the oldest item or, during round-robin, the oldest item of the next group."""
         if self._turns:
             waiting = self._waiting[self._turns[0]]
             _, size = waiting.popleft()
@@ -108,7 +100,7 @@ class FairQueue(Generic[K, T]):
         return items
 
     def _take_turns(self, size_max: int, may_exceed: bool) -> list[T]:
-        """Take one item of each group, again and again, as `take` says."""
+        """Fill a batch round-robin, as described in `take`."""
         taken: list[T] = []
         room, waiting = size_max, self._waiting
         turns, passed_over = self._turns, deque[K]()
@@ -127,9 +119,7 @@ class FairQueue(Generic[K, T]):
         return taken
 
     def _take_turn(self, turns: deque[K]) -> T:
-        """Take the first item of the group whose turn it is. If the group has more items, it goes
-        to the end of the turns.
-        """
+        """Take the next group's first item, and move the group to the back if it has more."""
         group = turns.popleft()
         waiting = self._waiting[group]
         item, size = waiting.popleft()
@@ -144,28 +134,25 @@ class FairQueue(Generic[K, T]):
 
 # Seconds that a thread needs to wake up, roughly. The system adds about as much.
 _PAUSE: Final = 50e-6
-# Seconds before the first pause. Most threads are back before that, without any help.
+# Seconds before the first pause. Most threads finish sooner without help.
 _GRACE: Final = 2e-3
-# After a pause the loop works for this many times the length of the pause. A thread that computes
-# keeps the lock for some 5 ms each time.
+# After a pause, the loop runs for this multiple of the pause's length. A CPU-bound thread holds the
+# GIL for about 5 ms.
 _WORK_PER_PAUSE: Final = 9.0
-# Seconds of a pause that count for the time until the next one. A pause may take far longer where
-# the machine has no time for this process, and that must not put off the next pause for seconds.
+# The longest pause that counts towards that. On an overloaded host a pause can take far longer,
+# which must not postpone the next one by seconds.
 _PAUSE_MAX: Final = 0.01
-# An instrument costs each pass of the loop some calls. So it is removed after so many polls without
-# a thread.
+# An instrument slows every loop iteration, so it is removed after this many polls without a thread.
 _IDLE_POLLS: Final = 100
 
 
 class _GivingWay(trio.abc.Instrument):
-    """Counts the threads at work and makes the pauses. There is one for each run of Trio, made when
-    the run first uses a thread.
-    """
+    """Counts working threads and pauses the loop for them. Created on first use in each Trio run."""
 
     def __init__(self) -> None:
         self._threads = 0
         self._next_pause = 0.0
-        self._end = 0.0  # until then the loop gives way although no thread is known to be at work
+        self._end = 0.0  # keep pausing until then, even without a known thread
         self._polls_left = 0  # idle polls until this instrument is removed; 0: it is removed
 
     def _attach(self) -> None:
@@ -210,10 +197,8 @@ _giving_way: Final = trio.lowlevel.RunVar[_GivingWay]("trioraft giving way")
 
 
 def giving_way() -> _GivingWay:
-    """Let the loop give way to threads while the block runs. To be used around each wait for a
-    thread.
-
-    ::
+    """Return a context manager that makes the loop yield the GIL to threads. Use it around every
+    wait for a thread::
 
         with giving_way():
             await trio.to_thread.run_sync(os.listdir, path)
@@ -227,7 +212,7 @@ def giving_way() -> _GivingWay:
 
 
 def give_way_for(seconds: float) -> None:
-    """Let the loop give way for so many seconds from now on. For a wait in which a thread is only
-    one part.
+    """Make the loop yield the GIL for the next `seconds`, for waits that only partly depend on a
+    thread.
     """
     giving_way().go_on_for(seconds)

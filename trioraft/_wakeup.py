@@ -6,11 +6,10 @@ import trio
 
 
 class Wakeup:
-    """A flag that one task waits for. Setting it twice wakes the task once. A wake-up that comes
-    while no task waits is kept.
+    """A reusable, auto-resetting event for a single waiter.
 
-    `trio.Event` can be set only once, and wakes many tasks. This flag has one waiter that waits
-    again and again, without a new object each time.
+    Unlike `trio.Event`, it needs no new object for each wait. Setting it twice wakes the task once,
+    and a wakeup is remembered if no task is waiting.
     """
 
     __slots__ = ("_is_set", "task")
@@ -18,8 +17,8 @@ class Wakeup:
     def __init__(self) -> None:
         self._is_set = False
         self.task: trio.lowlevel.Task | None = None
-        """The task that waits, if any. A task that looks for work itself before it waits needs no
-        wake-up while this is None.
+        """The waiting task, if any. A task that checks for work before it waits needs no wakeup
+        while this is None.
         """
 
     def set(self) -> None:

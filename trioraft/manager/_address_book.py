@@ -1,33 +1,24 @@
-"""What a node remembers durably about the other nodes: where each of them is, and which disk is
-theirs.
+"""What a node stores durably about other nodes: their addresses and store ids.
 
-**Addresses.** There is one address per node id, for all groups, in a book on every node's disk. The
-rule is that *the latest statement wins*:
+**Addresses.** Each node id has one address for all groups, and the latest announcement wins.
 
-- `set_address` states where a node is, and `forget_node` that it is nowhere. A node states its own
-  address when it starts and its entry in `addresses` has changed since its last start.
-- The version of a statement is its time, and always above the versions that its author knows. The
-  highest version wins; of two statements with one version, the one with the larger text wins. So
-  all nodes agree, in any order of hearing.
-- What `addresses` says of *other* nodes is no statement, because in a rolling move it is ahead of
-  them or behind. It has version 0 and stays on this node. A peer that is not found where it was
-  stated to be is dialled there instead, and the handshake tells whether it is the right node.
+- `set_address` announces an address, and `forget_node` an empty one. A node announces its own
+  address at startup if its entry in `addresses` has changed.
+- An announcement's version is its timestamp, raised above any version that its author knows. The
+  highest version wins, with ties broken by the address text, so all nodes converge in any order of
+  delivery.
+- The configured `addresses` of *other* nodes are not announced, because during a rolling move they
+  may be ahead or behind. They have version 0, and serve as fallbacks if the announced address
+  fails.
+- A node syncs a newer announcement to disk before it uses it and gossips it, so a crash cannot undo
+  what a peer has heard.
+- Messages may be lost, so nodes exchange all announcements whenever they connect.
+- A node with a known address is a peer: it is dialled and its connections are accepted. A forgotten
+  node that returns announces itself and becomes a peer again.
 
-How statements travel:
-
-- A node that hears a newer statement writes it to its disk, uses it, and only then tells all its
-  peers. So a peer never hears a statement that a crash could undo.
-- A message may be lost. Therefore two nodes that meet tell each other every statement they know.
-- A node becomes a peer when its address is known: from then on it is dialled, and its connections
-  are accepted.
-- A forgotten node that comes back says where it is, and is known again.
-
-**Disks.** The first store id that is seen of a node is remembered, and every other one is refused.
-A wiped disk under an old node id would vote and acknowledge as if it still had what it lost.
-Messages of a peer are dropped until its store id is on this node's disk. If it were only in memory,
-a crash would forget it, and a wiped disk would be believed after that.
-
-The parts in order: `PeerRecords` (what is on the disk, for both), `AddressBook`, `KnownStores`.
+**Store ids.** The first store id seen for a node is pinned, and any other is rejected. Otherwise a
+wiped node would vote and acknowledge as if it still had its data. A peer's messages are dropped
+until its store id is durable, so that a crash cannot lose the pin.
 """
 
 from __future__ import annotations
@@ -51,11 +42,7 @@ from ._peers import Peers
 
 
 class PeerRecords:
-    """The storage's records of peers.
-
-    A record is written as a whole. Several tasks change records, so one change at a time is made,
-    each from what the change before it left.
-    """
+    """Serializes read-modify-write updates of the storage's peer records."""
 
     def __init__(self, storage: MultiRaftStorage) -> None:
         self._storage = storage
@@ -69,14 +56,13 @@ class PeerRecords:
         return sorted(self._storage.peers)
 
     async def change(self, node_id: NodeId, change: Callable[[PeerRecord], PeerRecord]) -> None:
-        """Replace the record of a node by what `change` makes of it. Returns after the sync. A
-        record that stays the same is not written.
+        """Replace a node's record with ``change(record)``, and wait for the sync. An unchanged
+        record is not written.
 
         Raises:
-            StorageError: it could not be written. The old record stands, and it is safe to try
-                again.
+            StorageError: the write failed. The old record remains, and retrying is safe.
 
-        *Cancellation:* either record may be on the disk.
+        *Cancellation:* either record may be on disk.
         """
         async with self._turn:
             before = self.find(node_id)
@@ -85,42 +71,39 @@ class PeerRecords:
 
 
 ADDRESSES_MAX: Final = 4096
-"""Nodes whose addresses are taken from peers and told to peers. A peer may name any number of
-nodes, so there is a limit.
-"""
+"""The limit on known addresses. A peer can name any number of nodes."""
 
 TELL_SECONDS: Final = 0.1
-"""Time for which addresses are gathered before they are told. A peer that connects opens several
-connections within a moment.
+"""Delay for batching announcements. A connecting peer opens several connections in quick
+succession.
 """
 
 RETRY_SECONDS: Final = 1.0
-"""Time between two tries to write down what a peer told: an address, or its store id."""
+"""Delay before retrying a failed write of an address or store id."""
 
-# Addresses that are handed to the transport at once. Even the longest ones then fit into the header
-# of one frame.
+# Addresses per call of the transport. Even the longest then fit into one frame's header.
 _PORTION: Final = 256
 
 _VERSION_MAX: Final = 1 << 62
-"""The highest version that is taken from a peer. No clock shows such a time, and no statement could
-follow the highest number of a message.
+"""The highest version accepted from a peer. No real clock reaches it, and it leaves room for later
+versions.
 """
 
 _SHOWN_MAX: Final = 10
-"""Nodes that one line of the log names."""
+"""The most nodes listed in one log line."""
 
 _log = logging.getLogger("trioraft.node")
 
 
 class Place(NamedTuple):
-    """Where a node is, or was. Of two places the larger one is the newer one."""
+    """A versioned address. The newer of two compares greater."""
 
     version: int
-    """When it was stated, in microseconds since 1970. 0: it is configured here, and told to no
-    other node.
+    """When it was announced, in microseconds since the epoch. 0 for a locally configured address,
+    which is not gossiped.
     """
     address: str
-    """Empty: the node was forgotten, or has never been known."""
+    """Empty if the node is forgotten or unknown."""
 
 
 _NOWHERE: Final = Place(0, "")
@@ -129,10 +112,10 @@ _NOWHERE: Final = Place(0, "")
 def check_addresses(
     addresses: Mapping[NodeId, str], transport: MultiplexedTransport
 ) -> dict[NodeId, str]:
-    """Return the configured addresses in their normal form.
+    """Return the configured addresses in normalized form.
 
     Raises:
-        ConfigError: one of them is no address to dial, or two nodes are at one address.
+        ConfigError: an address cannot be dialled, or two nodes share one.
     """
     normal = dict[NodeId, str]()
     for node_id, text in addresses.items():
@@ -168,7 +151,7 @@ class AddressBook:
         self._records, self._peers, self._nursery = records, peers, nursery
         self._configured = given.addresses
         self._places = {peer: Place(0, address) for peer, address in given.addresses.items()}
-        self._heard: dict[NodeId, Place] = {}  # addresses on their way to the disk
+        self._heard: dict[NodeId, Place] = {}  # not yet durable
         self._setting = trio.Lock()
         self._met: set[NodeId] = set()
         self._news: set[NodeId] = set()
@@ -178,7 +161,7 @@ class AddressBook:
             peers.add(node_id)
 
     def _recall(self) -> None:
-        """Take what was stated from the disk."""
+        """Load the stored announcements."""
         overruled = list[str]()
         for node_id in self._records.node_ids():
             place = _place_of(self._records.find(node_id))
@@ -209,7 +192,7 @@ class AddressBook:
             )
 
     def __getitem__(self, node_id: NodeId) -> list[str]:
-        """Return where a peer is dialled: where it is, and where else it may be."""
+        """Return the addresses to dial for a peer: the current one, then the configured one."""
         address = self._places[node_id].address
         return list(dict.fromkeys((address, self._configured.get(node_id, address))))
 
@@ -225,24 +208,23 @@ class AddressBook:
         return place.version > 0 and not place.address
 
     def dial(self) -> None:
-        """Tell the transport the addresses of all peers. Called only once the transport serves this
-        node: a transport that already serves another node refuses to, and its peers must not be
-        moved.
+        """Give the transport all peer addresses. Call this only after its `serve` has started, so
+        that a transport that is in use by another node is not modified.
         """
         for peer in self._peers:
             self._transport.set_address(peer, *self[peer])
         self._claim()
 
-    # --- what this node's user says ---------------------------------------------------------------
+    # Local changes.
 
     @property
     def _has_moved(self) -> bool:
-        """Whether the configuration has another address for this node than at its last start."""
+        """Whether this node's configured address has changed since its last start."""
         address = self._configured.get(self._node_id)
         return address is not None and address != self._records.find(self._node_id).configured
 
     def _claim(self) -> None:
-        """State where this node is, if it has moved."""
+        """Announce this node's address if it has changed."""
         if not self._has_moved:
             return
         address = self._configured[self._node_id]
@@ -268,8 +250,7 @@ class AddressBook:
                     f"node {self._node_id} knows the addresses of {len(self._places)} nodes"
                     " already: no room for more"
                 )
-            # NB: this is written even if the address is known already, because the address may only
-            # have been heard and not be on the disk yet.
+            # NB: write even a known address, because it may not be durable yet.
             is_known = newest.version and newest.address == address
             await self._adopt(node_id, newest if is_known else self._next(node_id, address))
         self._news.add(node_id)
@@ -281,17 +262,17 @@ class AddressBook:
             await self._adopt(node_id, self._next(node_id, ""))
 
     def _next(self, node_id: NodeId, address: str) -> Place:
-        """Return a statement that is made now."""
+        """Create an announcement that supersedes all known ones."""
         known = max(self._newest(node_id).version, self._records.find(node_id).address_version)
         return Place(max(known + 1, time.time_ns() // 1000), address)
 
     def _newest(self, node_id: NodeId) -> Place:
         return max(self._places.get(node_id, _NOWHERE), self._heard.get(node_id, _NOWHERE))
 
-    # --- what others say --------------------------------------------------------------------------
+    # Incoming announcements.
 
     def hear(self, peer: NodeId, told: NodeAddress) -> None:
-        """Take an address that a peer has told."""
+        """Handle an announcement from a peer."""
         node_id, place = told.node_id, Place(told.version, told.address)
         if place.version > _VERSION_MAX:
             text = "the address that node %d told of node %d is not taken: its time cannot be right"
@@ -299,12 +280,13 @@ class AddressBook:
             return
         newest = self._newest(node_id)
         if place.address and node_id == peer and self.has_forgotten(node_id):
-            place = max(place, self._next(node_id, place.address))  # it has come back
+            place = max(place, self._next(node_id, place.address))  # a forgotten node has returned
         if place <= newest:
             return
         is_in_use = self._peers.is_live(node_id) and self._peers.is_watched(node_id)
         if not place.address and newest.address and (is_in_use or node_id == self._node_id):
-            # It was forgotten by mistake, on a node that is in no group with it.
+            # It was forgotten by mistake, on a node that shares no group with it. Announce it
+            # again.
             place = Place(place.version + 1, newest.address)
         if (
             node_id not in self._places
@@ -345,7 +327,7 @@ class AddressBook:
         del self._heard[node_id]
 
     async def _adopt(self, node_id: NodeId, place: Place) -> None:
-        """Write an address to the disk, use it, and have the peers told."""
+        """Persist an address, start using it, and schedule its gossip."""
         own = self._configured.get(node_id) if node_id == self._node_id else None
         await self._records.change(node_id, lambda record: _with_place(record, place, own))
         before = self._places.get(node_id, _NOWHERE)
@@ -371,21 +353,19 @@ class AddressBook:
         self._news.add(node_id)
         self._to_tell.set()
 
-    # --- what others hear -------------------------------------------------------------------------
+    # Outgoing announcements.
 
     def greet(self, peer: NodeId) -> None:
-        """A connection with the peer was opened: the peer may not know the addresses that this node
-        knows.
-        """
+        """Schedule sending all announcements to a newly connected peer."""
         if any(place.version for place in self._places.values()):
             self._met.add(peer)
             self._to_tell.set()
 
     async def tell(self) -> None:
-        """Tell the peers addresses that they may not know, until cancelled.
+        """Gossip announcements until cancelled.
 
-        This is a task of its own, because `set` may be called while the node stops, when no new
-        task can be started.
+        This is a long-lived task because `set` may be called during shutdown, when no new task can
+        be started.
         """
         while True:
             await self._to_tell.wait()
@@ -414,9 +394,7 @@ class AddressBook:
 
 
 def _is_local(address: str) -> bool:
-    """Whether only this machine can dial an address. A transport may have forms of its own: these
-    count as no such address.
-    """
+    """Return whether an address is reachable only from this host. False for custom address formats."""
     try:
         return parse_address(address).is_loopback
     except ConfigError:
@@ -428,7 +406,7 @@ def _place_of(record: PeerRecord) -> Place:
 
 
 def _with_place(record: PeerRecord, place: Place, configured: str | None) -> PeerRecord:
-    """Return the record with that place, or with a newer one that it has by now."""
+    """Return `record` updated with `place`, unless it already has a newer address."""
     if configured is not None:
         record = attrs.evolve(record, configured=configured)
     if _place_of(record) >= place:
@@ -437,7 +415,7 @@ def _with_place(record: PeerRecord, place: Place, configured: str | None) -> Pee
 
 
 class KnownStores:
-    """The store ids of nodes: which disk may speak for which node."""
+    """Pins each node id to one store id."""
 
     def __init__(self, records: PeerRecords, nursery: trio.Nursery, announcer: Announcer) -> None:
         self._records, self._nursery, self._warn = records, nursery, announcer.warn
@@ -445,11 +423,11 @@ class KnownStores:
         self.known = {
             node_id for node_id in records.node_ids() if records.find(node_id).store_id is not None
         }
-        """The nodes whose store id is on this node's disk."""
+        """The nodes whose store id is durable."""
 
     def check(self, node_id: NodeId, store_id: str) -> str | None:
-        """Return why this store must not speak for the node; None: it may. The first store id that
-        is seen of a node is remembered from here on.
+        """Return the reason to reject this store for the node, or None. Pins the first store id
+        seen.
         """
         known = self._records.find(node_id).store_id or self._pending.get(node_id)
         if known is None:
@@ -465,16 +443,16 @@ class KnownStores:
         return None
 
     async def forget(self, node_id: NodeId) -> None:
-        """Forget which store speaks for the node. The next one that is seen is remembered instead.
+        """Unpin a node's store id. The next one seen is pinned instead.
 
         Raises:
-            StorageError: it could not be written.
+            StorageError: the write failed.
         """
         try:
             await self._records.change(node_id, lambda record: attrs.evolve(record, store_id=None))
         finally:
-            # NB: there is no checkpoint between the end of that write and this line, so no store
-            # can begin to be remembered in between.
+            # NB: there is no checkpoint between the write and this line, so no new store id can be
+            # pinned in between.
             if self._records.find(node_id).store_id is None:
                 self.known.discard(node_id)
                 self._pending.pop(node_id, None)
@@ -487,8 +465,7 @@ class KnownStores:
                 else record
             )
 
-        # The store may be forgotten while its id waits to be written. Then the next store that is
-        # seen is remembered instead.
+        # The store id may be forgotten while this write is pending.
         while self._pending.get(node_id) == store_id:
             try:
                 await self._records.change(node_id, with_store)

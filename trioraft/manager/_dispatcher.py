@@ -27,20 +27,19 @@ LANES: Final = 2
 _Lane: TypeAlias = defaultdict[NodeId, list[Envelope]]
 
 _new: Final = tuple.__new__
-"""Makes a named tuple in half the time that its class takes."""
+"""Creates a named tuple twice as fast as calling its class."""
 
 
 class Dispatcher:
-    """Sends the core's messages of all groups. Implements the `Rounds` of the engine.
+    """Batches the Raft messages of all groups. Implements the scheduler's `Rounds`.
 
-    In a round, hundreds of groups may each say one thing to the same peer. These messages are
-    collected, and handed to the transport with one call for each lane and peer.
+    In one round, hundreds of groups may each send a message to the same peer. They are passed to
+    the transport in one call per connection, and become one item in its memory channel.
 
-    - The messages of a lane to a peer keep their order. Forwards, comparisons and the answers to
-      snapshots do not pass here, and may overtake them.
-    - Nothing waits beyond the end of the round, which is one synchronous stretch. So the round
-      bounds what is collected, and the transport's limits apply at its end.
-    - Outside of a round, messages are handed over at once.
+    - Messages on one connection keep their order. Forwarded requests, state comparisons and
+      snapshot responses bypass the dispatcher and may overtake them.
+    - Nothing is held beyond the end of the round, where the transport's limits apply.
+    - Outside a round, messages are passed on immediately.
     """
 
     def __init__(

@@ -1,20 +1,13 @@
-"""Requests between nodes: a caller asked a replica that does not lead, so its node asks the
-leader's node.
+"""Forwards requests from a follower's node to the leader's node.
 
-- The library sends a request once. If the answer may be lost, the outcome is unknown.
-- The node that asks numbers its requests to each peer. The peer remembers the numbers that it has
-  seen of this process, so a request that arrives twice is taken once.
-- Each request that is taken is answered. An answer that cannot travel becomes "unknown" and never
-  "dropped", because the request may have been applied.
-- A query that nobody waits for any more is cancelled by a further request, so that a database can
-  interrupt it.
+- A request is sent once. If its response may have been lost, the outcome is unknown.
+- Requests are numbered per peer and incarnation, and the receiver drops duplicates.
+- Every accepted request gets a response. If the result cannot be serialized, the outcome is
+  reported as unknown rather than dropped, because the request may have been applied.
+- An abandoned query is cancelled by a second request, so that a database can interrupt it.
 
-The parts in order:
-
-- `reply_with_result` and `reply_with_error` write an answer, on the leader's node. `decode_outcome`
-  reads it, on the node that asked.
-- `Forwards` is the side that asks: it remembers which requests wait for an answer.
-- `SeenRequests` and `RemoteToken` are the side that answers.
+`Forwards` and `decode_outcome` are the requesting side. `SeenRequests`, `RemoteToken` and the
+``reply_with_*`` functions are the responding side.
 """
 
 from __future__ import annotations
@@ -51,33 +44,31 @@ from ..sessions import Token, describe_error, rebuild_error
 from ..wire import Forward, ForwardOutcome, ForwardReply, RequestKind, decode_value, encode_value
 
 _FOR_MACHINES: Final = frozenset({RequestKind.COMMAND, RequestKind.SESSION, RequestKind.QUERY})
-"""Requests that the machine answers. Its declared errors are answers too."""
+"""Requests that the state machine handles, and that may therefore raise its declared errors."""
 
 _ADVICE: Final = {
     RequestKind.QUERY: "ask again, a read changes nothing",
     RequestKind.READ_INDEX: "ask again, a read changes nothing",
     RequestKind.TRANSFER: "look at who leads the group",
 }
-"""What to do when the answer was lost, for requests that are not proposals."""
+"""Advice to the caller after a lost response, for requests other than proposals."""
 
 
 _CANCEL: Final = b"\xff"
-"""Begins a query that cancels the request whose number follows. It is not CBOR, so an older node
-rejects it without effect.
+"""Prefix of a query that cancels the request whose number follows. It is invalid CBOR, so older
+nodes reject it harmlessly.
 """
 
 
 def reply_with_result(request: Forward, result: Any) -> ForwardReply:
-    """Return the answer to a request that was carried out."""
+    """Build the response to a successful request."""
     return _reply(request, ForwardOutcome.RESULT, result)
 
 
 def reply_with_error(
     request: Forward, error: Exception, declared: tuple[type[Exception], ...]
 ) -> ForwardReply:
-    """Return the answer to a request that was refused or lost, or that raised one of its machine's
-    declared errors.
-    """
+    """Build the response to a request that was rejected, was lost or raised a declared error."""
     description = describe_error(declared, error) if request.kind in _FOR_MACHINES else None
     if description is not None:
         return _reply(request, ForwardOutcome.DECLARED_ERROR, description)
@@ -118,7 +109,7 @@ def reply_with_error(
 
 
 def unknown_reply(request: Forward | ForwardReply, reason: str) -> ForwardReply:
-    """Return the answer for a request whose outcome cannot be told."""
+    """Build the response to a request whose outcome is unknown."""
     return ForwardReply(
         request.incarnation,
         request.number,
@@ -136,7 +127,7 @@ def _reply(request: Forward, outcome: ForwardOutcome, body: Any) -> ForwardReply
 
 @attrs.frozen
 class Result:
-    """The request was carried out; `value` is its result."""
+    """The result of a successful request."""
 
     value: Any
 
@@ -150,7 +141,7 @@ def unknown_outcome(
     *,
     request_id: tuple[int, int],
 ) -> OutcomeUnknownError:
-    """Return the error for a caller whose answer was lost."""
+    """Build the error for a request whose response was lost."""
     if kind in _ADVICE:
         return OutcomeUnknownError(reason, request_id=request_id, advice=_ADVICE[kind])
     return group.outcomes.unknown(reason, index, term, request_id=request_id)
@@ -208,7 +199,7 @@ class _Pending:
 
 
 class Forwards:
-    """The side that asks: which requests wait for an answer of which peer."""
+    """Tracks the forwarded requests that await a response, per peer."""
 
     def __init__(self, incarnation: int, *, pending_max: int, timeout: float) -> None:
         self._incarnation = incarnation
@@ -217,7 +208,7 @@ class Forwards:
         self._numbers: dict[NodeId, int] = {}
         self._pending: dict[NodeId, dict[int, _Pending]] = {}
         self._served: dict[tuple[NodeId, int, int], RemoteToken] = {}
-        """Queries of peers that have no answer yet, by peer, incarnation and number."""
+        """Peers' queries in progress, by peer, incarnation and request number."""
 
     def add(
         self,
@@ -228,8 +219,8 @@ class Forwards:
         token: Token,
         now: float,
     ) -> Forward | None:
-        """Number a request and remember its token. None: too many requests wait already, and the
-        token has been told so.
+        """Number a request and register its token. If too many are pending, fail the token and
+        return None.
         """
         waiting = self._pending.setdefault(peer, {})
         if len(waiting) >= self._pending_max:
@@ -242,7 +233,7 @@ class Forwards:
         return Forward(self._incarnation, number, payload, kind)
 
     def cancel_later(self, peer: NodeId, query: Forward, send: Callable[[Forward], None]) -> None:
-        """Have a query that was just added cancelled at the peer if its caller stops waiting."""
+        """Arrange to cancel a newly added query at the peer if its caller stops waiting."""
         pending = self._pending[peer][query.number]
 
         def cancel() -> None:
@@ -259,7 +250,9 @@ class Forwards:
             pending.token.on_leave = leave
 
     def serve_query(self, peer: NodeId, request: Forward, token: RemoteToken) -> bool:
-        """Note a peer's query so that it can be cancelled. False: it was a cancellation."""
+        """Register a peer's query so that it can be cancelled. Return False if the request was
+        itself a cancellation.
+        """
         if request.payload.startswith(_CANCEL):
             number = int.from_bytes(request.payload[1:9], "little")
             if (cancelled := self._served.get((peer, request.incarnation, number))) is not None:
@@ -271,9 +264,7 @@ class Forwards:
         return True
 
     def answer(self, peer: NodeId, reply: ForwardReply) -> None:
-        """Give an answer to the token that waits for it. An answer to no waiting request is
-        ignored.
-        """
+        """Complete the request that `reply` belongs to, if it is still pending."""
         if reply.incarnation != self._incarnation:
             return
         pending = self._pending.get(peer, {}).pop(reply.number, None)
@@ -291,7 +282,7 @@ class Forwards:
             pending.token.fail(outcome)
 
     def lost(self, peer: NodeId) -> None:
-        """Requests to the peer, or its answers, may be lost: their outcomes are unknown."""
+        """Fail the requests to `peer` with an unknown outcome, because messages may have been lost."""
         self._abandon(
             peer,
             f"the connection with node {peer} broke, or too much waited for it, while it had the"
@@ -299,17 +290,17 @@ class Forwards:
         )
 
     def silent(self, peer: NodeId) -> None:
-        """The peer's node is no longer live, so its answers may never come."""
+        """Fail the requests to a peer that is no longer live, and interrupt its queries."""
         self._abandon(peer, f"node {peer} fell silent, or its disk hangs, while it had the request")
         for (asker, _, _), token in [*self._served.items()]:
             if asker == peer:
                 token.leave()
 
     def close(self) -> None:
-        """This node stops and will hear no further answer."""
+        """Fail all pending requests, because this node is stopping."""
         for peer in list(self._pending):
             for pending in self._pending[peer].values():
-                pending.cancel = None  # nothing can be sent; the peer will notice the silence
+                pending.cancel = None  # cannot send now; the peer will see us go down
             self._abandon(peer, f"this node stopped while node {peer} had the request")
 
     def _abandon(self, peer: NodeId, reason: str) -> None:
@@ -322,9 +313,8 @@ class Forwards:
             pending.cancel()
 
     def expire(self, now: float) -> None:
-        """Give up on requests that have waited too long: the leader's node should have answered
-        before. The oldest requests come first, nearly, so this costs nothing while none has
-        expired.
+        """Fail the requests that have timed out. They are stored roughly oldest first, so this is
+        cheap when none has expired.
         """
         for peer, waiting in self._pending.items():
             while waiting:
@@ -341,13 +331,11 @@ class Forwards:
 
 
 WINDOW: Final = 4096
-"""How far behind the newest request of a peer the numbers are remembered. An older number counts as
-seen.
-"""
+"""How many recent request numbers are tracked per peer. Older numbers count as duplicates."""
 
 
 class SeenRequests:
-    """The request numbers of one process that have come in: the newest, and one bit for each of the
+    """Duplicate detection for one peer incarnation: the highest request number, and a bitmap of the
     last `WINDOW` numbers.
     """
 
@@ -357,9 +345,7 @@ class SeenRequests:
         self._bits = 0
 
     def is_news(self, number: int) -> bool:
-        """Return True the first time a number comes, and False every time after. False also for
-        numbers that are too old to tell.
-        """
+        """Record `number`. Return False if it is a duplicate or too old to tell."""
         if number > self._newest:
             self._bits = (
                 ((self._bits << (number - self._newest)) | 1) & ((1 << WINDOW) - 1)
@@ -376,7 +362,7 @@ class SeenRequests:
 
 
 class RemoteToken:
-    """Takes the answer for a caller on another node, and sends it there once."""
+    """Sends the outcome of a forwarded request back to the requesting node, once."""
 
     __slots__ = ("_announcer", "_declared", "_request", "_send", "begun", "on_answer", "on_leave")
 
@@ -388,11 +374,10 @@ class RemoteToken:
         begun: float = math.inf,
         announcer: Announcer | None = None,
     ) -> None:
-        """
-        Args:
-            declared: the errors of the group's machine that count as answers.
-            begun: when the request came, on Trio's clock.
-            announcer: logs what cannot travel: the traceback of a query that failed.
+        """Args:
+        declared: the state machine's declared errors.
+        begun: when the request arrived, on Trio's clock.
+        announcer: logs the traceback of a failed query, which is not sent to the peer.
         """
         self._announcer = announcer
         self._request, self._declared, self.begun = request, declared, begun
@@ -416,7 +401,7 @@ class RemoteToken:
             self._answer(self._send, reply_with_error(self._request, error, self._declared))
 
     def _answer(self, send: Callable[[ForwardReply], None], reply: ForwardReply) -> None:
-        self._send = None  # only the first answer is sent
+        self._send = None  # only the first outcome is sent
         if self.on_answer is not None:
             self.on_answer()
         send(reply)

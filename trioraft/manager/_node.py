@@ -1,21 +1,8 @@
-"""The node as its groups and its transport see it.
+"""The node as its groups see it.
 
-**The way out.** `Node` puts clock, peers, log, transport and limits behind the `Host` contract,
-which is all that a group knows of its node. `Dispatcher` collects their messages. `NodeClock` is
-the one clock of all groups. `LogMemory` bounds the memory that the entries of all groups take.
-
-**The way in.** `Router` gives what the transport receives to the groups and to the parts of the
-node:
-
-- All messages of a frame are routed in one synchronous stretch. Busy groups take theirs without a
-  turn (`Driver.take_at_once`), for as long as a round of turns may last. What the others get waits
-  for their turns. If these are few, they follow at once, too (`GroupScheduler`).
-- A message never creates a group. If the group, or that incarnation of it, is not on this node's
-  disk, the message is counted and dropped.
-- A message for a group that is on the disk and does not run yet starts that group.
-- From a peer whose store id is not on this node's disk yet, the router takes only addresses.
-
-The parts, in this order: `Node`, `Dispatcher`, `NodeClock`, `LogMemory`, `Router`.
+`Node` implements the `Host` interface, through which a group reaches the clock, peers, storage,
+transport and shared limits. `LogMemory` bounds the memory used by the log entries of all groups.
+Outgoing messages pass through `_dispatcher`, and incoming ones through `_router`.
 """
 
 from __future__ import annotations
@@ -161,8 +148,8 @@ class Node:
     def forward(
         self, peer: NodeId, key: GroupKey, kind: RequestKind, payload: bytes, token: Token
     ) -> None:
-        # NB: a request that fits into no frame would be dropped by the transport and told as a
-        # loss. All other requests to that peer would then have an unknown outcome.
+        # NB: the transport would drop an oversized request and report a loss, which would make the
+        # outcome of all other requests to that peer unknown.
         if len(payload) > (payload_bytes_max := self._transport.payload_bytes_max):
             token.fail(
                 EntryTooLargeError(
@@ -237,35 +224,33 @@ class Node:
 
 
 class LogMemory:
-    """Bounds the memory that the entries of all groups take.
+    """Bounds the memory used by the log entries of all groups.
 
-    A group tells its size when it changes. Beyond the limit, the groups that have not changed for
-    the longest time are asked to drop what they can read back from the disk. Nothing here looks at
-    all groups.
+    Each group reports its size when it changes. Above the limit, the least recently changed groups
+    are asked to evict entries that they can reload from disk. No operation scans all groups.
     """
 
     def __init__(self, bytes_max: int, trim: Callable[[GroupId], None]) -> None:
-        """
-        Args:
-            trim: asks a group to drop entries; the group tells its new size later.
+        """Args:
+        trim: asks a group to evict entries. The group reports its new size later.
         """
         self._bytes_max, self._trim = bytes_max, trim
         self._sizes: OrderedDict[GroupId, int] = OrderedDict()
         self._asked: dict[GroupId, int] = {}
         self.total = 0
-        """Bytes that the entries of all groups take in memory."""
-        self._owed = 0  # the part of `total` that groups have been asked to drop and still hold
+        """Bytes of log entries in memory, over all groups."""
+        self._owed = 0  # the part of `total` whose eviction is pending
 
     def set(self, group_id: GroupId, size: int) -> None:
-        """A group now holds `size` bytes in memory; 0: it needs no place here."""
+        """Record that a group now holds `size` bytes. A size of 0 stops tracking it."""
         self._forget(group_id)
         if size:
             self._sizes[group_id] = size
             self.total += size
         while self.total - self._owed > self._bytes_max and self._sizes:
             asked, its_size = self._sizes.popitem(last=False)
-            # NB: a group is not asked again before it has told its new size. Entries that are not
-            # durable yet stay in memory, however often the group is asked.
+            # NB: do not ask again until the group reports a new size. Entries that are not durable
+            # yet cannot be evicted.
             self._asked[asked] = its_size
             self._owed += its_size
             self._trim(asked)

@@ -1,29 +1,23 @@
-"""The other nodes: the pulse with each of them, which of them are live, and which groups rely on
-them.
+"""Node heartbeats, peer liveness, and which groups depend on which peers.
 
-Two nodes exchange one small message per interval, the *pulse*, for all groups that they share. How
-it works:
+Two nodes exchange one heartbeat (`Pulse`) per interval for all groups that they share.
 
-- Each pulse carries a sequence number, and echoes the last one heard from the other side. A peer is
-  *live* until E (the election timeout) after **this node sent** the pulse that the peer echoed
-  last. So a pulse that lay in a buffer for seconds proves nothing, and a peer that does not hear
-  this node is not live.
-- A peer is not live either if its oldest unfinished sync is as old as E, or if its log is poisoned.
-  The pulse says so, even while the connection works well.
-- Groups put *lines* on the pulse: attach, detach, refused, committed. A line is on every pulse
-  until a pulse that carried it is acknowledged (echoed). So a pulse holds exactly the changes since
-  `base`, the last acknowledged pulse. A quiet pair of nodes exchanges no lines.
-- Before each pulse, the groups that have committed entries say what their members do not know yet
+- Each heartbeat has a sequence number and echoes the last one received. A peer is *live* for one
+  election timeout after **this node sent** the heartbeat that the peer last echoed. So a heartbeat
+  that sat in a buffer proves nothing, and a peer that cannot hear this node is not live.
+- A peer is also not live if its log has failed, or a sync has been pending for an election timeout.
+- Groups piggyback records, called *lines*, on the heartbeat: attach, detach, refused and committed.
+  An *attached* follower relies on node liveness instead of per-group heartbeats.
+- A line is repeated until a heartbeat that carried it is echoed. Each heartbeat thus holds all
+  changes since `base`, the last acknowledged one, and idle nodes exchange no lines.
+- Just before each heartbeat, leaders add the commit indexes that their followers lack
   (`Host.due_at_pulse`).
-- A new process of the sender voids its earlier lines: the receiver detaches all of them. A new
-  process of the receiver knows no lines: the sender sends all attachments that still stand again. A
-  receiver that misses something forgets everything and echoes 0.
+- When the sender restarts, the receiver detaches all its groups from it. When the receiver
+  restarts, the sender repeats all current attachments. A receiver that detects a gap forgets
+  everything and echoes 0.
 
-When a node goes down or comes back, the groups that watch it are told in portions, so that
-thousands of groups do not hold up the clock task. Nothing else here is done for each group.
-
-The parts in order: `PulseLink` (one end of the pulse with one peer), `PeerStatus`, `Peers` (all
-peers of a node).
+When a peer goes down or comes back, the groups that watch it are notified in chunks, so that
+thousands of groups do not stall the ticker.
 """
 
 from __future__ import annotations
@@ -45,22 +39,20 @@ from ..wire import PULSE_LINES_MAX, Pulse, PulseKind, PulseLine, Settings
 from ._config import NodeContext
 
 REFUSALS_MAX = 1 << 16
-"""While this many lines wait, no answers to unknown groups are added. A peer may name any number of
-groups, so the answers need a limit.
+"""While this many lines are pending, attaches for unknown groups get no response. A peer can name
+any number of groups.
 """
 
 SENT_KEPT = 64
-"""Pulses of this node whose sending time is remembered. At any sensible interval, fewer are sent
-within E.
-"""
+"""How many send times are kept. At any sensible interval, this covers an election timeout."""
 
 
 _Lines: TypeAlias = dict[GroupKey, tuple[PulseLine, int]]
-"""Lines to say, each with the first pulse that carried it (0: none yet)."""
+"""Pending lines, each with the first heartbeat that carried it (0 if none has)."""
 
 
 class PulseLink:
-    """One node's end of the pulse with one peer.
+    """One end of the heartbeat protocol with one peer.
 
     It has no clock and does no I/O, so the simulator runs the same code.
     """
@@ -73,35 +65,35 @@ class PulseLink:
         self.live_until: Millis = 0
         """The peer counts as live before this time."""
         self.peer_incarnation = 0
-        """The newest process of the peer that was heard of; 0: none."""
+        """The peer's latest known incarnation, or 0."""
         self.round_trip: Millis = 0
-        """Time between sending a pulse and hearing its echo, for the last echo. Includes up to one
-        interval of waiting at the peer.
+        """Time from sending a heartbeat to receiving its echo. Includes up to one interval of
+        waiting at the peer.
         """
         self.sync_age: Millis = 0
-        """As the peer told last: for how long its disk has been working on its oldest unfinished
-        write; -1: its log has failed.
+        """The age of the peer's oldest unfinished write, as last reported; -1 if its log has
+        failed.
         """
         self.heard_at: Millis = 0
-        """When the last pulse of the peer came; 0: none has come."""
+        """When the peer's last heartbeat arrived, or 0."""
         self._sequence = 0
         self._heard = 0
         self._acknowledged = 0
         self._sent: deque[tuple[int, Millis]] = deque(maxlen=SENT_KEPT)
         self._standing: dict[GroupKey, PulseLine] = {}
-        self._changes: _Lines = {}  # of attachments
+        self._changes: _Lines = {}  # attachment changes
         self._commits: _Lines = {}
-        self._told: dict[GroupKey, PulseLine] = {}  # the peer's last line of each group
-        # Groups in `_told` for which this node has since said that it is not attached. The peer's
-        # next line about such a group is news, even if it equals the one before. The line stays in
-        # `_told`, because this node may only have taken back an earlier leadership of its own and
-        # still follow the peer: a new process of the peer must end that attachment too.
+        self._told: dict[GroupKey, PulseLine] = {}  # the peer's last line for each group
+        # Groups in `_told` that this node has since declared detached. The peer's next line for
+        # such a group counts as new even if it is identical. The old line stays in `_told`, because
+        # this node may only have retracted its own earlier leadership and still follow the peer,
+        # and a restart of the peer must end that attachment too.
         self._left: set[GroupKey] = set()
 
-    # --- outwards ---------------------------------------------------------------------------------
+    # Sending.
 
     def put(self, line: PulseLine) -> None:
-        """Say `line` from now on, instead of the last line about its group."""
+        """Queue `line`, replacing the pending line for its group."""
         if line.kind is PulseKind.COMMITTED:
             self._commits[line.group] = (line, 0)
             return
@@ -116,9 +108,7 @@ class PulseLink:
         self._changes[line.group] = (line, 0)
 
     def refuse(self, line: PulseLine) -> None:
-        """Answer an attach of the peer with a detach. The number of these answers has a limit
-        (`REFUSALS_MAX`), because a peer may name any number of groups.
-        """
+        """Respond to the peer's attach with a detach, subject to `REFUSALS_MAX`."""
         self.forget(line)
         if len(self._changes) < REFUSALS_MAX:
             self.put(
@@ -133,16 +123,12 @@ class PulseLink:
             )
 
     def forget(self, line: PulseLine) -> None:
-        """Forget the peer's last line about a group that is not here, so that its next line counts
-        as news.
-        """
+        """Forget the peer's last line for an unknown group, so that its next line counts as new."""
         self._told.pop(line.group, None)
         self._left.discard(line.group)
 
     def leave(self, group: GroupKey) -> None:
-        """The group has stopped on this node: tell the peer to rely on it no longer, as leader or
-        as follower.
-        """
+        """Tell the peer to stop relying on a group that has stopped here, as leader or follower."""
         told = self._told.pop(group, None)
         self._left.discard(group)
         self._commits.pop(group, None)
@@ -162,16 +148,16 @@ class PulseLink:
 
     @property
     def has_news(self) -> bool:
-        """Whether there are lines that the peer has not acknowledged."""
+        """Whether any attachment changes are unacknowledged."""
         return bool(self._changes)
 
     def next_pulse(self, now: Millis, sync_age: Millis, loop_stall: Millis = 0) -> Pulse:
-        """Make the next pulse.
+        """Build the next heartbeat.
 
         Args:
-            sync_age: milliseconds for which the oldest unfinished write has been with this node's
-                disk; 0: none; -1: the log is poisoned.
-            loop_stall: milliseconds for which this node's event loop was blocked lately.
+            sync_age: the age in milliseconds of this node's oldest unfinished write; 0 if there is
+                none, -1 if the log has failed.
+            loop_stall: the length in milliseconds of a recent event loop stall.
         """
         self._sequence += 1
         self._sent.append((self._sequence, now))
@@ -181,8 +167,8 @@ class PulseLink:
                 lines.append(line)
                 if not first:
                     changes[group] = (line, self._sequence)
-        # NB: a line that an earlier pulse has carried, and this one does not, would count as heard
-        # when this pulse is.
+        # NB: a line that does not fit must be marked unsent, or the echo of this heartbeat would
+        # acknowledge it.
         room = max(PULSE_LINES_MAX - len(self._changes), 0)
         for group, (line, _) in islice(self._commits.items(), room, None):
             self._commits[group] = (line, 0)
@@ -197,14 +183,14 @@ class PulseLink:
             lines=tuple(lines),
         )
 
-    # --- inwards ----------------------------------------------------------------------------------
+    # Receiving.
 
     def receive(self, pulse: Pulse, now: Millis) -> list[PulseLine]:
-        """Take a pulse of the peer. Return the lines that are news, including a detach for each
-        attachment that the pulse has ended without naming it.
+        """Process a heartbeat. Return its new lines, plus a detach for each attachment that it ends
+        implicitly.
         """
         if pulse.incarnation < self.peer_incarnation:
-            return []  # from a process of the peer that has ended
+            return []  # from an earlier incarnation
         news: list[PulseLine] = []
         if pulse.incarnation > self.peer_incarnation:
             news += self._meet(pulse.incarnation)
@@ -213,8 +199,8 @@ class PulseLink:
         self.heard_at, self.sync_age = now, pulse.sync_age
         self._take_echo(pulse, now)
         if pulse.base > self._heard:
-            # The peer counts lines as acknowledged that never arrived here, so the two ends
-            # disagree about what was said. Ask for all of the lines again.
+            # The peer considers lines acknowledged that never arrived here. Ask it to resend
+            # everything.
             self._heard = 0
             return news + self._detach_all()
         self._heard = pulse.sequence
@@ -232,18 +218,15 @@ class PulseLink:
         return True
 
     def _unsay_detach(self, attach: PulseLine) -> None:
-        """Drop a detach that has not been acknowledged and whose term is not above that of
-        `attach`. The peer is about to attach this node again, and would believe the older detach if
-        it arrived after that.
+        """Drop an unacknowledged detach whose term is not above that of `attach`. This node is
+        about to reattach, and the peer would act on the stale detach if it arrived later.
         """
         said, _ = self._changes.get(attach.group, (attach, 0))
         if said.kind is PulseKind.DETACH and said.term <= attach.term:
             del self._changes[attach.group]
 
     def _meet(self, incarnation: int) -> list[PulseLine]:
-        """The peer has a new process. It has said nothing yet, and knows none of this node's
-        lines.
-        """
+        """Reset for a new incarnation of the peer, which knows none of our lines."""
         self.peer_incarnation = incarnation
         self._heard = 0
         self.live_until = 0
@@ -287,8 +270,8 @@ class PulseLink:
             self.live_until = max(self.live_until, sent_at + self._timing.election_timeout)
 
     def forget_peer(self) -> None:
-        """The peer begins anew, with incarnations that count from 1 again. The sequence numbers of
-        this node go on, because the peer may still be the old one.
+        """Forget the peer's state, as its incarnations may restart from 1. Our sequence numbers
+        continue, in case it is still the old process.
         """
         self.peer_incarnation = self._heard = self._acknowledged = self.heard_at = 0
         self.live_until = 0
@@ -300,14 +283,12 @@ class PulseLink:
 
 
 def _unheard(lines: _Lines, heard: int) -> _Lines:
-    """Return the lines that no pulse up to the number `heard` has carried."""
+    """Return the lines that no heartbeat up to sequence number `heard` has carried."""
     return {group: said for group, said in lines.items() if not said[1] or said[1] > heard}
 
 
 WAKE_PORTION = 256
-"""Groups that are told between two checkpoints of the clock task when a node goes down or comes
-back.
-"""
+"""Groups notified per ticker iteration when a peer goes down or comes back."""
 
 
 @attrs.frozen(kw_only=True)
@@ -316,18 +297,19 @@ class PeerStatus:
 
     node_id: NodeId
     live: bool
-    """The two nodes hear each other, and the peer's disk works."""
+    """Whether heartbeats flow in both directions and the peer's disk works."""
     incarnation: int
-    """The newest process of the peer that was heard of; 0: none yet."""
+    """The peer's latest known incarnation, or 0."""
     round_trip_ms: int
-    """Round trip of the last pulse, in milliseconds. Includes the time until the next pulse of the
-    peer carried the echo.
+    """The last heartbeat's round trip in milliseconds, including the wait for the peer's next
+    heartbeat.
     """
     silence: float
-    """Seconds since the peer was last heard; inf: not since this node started."""
+    """Seconds since the peer's last heartbeat; inf if there has been none since this node started.
+    """
     sync_age: float
-    """As the peer told last: the seconds for which its disk has been working on its oldest
-    unfinished write; inf: its log has failed.
+    """The age in seconds of the peer's oldest unfinished write, as last reported; inf if its log
+    has failed.
     """
 
 
@@ -335,9 +317,9 @@ class PeerStatus:
 class _Peer:
     link: PulseLink
     known: int = 0
-    """The incarnation that was live last."""
+    """The last incarnation that was live."""
     settings: Settings = attrs.field(factory=Settings)
-    """What the peer told when it was last met."""
+    """The settings from the peer's last handshake."""
 
 
 class Peers:
@@ -352,20 +334,19 @@ class Peers:
         lost: Callable[[NodeId], None],
         ring: Callable[[], None],
     ) -> None:
-        """
-        Args:
-            loop_stall: returns for how long this node's event loop was blocked lately, as of now.
-            wake: tells one group that a node which it watches went down or came back.
-            lost: tells that a node went down, so that its answers are no longer waited for.
-            ring: has `wake_some` called soon.
+        """Args:
+        loop_stall: returns the length of a recent event loop stall, given the current time.
+        wake: notifies a group that a node it watches went down or came back.
+        lost: called when a node goes down, to fail the requests forwarded to it.
+        ring: schedules a call of `wake_some`.
         """
         node_id = given.node_id
         self._node_id, self._incarnation = node_id, given.record.incarnation
         self._timing = given.config.timing()
         self._settings = given.settings()
         self.interval: Millis = self._timing.heartbeat_interval
-        """The time between two pulses: the shortest interval of all nodes, because a node with a
-        short election timeout cannot wait for the pulses of a node with a long interval.
+        """The heartbeat interval in use. It is the shortest of all nodes, to satisfy the node with
+        the shortest election timeout.
         """
         self.election_timeout_max: Millis = self._timing.election_timeout
         """The longest election timeout of all nodes."""
@@ -373,7 +354,7 @@ class Peers:
         """The peers that announced a lower feature level than this node's, with that level."""
         self._transport, self._loop_stall = given.transport, loop_stall
         self._sync_age = given.storage.sync_age
-        """The seconds for which the oldest unfinished write has been with this node's disk."""
+        """Returns the age in seconds of this node's oldest unfinished write."""
         self._announcer, self._counters = given.announcer, given.announcer.counters
         self._wake, self._lost, self._ring = wake, lost, ring
         self._peers: dict[NodeId, _Peer] = {}
@@ -381,18 +362,18 @@ class Peers:
         self._live = {node_id}
         self._watchers: dict[NodeId, set[GroupId]] = {node_id: set()}
         self._watching: dict[GroupId, frozenset[NodeId]] = {}
-        # Equal sets are one object: most groups have the same members.
+        # Interned member sets, since most groups have the same members.
         self._sets: dict[frozenset[NodeId], frozenset[NodeId]] = {}
         self._is_leaving = False
-        self._said = trio.Event()  # set: no task waits for it, or all lines are acknowledged
+        self._said = trio.Event()  # clear only while `wait_all_said` is waiting
         self._said.set()
         self._to_wake: deque[tuple[GroupId, PeerUp | PeerDown]] = deque()
         self.liveness: dict[NodeId, Millis] = {node_id: NEVER}
         """Until when each node counts as live, this one included. The cores read it."""
 
     def add(self, node_id: NodeId) -> None:
-        # NB: a removed node may not have noticed. Then it takes only pulses with higher numbers
-        # than those that it has heard, so the link goes on.
+        # NB: reuse the link of a removed node. It may not have noticed the removal, and would
+        # ignore heartbeats with lower sequence numbers.
         link = self._removed.pop(node_id, None)
         self._peers[node_id] = _Peer(link or PulseLink(self._incarnation, self._timing))
         # a group may have had it as a member before its address was known
@@ -400,9 +381,7 @@ class Peers:
         self.liveness[node_id] = 0
 
     def forget(self, node_id: NodeId, now: Millis) -> None:
-        """The node's disk was replaced. The node counts its processes from 1 again, so nothing that
-        was heard of it holds now.
-        """
+        """Forget everything about a node whose disk was replaced. Its incarnations restart from 1."""
         peer = self._peers[node_id]
         peer.link.forget_peer()
         peer.known = 0
@@ -410,7 +389,7 @@ class Peers:
         self._judge(node_id, now)
 
     def remove(self, node_id: NodeId) -> None:
-        """The node is no peer from now on."""
+        """Stop treating a node as a peer."""
         self.forget(node_id, 0)
         self._removed[node_id] = self._peers.pop(node_id).link
         self._look_at_settings()
@@ -441,10 +420,10 @@ class Peers:
         }
 
     def introduced(self, node_id: NodeId, settings: Settings) -> None:
-        """Take the settings that a peer has told. Warn of those that differ, when they are new."""
+        """Record the settings from a peer's handshake, and warn about new differences."""
         peer = self._peers.get(node_id)
         if peer is None or settings == peer.settings:
-            return  # a forgotten node that comes back has yet to say where it is
+            return  # a returning forgotten node is not a peer yet
         known = set(self._differences(node_id, peer.settings))
         peer.settings = settings
         self._look_at_settings()
@@ -464,7 +443,7 @@ class Peers:
                 self.older[node_id] = level
 
     def settings_of(self, node_id: NodeId) -> Settings | None:
-        """Return what a node announced last; None if it has not been met."""
+        """Return a node's last announced settings, or None before the first handshake."""
         if node_id == self._node_id:
             return self._settings
         peer = self._peers.get(node_id)
@@ -485,7 +464,7 @@ class Peers:
 
     def _differences(self, node_id: NodeId, theirs: Settings) -> Iterator[SettingDiffers]:
         if not theirs.election_timeout:
-            return  # the peer has not been met yet
+            return  # no handshake yet
         ours = self._settings
         drifts = ours.lease_drift_percent, theirs.lease_drift_percent
         for name, own, other in (
@@ -502,18 +481,16 @@ class Peers:
             if own != other:
                 yield SettingDiffers(name, self._node_id, own, node_id, other)
 
-    # --- the pulse --------------------------------------------------------------------------------
+    # Heartbeats.
 
     def leave(self, now: Millis) -> None:
-        """The groups of this node have stopped: tell the peers, by one more pulse, that this node
-        is not live, although earlier pulses said that it is.
-        """
+        """Send a final heartbeat that declares this node not live, after its groups have stopped."""
         self._is_leaving = True
         self.beat(now)
 
     def beat(self, now: Millis) -> None:
-        """Judge which nodes are still live, this one included, and send each peer its pulse. Called
-        once an interval.
+        """Update the liveness of all nodes, including this one, and send each peer a heartbeat.
+        Called once per interval.
         """
         age = self._sync_age()
         sync_age = -1 if self._is_leaving or math.isinf(age) else int(age * 1000)
@@ -528,13 +505,13 @@ class Peers:
             self._counters.pulses_out += 1
 
     def receive(self, node_id: NodeId, pulse: Pulse, now: Millis) -> list[PulseLine]:
-        """Take a peer's pulse; return the lines that are news to the groups of this node."""
+        """Process a peer's heartbeat, and return its new lines."""
         peer = self._peers.get(node_id)
         if peer is None:
             return []
         self._counters.pulses_in += 1
-        # NB: judge also before the pulse moves `liveness`. A core may have compared the old value
-        # with the time and found the peer down. It must then hear that the peer is back.
+        # NB: also check before `liveness` is updated. A core may already have seen the old value
+        # expire, and must then be told that the peer is back.
         self._judge(node_id, now)
         lines = peer.link.receive(pulse, now)
         self.liveness[node_id] = peer.link.live_until
@@ -565,8 +542,8 @@ class Peers:
             self._announcer.announce(PeerLiveness(node_id, live))
 
     def _return_of(self, node_id: NodeId) -> PeerUp:
-        """Describe the return of a node: `restarted` says whether it is another process than the
-        one that was live before, which has forgotten what only the old process knew.
+        """Build the event for a node that is live again. `restarted` is set if it has a new
+        incarnation, and so has lost its volatile state.
         """
         peer = self._peers.get(node_id)
         if peer is None:
@@ -575,9 +552,7 @@ class Peers:
         return PeerUp(node_id, restarted=before != peer.known)
 
     def wake_some(self) -> bool:
-        """Tell the next portion of groups that a node went down or came back. Return whether more
-        groups are to be told.
-        """
+        """Notify the next chunk of groups of liveness changes. Return whether more remain."""
         for _ in range(min(WAKE_PORTION, len(self._to_wake))):
             self._wake(*self._to_wake.popleft())
         return bool(self._to_wake)
@@ -589,18 +564,16 @@ class Peers:
                 SlowRoundTrip(node_id, peer.link.round_trip, self._timing.election_timeout)
             )
 
-    # --- groups -----------------------------------------------------------------------------------
+    # Groups.
 
     def watch(self, group_id: GroupId, nodes: frozenset[NodeId]) -> None:
-        """Tell the group when one of `nodes` goes down or comes back. Replaces the set that the
-        group watched before.
-        """
+        """Replace the set of nodes whose liveness changes the group is notified of."""
         before = self._watching.get(group_id, frozenset())
         for node_id in before - nodes:
             self._watchers.get(node_id, set()).discard(group_id)
         for node_id in nodes - before:
             watchers = self._watchers.setdefault(node_id, set())
-            if not watchers:  # if it is away, it may have been dialled seldom until now
+            if not watchers:  # an unneeded peer may be in a long backoff
                 self._transport.retry_now(node_id)
             watchers.add(group_id)
         self._watching[group_id] = self._sets.setdefault(nodes, nodes)
@@ -610,18 +583,18 @@ class Peers:
         return sorted(self._watchers.get(node_id, ()))
 
     def is_watched(self, node_id: NodeId) -> bool:
-        """Return whether a group watches a node: one that leads does so with all its members."""
+        """Return whether any group watches a node. A leader watches all its members."""
         return bool(self._watchers.get(node_id))
 
     def put(self, key: GroupKey, message: PulseMessage) -> None:
-        """Put a group's line on the pulse."""
+        """Queue a group's message for the next node heartbeat."""
         peer = self._peers.get(message.target.node_id)
         if peer is not None:
             peer.link.put(message_as_line(key, message))
 
     def answer_unknown(self, node_id: NodeId, line: PulseLine) -> None:
-        """A peer has sent a line about a group that does not run here. Answer an attach with a
-        detach: a live node must not hide that one of its groups is dead.
+        """Handle a line for a group that is not running here. An attach is answered with a detach,
+        so that a live node does not mask a dead group.
         """
         peer = self._peers.get(node_id)
         if peer is None:
@@ -632,9 +605,7 @@ class Peers:
             peer.link.forget(line)
 
     def detach(self, key: GroupKey) -> None:
-        """The group has stopped on this node: tell the peers not to rely on it, neither as leader
-        nor as follower.
-        """
+        """Tell all peers to stop relying on a group that has stopped here, as leader or follower."""
         self.watch(key.group_id, frozenset())
         del self._watching[key.group_id]
         for link in (*(peer.link for peer in self._peers.values()), *self._removed.values()):
@@ -654,7 +625,7 @@ class Peers:
 
 
 PulseMessage: TypeAlias = Attach | Detach | AttachRefused | Committed
-"""The messages of a group that travel as lines of the pulse."""
+"""The group messages that travel as lines of a node heartbeat."""
 
 _KIND = {
     Attach: PulseKind.ATTACH,
@@ -665,7 +636,7 @@ _KIND = {
 
 
 def message_as_line(key: GroupKey, message: PulseMessage) -> PulseLine:
-    """Return a message of a group as a line of a pulse."""
+    """Convert a group's message to a heartbeat line."""
     source, index = message.source, message.index if isinstance(message, Committed) else 0
     return PulseLine(
         _KIND[type(message)],
@@ -679,7 +650,7 @@ def message_as_line(key: GroupKey, message: PulseMessage) -> PulseLine:
 
 
 def line_as_message(line: PulseLine, source: NodeId, target: NodeId) -> PulseMessage:
-    """Return a line of a pulse as the message that its group takes."""
+    """Convert a heartbeat line to a message for its group."""
     members = (
         Member(source, line.source_replica, line.genesis),
         Member(target, line.target_replica, line.genesis),

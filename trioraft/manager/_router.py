@@ -1,4 +1,12 @@
-"""Routes incoming messages to their groups."""
+"""Routes incoming messages to their groups and to the node's other components.
+
+- All messages of a frame are routed without a checkpoint. Groups on the fast path handle theirs
+  immediately, within the time budget of a scheduler round. Other messages wait in the group's
+  inbox.
+- A message never creates a group. If that incarnation of the group is not on disk, the message is
+  counted and dropped. A stored group that is not running yet is started.
+- Until a peer's store id is durable, only its addresses and class versions are accepted.
+"""
 
 from __future__ import annotations
 
@@ -69,11 +77,11 @@ REFUSALS: Final = frozenset(
         "wrong-user",
     }
 )
-"""Ends of a connection that do not pass by themselves."""
+"""Reason codes of connection failures that need an operator."""
 
 
 def reaches(transport: MultiplexedTransport, peer: NodeId) -> bool:
-    """Whether the lane for entries, forwards and answers is open, even if it is full."""
+    """Return whether the append connection to `peer` is open, even if its queue is full."""
     if transport.has_room(peer):
         return True
     statistics = transport.statistics().peers.get(peer)
@@ -81,7 +89,7 @@ def reaches(transport: MultiplexedTransport, peer: NodeId) -> bool:
 
 
 class Router:
-    """The node's `Receiver`: everything that the transport receives comes in here."""
+    """The node's `Receiver`, which handles everything that the transport receives."""
 
     def __init__(
         self,
@@ -99,9 +107,8 @@ class Router:
         ring: Callable[[], None],
         load: LoadGauge | None = None,
     ) -> None:
-        """
-        Args:
-            ring: arranges that `waking.wake_some` is called soon.
+        """Args:
+        ring: schedules a call of `waking.wake_some`.
         """
         self._node_id: Final = given.node_id
         self._groups, self._opened, self._find = hosting.running, hosting.opened, hosting.find
@@ -115,9 +122,9 @@ class Router:
         self._seen: dict[NodeId, SeenRequests] = {}
         self._tracing = given.tracing
         self._load = load or LoadGauge()
-        self._parents: dict[NodeId, TraceParent] = {}  # of the next request of each peer
+        self._parents: dict[NodeId, TraceParent] = {}  # for each peer's next request
 
-    # --- who is there -----------------------------------------------------------------------------
+    # Connections.
 
     def check_peer(self, peer: Identity) -> str | None:
         reason = self._reason_against(peer)
@@ -129,8 +136,8 @@ class Router:
         return reason
 
     def _reason_against(self, peer: Identity) -> str | None:
-        # A member of a group that was led elsewhere may not be known yet, and a forgotten node may
-        # come back. Both say where they are once they are let in.
+        # Also accept a group member whose address is not known yet, and a forgotten node that
+        # returns. Both announce their address once connected.
         if (
             peer.node_id not in self._peers
             and not self._peers.is_watched(peer.node_id)
@@ -140,7 +147,7 @@ class Router:
                 f"unknown-node: node {peer.node_id} is in no address book here: name it in"
                 " `addresses`, or call set_address"
             )
-        # NB: an empty disk counts its starts from 1 again, so this comes first.
+        # NB: check the store first, because an empty disk restarts its incarnations from 1.
         if (reason := self._stores.check(peer.node_id, peer.store_id)) is not None:
             return reason
         newest = self._peers.newest_incarnation(peer.node_id)
@@ -164,8 +171,8 @@ class Router:
         return self._peers.is_watched(peer) or self._has_group_with(peer)
 
     def unreachable(self, peer: NodeId) -> None:
-        # NB: a node that has just started loses messages to the lane that is not open yet. That
-        # does not concern requests, which have the other lane.
+        # NB: the loss may be on the control connection, for example just after a start. That does
+        # not affect forwarded requests, which use the append connection.
         if not self._transport.has_room(peer):
             self._forwards.lost(peer)
         for group_id in self._peers.watchers(peer):
@@ -183,12 +190,12 @@ class Router:
         if node_id not in self._peers:
             return  # the node itself was forgotten
         self._peers.forget(node_id, self._now())
-        # The peer introduces itself anew on new connections. Its own connections to this node end
-        # when another store opens one.
+        # Reconnect, to repeat the handshake. The peer's incoming connections are closed when its
+        # new store connects.
         self._transport.remove_peer(node_id)
         self._transport.set_address(node_id, *self._book[node_id])
 
-    # --- what they say ----------------------------------------------------------------------------
+    # Messages.
 
     def is_nearly_idle(self) -> bool:
         return self._load.is_nearly_idle()
@@ -205,8 +212,8 @@ class Router:
         counters = self._counters
         counters.messages_in += len(envelopes)
         for envelope in envelopes:
-            key, message = envelope.group, envelope.message  # NB: to unpack it takes longer
-            # NB: nearly all messages are of the core, and one look-up tells them from the others.
+            key, message = envelope.group, envelope.message  # NB: faster than unpacking
+            # NB: nearly all messages are for the Raft core, and one lookup identifies them.
             if type(message) not in DELIVERY:
                 self._take(peer, key, message)
                 continue
@@ -222,7 +229,7 @@ class Router:
                 counters.messages_no_room += 1
 
     def _take(self, peer: NodeId, key: GroupKey, message: GroupMessage) -> None:
-        """Take a message that is not of the core."""
+        """Handle a message that is not for the Raft core."""
         if isinstance(message, ForwardReply):
             self._forwards.answer(peer, message)
         elif isinstance(message, NodeAddress):
@@ -242,8 +249,8 @@ class Router:
             group.receive_comparison(message)
 
     def _miss(self, peer: NodeId, key: GroupKey) -> None:
-        """Count a message for a group that is not here. If one side has the group from before it
-        was begun anew, say so: neither takes anything from the other.
+        """Count a message for an unknown group. Report it if one side's replica predates a forced
+        recovery, since the two will ignore each other.
         """
         self._counters.messages_unknown_group += 1
         own = self._key_of(key.group_id)
@@ -258,8 +265,8 @@ class Router:
         self._announcer.announce_rarely(ReplicaMismatch(key.group_id, peer, text))
 
     def _hear_addresses(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        """Take only addresses and class versions from a peer whose store is not known yet. Neither
-        depends on what the peer has on its disk, and both are sent at the first meeting.
+        """Accept only addresses and class versions from a peer whose store id is not durable yet.
+        Neither depends on the peer's disk, and both are sent on first contact.
         """
         for _, message in envelopes:
             if isinstance(message, NodeAddress):
@@ -279,10 +286,10 @@ class Router:
                     self.waking.put(peer, line)
 
     def _put_line(self, peer: NodeId, line: PulseLine, now: Millis | None = None) -> None:
-        """Give a line to its group.
+        """Pass a line of a node heartbeat to its group.
 
         Args:
-            now: the group may take the line at once. None: it has to wait for its turn.
+            now: the current time if the group may handle the line immediately, or None to queue it.
         """
         group = self._find(line.group)
         if group is None:
@@ -306,8 +313,8 @@ class Router:
             await group.receive_snapshot(piece)
             return
         self._counters.messages_unknown_group += 1
-        # Without an answer the peer would offer the snapshot again and again, and take a place
-        # among the streams each time.
+        # Without a response the peer would keep offering the snapshot, using a transfer slot each
+        # time.
         text = f"node {self._node_id} does not run {piece.group}"
         reply = SnapshotReply(
             piece.target, piece.source, piece.at, piece.sha256, SnapshotAnswer.REFUSED, 0, text
@@ -317,8 +324,8 @@ class Router:
     def _hand_over(
         self, peer: NodeId, key: GroupKey, group: Driver | None, request: Forward
     ) -> None:
-        """Give a request that a peer passed on to the group. The first copy of a request is always
-        answered, with an error if need be; later copies are counted and dropped.
+        """Submit a forwarded request to its group. The first copy always gets a response, possibly
+        an error. Duplicates are counted and dropped.
         """
         seen = self._seen.get(peer)
         if seen is None or seen.incarnation < request.incarnation:
@@ -328,15 +335,15 @@ class Router:
             return
 
         def reply(answer: ForwardReply) -> None:
-            # NB: once the peer's store is forgotten, another store may speak for that node. Its
-            # processes and requests are numbered from 1 again, so an old answer would be taken for
-            # a new one.
+            # NB: after `forget_store`, a new store numbers its incarnations and requests from 1
+            # again, and would mistake an old response for its own.
             if self._seen.get(peer) is not seen:
                 return
             self._counters.messages_out += 1
             if len(answer.body) > self._transport.payload_bytes_max:
                 answer = unknown_reply(answer, "no frame could hold the answer")
-            # NB: a peer that has just started may ask before this node has opened both lanes to it.
+            # NB: a peer that has just started may send requests before our append connection to it
+            # is open.
             send = (
                 self._transport.send_append_entries
                 if reaches(self._transport, peer)
@@ -369,7 +376,7 @@ class Router:
                 group.submit(request.kind, request.payload, token, forwarded=True)
 
     def _continued(self, peer: NodeId, request: Forward) -> AbstractContextManager[None]:
-        """Let the span of a request be the present one, if the peer has sent it before."""
+        """Continue the request's trace, if the peer sent its parent span."""
         parent = self._parents.pop(peer, None) if self._parents else None
         if (
             self._tracing is None

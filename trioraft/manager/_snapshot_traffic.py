@@ -1,4 +1,4 @@
-"""The limits on the snapshots that a node sends and receives: how many at once, and how fast."""
+"""Node-wide limits on the concurrency and bandwidth of snapshot transfers."""
 
 from __future__ import annotations
 
@@ -25,57 +25,53 @@ from ..wire import (
 from ._config import MultiRaftConfig
 
 _REPLY_TIMEOUT: Final = 3.0
-"""Time to wait for an answer, in election timeouts."""
+"""Time to wait for a response, in election timeouts."""
 
 _SILENCE_MAX: Final = 5.0
-"""Seconds between two pieces of a stream, however long election timeouts are. It must be below the
-`read_timeout` of the peers, which close a silent connection.
-"""
+"""The longest gap between two pieces, in seconds. Must be less than the peers' `read_timeout`."""
 _BUSY_PAUSE: Final = 0.1
-"""Time without an offer to a peer that had no room, in election timeouts."""
+"""Delay before offering another snapshot to a busy peer, in election timeouts."""
 _PIECE_BYTES_MIN: Final = 4096
 """A low bandwidth does not make pieces smaller than this."""
 _BURST_SECONDS: Final = 0.1
-"""Bandwidth that is not used may be used later, but only that of the last 0.1 seconds."""
+"""Unused bandwidth accumulates for at most this long."""
 
 
 _MOVES_MAX: Final = 256
 _MOVE_SECONDS: Final = 5.0
-"""A snapshot of which no piece came for so long is not on its way now."""
+"""A transfer without progress for this long is no longer reported."""
 
 
 @attrs.frozen
 class SnapshotMove:
-    """A snapshot on its way between this node and another one."""
+    """The progress of a snapshot transfer to or from a peer."""
 
     group_id: GroupId
     peer: NodeId
     is_sent: bool
-    """This node sends it; otherwise it receives it."""
+    """True if this node is the sender."""
     done: int
-    """Bytes that have moved."""
+    """Bytes transferred."""
     size: int
     seen: float
 
 
 class NodeSnapshotTraffic:
-    """The limits that all groups of a node share when they send and receive snapshots. Implements
-    `SnapshotTraffic`.
+    """The snapshot transfer limits that a node's groups share. Implements `SnapshotTraffic`.
 
-    Streams get their places in the order in which they ask. A stream that waits for a busy peer
-    does not hold up streams to other peers. Bandwidth is given out piece by piece, also in the
-    order of asking, so all streams move at the same pace.
+    Slots are granted in FIFO order, and a transfer that waits for a busy peer does not block
+    transfers to other peers. Bandwidth is granted piece by piece, also FIFO, so all transfers
+    advance at the same rate.
 
-    Each offer costs a connection, and thousands of groups may have a snapshot for one peer. So they
-    share the pause after the peer had no room, instead of asking it one by one.
+    Each offer costs a connection, and thousands of groups may have a snapshot for one peer. So when
+    a peer is busy, they all back off together.
     """
 
     def __init__(
         self, config: MultiRaftConfig, transport: MultiplexedTransport, counters: Counters
     ) -> None:
-        """
-        Raises:
-            ConfigError: a piece would not fit into what the transport carries.
+        """Raises:
+        ConfigError: `snapshot_piece_bytes` exceeds the transport's payload limit.
         """
         wanted, room = config.snapshot_piece_bytes, transport.payload_bytes_max
         if wanted > room:
@@ -87,9 +83,8 @@ class NodeSnapshotTraffic:
         self._bandwidth: Final = config.snapshot_bandwidth
         self._per_peer_max: Final = config.snapshot_streams_per_peer_max
         self._streams_max: Final = config.snapshot_streams_max
-        # NB: at a low bandwidth the pieces are smaller, so that each stream moves at least once in
-        # an election timeout. The receiver takes its place away from a stream that seems to stand
-        # still.
+        # NB: low bandwidth shrinks the pieces, so that each transfer advances at least once per
+        # election timeout. The receiver evicts transfers that appear stalled.
         interval = min(config.election_timeout, _SILENCE_MAX)
         share = int(config.snapshot_bandwidth * interval) // config.snapshot_streams_max
         self.piece_bytes: Final = min(wanted, max(_PIECE_BYTES_MIN, share))
@@ -101,7 +96,7 @@ class NodeSnapshotTraffic:
         self._incoming = 0
         self._moves: dict[tuple[GroupId, NodeId, bool], SnapshotMove] = {}
         self._next_send = -1.0
-        """When the bandwidth that has been given out so far will have been used."""
+        """When the bandwidth granted so far will have been used up."""
 
     @asynccontextmanager
     async def outgoing(self, peer: NodeId) -> AsyncIterator[None]:
@@ -117,7 +112,7 @@ class NodeSnapshotTraffic:
         self._busy_until[peer] = trio.current_time() + self._busy_pause
 
     def note_piece(self, piece: SnapshotPiece, peer: NodeId, *, is_sent: bool) -> None:
-        """Note how far a snapshot has come on its way."""
+        """Record the progress of a transfer."""
         key, done = (piece.group.group_id, peer, is_sent), piece.offset + len(piece.data)
         if len(self._moves) >= _MOVES_MAX and key not in self._moves:
             self._moves = {(each.group_id, each.peer, each.is_sent): each for each in self.moves()}
@@ -127,7 +122,7 @@ class NodeSnapshotTraffic:
             self._moves.pop(key, None)
 
     def moves(self) -> list[SnapshotMove]:
-        """Return the snapshots that are on their way now."""
+        """Return the transfers in progress."""
         limit = trio.current_time() - _MOVE_SECONDS
         return [move for move in self._moves.values() if move.seen >= limit]
 

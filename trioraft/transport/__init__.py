@@ -1,48 +1,41 @@
-"""Moving messages between nodes. The node above sees one contract, `MultiplexedTransport`.
-`TcpTransport` fulfils it over TCP and Unix sockets. `MemoryTransport` is the same transport over
-streams in memory, for tests.
+"""Carries messages between nodes.
 
-The way of a message, from a group on node 1 to the same group on node 2:
+A node depends only on the `MultiplexedTransport` contract. `TcpTransport` implements it over TCP
+and Unix sockets, and `MemoryTransport` over in-memory streams for tests.
 
-1. Node 1 calls a verb, for instance `send_append_entries(2, envelopes)`. The verb encodes the
-   messages, puts them into an `Outbox`, the queue of one lane of one peer, and returns at once.
-2. The lane's writer (`OutgoingConnection`) wakes up, makes one frame of the messages that wait, and
-   sends it. After a round of few turns, the engine sends the frame itself (`end_round`).
-3. On node 2, the `InboundReader` of that connection reads the frame, checks it and decodes it.
-4. It calls `Receiver.messages` once with all messages of the frame. The node's router hands each
-   message to its group.
+The path of a message from a group on node 1 to the same group on node 2:
 
-What happens with one peer, in this order:
+1. Node 1 calls a send method such as `send_append_entries`. It encodes the messages and puts them,
+   as one batch, into the memory channel of that connection's `Outbox`. It never blocks.
+2. The connection's sender task (`OutgoingConnection`) merges the waiting batches into a frame and
+   writes it.
+3. On node 2, the listener's `InboundReader` checks the frame and sends it through a second memory
+   channel to a delivery task.
+4. That task decodes the frame and calls `Receiver.messages`, which routes each message to its
+   group.
 
-1. `set_address` adds the peer. While the transport serves, each of the peer's two lanes (control,
-   append) dials this address.
-2. The two nodes introduce themselves (the handshake). Each checks the other, at last with
-   `Receiver.check_peer`, and may refuse it.
-3. The lane is open: `Receiver.connected` is called, and frames flow. Pings find out whether the
-   peer still answers.
-4. The connection ends. The lane's queue is emptied, `Receiver.unreachable` is called, and the lane
-   dials again after a wait.
+A nearly idle node bypasses both channels to save latency.
+
+Each node dials two connections to each peer: a *control* connection for votes, responses and
+heartbeats, and an *append* connection for entries. The code calls them *lanes*, and calls the node
+heartbeat a *pulse*. A connection starts with a handshake in which either side may reject the other,
+and is then monitored with pings. When it ends, its queue is dropped, `Receiver.unreachable` is
+called, and it is redialled with backoff.
 
 Invariants:
 
-- A connection carries messages in one direction, from the node that dialled it. Two nodes therefore
-  have two sets of connections.
-- The verbs for messages and pulses never block, and never raise because a peer is away.
-- These verbs never call the receiver. The transport's own tasks do.
-- A lost message is not sent again: the core repeats what is still needed. The loss of messages to a
-  known peer is reported by `unreachable`, once per incident.
-- Messages of one group on one lane do not overtake each other.
-- Each queue, buffer and wait has a limit, in `TcpTransportConfig` or `RpcServerConfig`.
+- A connection carries messages in one direction, from the node that dialled it.
+- Sending a message or heartbeat never blocks, never raises because a peer is down, and never calls
+  the receiver. Only the transport's own tasks call the receiver.
+- The transport does not retransmit; the Raft core does. Loss is reported once per incident.
+- Messages of one group on one connection stay in order.
+- Every queue, buffer and wait is bounded.
 
-Read the files in this order: `_contract` (what the node relies on), `_config` (limits and
-addresses), `_tcp` (sockets, `TcpTransport`), `_peer` (lanes and snapshot connections of one peer),
-`_connection` (the queue of a lane, one dialled connection, the handshake), `_server` (the
-listener), `_calls` (callers that are no nodes), `_tls` (encryption, and who the peers are),
-`_forking` (what forked children close), `_memory` (the network for tests).
-
-Not here: the bytes of a frame (`wire`), the choice of a verb for a message (`core`), the content of
-the pulse, the address book and the routing to groups (`manager`), and the order of a snapshot's
-pieces (`group`).
+Files: `_contract` (interfaces), `_config` (limits and addresses), `_tcp` (sockets and
+`TcpTransport`), `_peer` (dialling and reconnecting), `_outbox` (send queue), `_connection` (sender
+task), `_handshake`, `_server` (listener), `_inbound` (reading a peer's connection), `_calls`
+(client connections), `_tls`, `_forking` (closing sockets in forked children), `_memory` (test
+network).
 """
 
 from __future__ import annotations

@@ -1,21 +1,19 @@
-"""The lane ``client``: connections over which programs that are no nodes call a node.
+"""Client connections.
 
-**A connection** (`CallLink`) is the same for both ends. One task writes what was put, in order, and
-as much as there is at once. So no cancellation can cut a frame. The end that calls sends pings, and
-each end closes a connection on which it hears nothing for its `read_timeout`.
+`CallLink` is used by both ends. A single task writes the queued frames in order, so cancelling a
+request cannot interrupt a frame. The client sends pings, and each end closes a connection that is
+silent for its `read_timeout`.
 
-**The node's end** (`InboundCalls`) has a task for each request, except for those that go on to a
-group (`Ask`):
+`InboundCalls` is the node's end. An `Ask` goes straight to its group; every other request gets a
+task.
 
-- A caller can never crowd out nodes. Callers have places of their own, and what they have under way
-  is bounded in requests and bytes. One caller may take a quarter of that.
-- Callers take turns: few requests of one begin before the others are looked at.
-- The error of one request ends no other one.
-- The work for a request ends when its caller cancels it, or is gone.
-- The node reads no further requests while the caller does not take its answers. The calling end
-  always reads, so the two never wait for each other.
-
-The file has, in this order: `CallLink`, and `InboundCalls` with the `Load` that it bounds.
+- Clients cannot crowd out peers. They have separate connection slots, and their in-flight requests
+  are bounded by count and size. One client may use a quarter of each limit.
+- The reader yields regularly, so that one client cannot starve the others.
+- A failing request does not affect other requests.
+- A request is cancelled when the client cancels it or disconnects.
+- The node stops reading requests while the client is not reading responses. Clients always read, so
+  this cannot deadlock.
 """
 
 from __future__ import annotations
@@ -65,19 +63,18 @@ logger = logging.getLogger("trioraft.transport")
 
 _RECEIVE_BYTES: Final = 64 << 10
 _QUEUE_BYTES: Final = 256 << 10
-"""Senders wait while more than this waits to be written. One write takes about as much."""
+"""`wait_room` blocks while this much is queued. Also the approximate size of one write."""
 _TURN_FRAMES: Final = 256
-"""So many frames are taken before other tasks have their turn. What comes together should be dealt
-with together: a group replicates it as one.
+"""Frames read between checkpoints. Requests that arrive together are then replicated as one batch.
 """
 _TURN_TASKS: Final = 32
-"""About so many requests that take a task each begin before other tasks have their turn."""
+"""Request tasks started between checkpoints, approximately."""
 _PING_BODY: Final = PING[FRAME_HEADER_SIZE:]
 _PONG_BODY: Final = PONG[FRAME_HEADER_SIZE:]
 
 
 class CallLink:
-    """One end of a connection of the lane ``client``, after the handshake."""
+    """One end of a client connection, after the handshake."""
 
     def __init__(
         self,
@@ -98,14 +95,14 @@ class CallLink:
         self._news, self._drained = Wakeup(), Wakeup()
         self._turn = trio.Lock()
         self.end: TransportError | None = None
-        """Why the connection has ended; None while it has not."""
+        """Why the connection ended, or None while it is open."""
 
     async def run(self, *parts: Callable[[trio.Nursery], Awaitable[None]]) -> TransportError:
-        """Write what is put, and run the parts of this end, until one of them ends. Then end the
-        others and their tasks, and close the stream. Return why the connection has ended.
+        """Run the writer and `parts` until one of them returns. Then cancel the rest, close the
+        stream and return why the connection ended.
 
         Args:
-            parts: each gets a nursery for further tasks.
+            parts: async functions, each called with a nursery for child tasks.
         """
         try:
             async with trio.open_nursery() as nursery:
@@ -135,7 +132,7 @@ class CallLink:
         nursery.cancel_scope.cancel()
 
     def _finish(self, kind: str, text: str) -> TransportError:
-        """Note why the connection has ended. The first reason counts. Wake who waits for room."""
+        """Record the first reason for the connection's end, and wake `wait_room`."""
         if self.end is None:
             self.end = TransportError(kind, None, text)
         self._drained.set()
@@ -144,19 +141,19 @@ class CallLink:
     # Writing.
 
     def put(self, frame: bytes) -> None:
-        """Queue a frame. It is not written if the connection ends before."""
+        """Queue a frame. It is dropped if the connection ends first."""
         self._queue.append(frame)
         self._size += len(frame)
         self._news.set()
 
     @property
     def waiting_bytes(self) -> int:
-        """Bytes that were put and are not written yet."""
+        """Bytes queued or being written."""
         return self._size
 
     async def wait_room(self) -> None:
-        """Wait until little waits to be written, or the connection has ended. Those who wait get
-        their turns in order. No checkpoint if there is room.
+        """Wait, in FIFO order, until the queue has capacity or the connection has ended. Not a
+        checkpoint if there is capacity.
         """
         if self._size < _QUEUE_BYTES and not self._turn.locked():
             return
@@ -189,11 +186,11 @@ class CallLink:
     # Reading.
 
     async def receive(self) -> bytes | None:
-        """Return the body of the next frame that is no pong; None at the end of the connection. No
-        checkpoint if the frame is here already, but for one now and then.
+        """Return the next frame's body, skipping pongs, or None at the end of the stream. For
+        buffered frames this is only occasionally a checkpoint.
 
         Raises:
-            WireError: what came is no frame.
+            WireError: a frame is corrupt.
             TransportError: ``read-timeout``.
             trio.BrokenResourceError: the connection broke.
         """
@@ -203,7 +200,7 @@ class CallLink:
             await trio.lowlevel.checkpoint()
         while (body := self._frames.next_frame()) in (None, _PONG_BODY):
             if body is not None:
-                continue  # That it came is all that it says.
+                continue  # a pong only resets the read timeout
             with trio.move_on_after(self._read_timeout) as scope:
                 data = await self._stream.receive_some(_RECEIVE_BYTES)
             if scope.cancelled_caught:
@@ -218,19 +215,19 @@ class CallLink:
         return body
 
     async def ping(self, interval: float, _nursery: trio.Nursery) -> None:
-        """Send a ping now and then, until cancelled. This is a part of the calling end."""
+        """Send a ping every `interval` seconds until cancelled. Clients pass this to `run`."""
         while True:
             await trio.sleep(interval)
             self.put(PING)
 
 
 SHARE: Final = 4
-"""One caller may take this part of what all callers may have under way: a quarter."""
+"""One client may use 1/SHARE of the limits for all clients."""
 
 
 @attrs.define
 class Load:
-    """What callers have under way: requests, and the bytes of requests and answers."""
+    """The number of in-flight client requests, and the bytes of those requests and their responses."""
 
     requests: int = 0
     size: int = 0
@@ -242,17 +239,17 @@ class Load:
 
 @attrs.define(eq=False)
 class _UnderWay:
-    """A request that is being carried out."""
+    """A request that is being executed in a task."""
 
     room: int
-    """How many parts of a stream the caller has room for."""
+    """Flow-control credit: how many more stream parts the client accepts."""
     size: int
     scope: trio.CancelScope = attrs.Factory(trio.CancelScope)
     has_room: Wakeup = attrs.Factory(Wakeup)
 
 
 class _Reply:
-    """The way for the answer of a group to a caller: see `Reply`."""
+    """Sends a group's result to the client. Implements `Reply`."""
 
     __slots__ = ("_calls", "_number", "_size", "begun", "on_leave")
 
@@ -261,7 +258,7 @@ class _Reply:
         self._number, self._size = number, size
         self.begun = trio.current_time()
         self.on_leave: Callable[[], None] | None = None
-        """Set by the group: interrupts a query whose caller has cancelled it or is gone."""
+        """Set by the group, to interrupt a query if the client cancels or disconnects."""
 
     def leave(self) -> None:
         if self.on_leave is not None:
@@ -279,7 +276,7 @@ class _Reply:
 
 
 class InboundCalls:
-    """Carries out what one caller asks for."""
+    """Executes the requests of one client connection."""
 
     def __init__(
         self,
@@ -292,9 +289,8 @@ class InboundCalls:
         total: Load,
         repeats: Repeats,
     ) -> None:
-        """
-        Args:
-            total: what all callers have under way.
+        """Args:
+        total: the combined load of all clients.
         """
         self._link, self._caller, self._service = link, caller, service
         self._node_id, self._config, self._repeats = node_id, config, repeats
@@ -336,7 +332,7 @@ class InboundCalls:
                 case Cancel(number) if number in self._queries:
                     self._queries[number].leave()
                 case Taken() | Cancel():
-                    pass  # The answer was on its way.
+                    pass  # the response has already been sent
                 case _:
                     raise WireError("a caller asks, and does not answer")
 
@@ -354,7 +350,7 @@ class InboundCalls:
         self._service.ask(self._caller, request, reply)
 
     def answer(self, number: int, size: int, result: Any) -> None:
-        """Send the answer of a group to a request of `size` bytes."""
+        """Send the result of a request that was `size` bytes long."""
         self._queries.pop(number, None)
         try:
             frame = encode_call(Answer(number, result))
@@ -368,7 +364,7 @@ class InboundCalls:
         self._link.put(frame)
 
     def refuse(self, number: int, size: int, error: Exception) -> None:
-        """Tell the caller why there is no answer."""
+        """Send an error response."""
         self._queries.pop(number, None)
         self._load(-1, -size)
         if not isinstance(error, RaftError):
@@ -400,7 +396,7 @@ class InboundCalls:
             if load.requests >= config.client_requests_max // share:
                 text = f"{whose} {load.requests} requests {where}"
                 return f"{text} {self._node_id}: ask again later"
-            # NB: a request that is larger than the limit may come alone.
+            # NB: an oversized request is accepted if nothing else is in flight.
             if load.size and load.size + size > config.client_bytes_max // share:
                 return f"{whose} {load.size} bytes {where} {self._node_id}: ask again later"
             whose = "callers have"
@@ -422,7 +418,7 @@ class InboundCalls:
             del self._under_way[request.number]
 
     async def _answer(self, request: Request, under_way: _UnderWay) -> bytes:
-        """Carry out a request. Return the frame that answers it."""
+        """Execute a request and return the response frame."""
         number, method = request.number, request.method
         send = partial(self._send_part, number, under_way) if request.window else None
         try:
@@ -444,7 +440,7 @@ class InboundCalls:
             raise ResultError(f"{what} has {size} bytes; a frame takes up to {limit}")
 
     async def _send_part(self, number: int, under_way: _UnderWay, data: bytes) -> None:
-        """Send a part of a stream when the caller has room for it."""
+        """Send one part of a stream, once the client has credit for it."""
         frame = encode_call(Part(number, data))
         self._check_size(frame, "a part of the stream")
         self._count(under_way, 0, len(frame))

@@ -1,12 +1,7 @@
-"""Settings of the transport over TCP and Unix sockets, and the addresses in them.
+"""Transport settings and address parsing. Sizes are in bytes and times in seconds.
 
-Each queue, buffer and wait of the transport is bounded by a field here. Sizes are in bytes, times
-in seconds.
-
-The first part reads addresses. A node listens at ``host:port``, at ``[::1]:port`` for an IPv6
-address, at ``*:port`` for all addresses of its machine, or at ``unix:/path`` for a socket file on
-this machine. `TcpTransportConfig` and `RpcServerConfig` follow: the dialling and the listening
-side.
+An address is ``host:port``, ``[::1]:port`` for IPv6, or ``unix:/path``. A listener may also use
+``*:port`` for all interfaces.
 """
 
 from __future__ import annotations
@@ -33,7 +28,7 @@ _UNIX: Final = "unix:"
 _UNIX_FORM = "the address of a Unix socket is unix:/absolute/path"
 
 UNIX_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
-"""How many bytes of a path the system's address structure holds, without its closing zero."""
+"""The longest path that fits into ``sockaddr_un``, excluding the terminating NUL."""
 
 
 @attrs.frozen
@@ -45,14 +40,14 @@ class Address:
 
     @classmethod
     def parse(cls, text: str, *, low: int = 1) -> Address:
-        """Read an address.
+        """Parse an address.
 
         Args:
-            low: the lowest port allowed. 0 reads an address to listen at: the system may choose the
-                port, and the host may stand for all addresses of the machine.
+            low: the lowest allowed port. Pass 0 for a bind address, which also allows wildcard
+                hosts.
 
         Raises:
-            ConfigError: the text is no address. The error quotes the text and shows the form.
+            ConfigError: the address is malformed.
         """
         forms = _FORMS.format(low=low)
         if not isinstance(text, str):
@@ -72,8 +67,8 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        """True if nothing that is sent to this address can leave this machine. A name other than
-        ``localhost`` may resolve to any address, so it counts as outside.
+        """Whether traffic to this address stays on this host. Names other than ``localhost`` could
+        resolve to anything, so they count as remote.
         """
         try:
             return ipaddress.ip_address(self.host).is_loopback
@@ -86,19 +81,17 @@ class Address:
 
 @attrs.frozen
 class UnixAddress:
-    """A socket file. Nothing that is sent there can leave this machine. The permissions of the file
-    say who may connect.
-    """
+    """The path of a Unix socket. Its file permissions control who may connect."""
 
     path: str
 
     @classmethod
     def parse(cls, text: str) -> UnixAddress:
-        """Read ``unix:/path`` or ``unix:~/path``.
+        """Parse ``unix:/path`` or ``unix:~/path``.
 
         Raises:
-            ConfigError: the text is no such address, its path is too long for the system, or this
-                system has no Unix sockets.
+            ConfigError: the address is malformed, the path is too long, or the platform has no Unix
+                sockets.
         """
         if not hasattr(socket, "AF_UNIX"):
             raise ConfigError(f"{text!r}: this system has no Unix sockets")
@@ -114,8 +107,7 @@ class UnixAddress:
             except ConfigError:
                 raise ConfigError(f"{text!r} has an unknown home directory; {_UNIX_FORM}") from None
         if not path.startswith("/") or path.startswith("//") or path.endswith("/"):
-            # NB: a relative path would name another file in each process that learns of the
-            # address.
+            # NB: a relative path would mean a different file in each process.
             raise ConfigError(
                 f"{text!r} has no absolute path of a file, with one slash at its beginning;"
                 f" {_UNIX_FORM}"
@@ -142,13 +134,13 @@ AnyAddress: TypeAlias = Address | UnixAddress
 
 
 def parse_address(text: str, *, low: int = 1) -> AnyAddress:
-    """Read an address of any form.
+    """Parse a TCP or Unix socket address.
 
     Args:
-        low: the lowest port allowed; 0: an address to listen at (`Address.parse`).
+        low: the lowest allowed port. Pass 0 for a bind address.
 
     Raises:
-        ConfigError: the text is no address.
+        ConfigError: the address is malformed.
     """
     is_unix = text_of(text).startswith(_UNIX)
     return UnixAddress.parse(text) if is_unix else Address.parse(text, low=low)
@@ -176,7 +168,7 @@ def check_distinct(addresses: Mapping[NodeId, str], name: str = "`addresses`") -
 
 
 def _endpoints(text: str) -> list[object]:
-    """Return what an address leads to, in a form that can be compared."""
+    """Return the endpoints that an address refers to, in comparable form."""
     try:
         address = parse_address(text)
     except ConfigError:
@@ -220,7 +212,7 @@ def _split(text: str, forms: str) -> tuple[str, str]:
 
 
 def _is_everywhere(host: str) -> bool:
-    """Whether a host stands for all addresses of the machine that listens there."""
+    """Return whether `host` is a wildcard for all interfaces."""
     try:
         if ":" in host:
             address = ipaddress.IPv6Address(host)
@@ -242,68 +234,57 @@ _MIB = 1 << 20
 
 @attrs.frozen(kw_only=True)
 class TcpTransportConfig:
-    """How a node dials its peers and what it keeps for them."""
+    """Timeouts and queue limits of a node's outgoing connections."""
 
     connect_timeout: float = attrs.field(default=10, validator=seconds(0.01, 3600))
-    """How long an attempt may take, from dialling the address to the end of the handshake."""
+    """Seconds allowed for connecting, including the handshake."""
 
     read_timeout: float = attrs.field(default=30, validator=seconds(0.01, 3600))
-    """How long a ping may go unanswered before the connection is closed and the peer is dialled
-    again.
-    """
+    """Seconds to wait for a pong before reconnecting."""
 
     write_timeout: float = attrs.field(default=30, validator=seconds(0.01, 3600))
-    """How long the writing of one frame may take. The connection to a peer that reads more slowly
-    is closed, and the peer is dialled again.
-    """
+    """Seconds allowed for writing one frame before reconnecting."""
 
     max_connections_per_addr: int = attrs.field(default=5, validator=whole(3, 64))
-    """Connections to one peer: one for each of the two lanes, and the rest for snapshots."""
+    """Connections to one peer: control, append, and the rest for snapshots."""
 
     tcp_keepalive: bool = attrs.field(default=True, validator=truth)
-    """Use the system's own probes, in addition to the pings. TCP only."""
+    """Enable TCP keepalive, in addition to pings."""
 
     tcp_nodelay: bool = attrs.field(default=True, validator=truth)
-    """Send small writes at once. With False the system collects them, which costs up to 40 ms each.
-    TCP only.
-    """
+    """Disable Nagle's algorithm, which can delay a small write by up to 40 ms. TCP only."""
 
     batch_bytes_max: int = attrs.field(default=256 << 10, validator=whole(1024, BATCH_BYTES_MAX))
-    """How many bytes of messages one frame collects. A single larger message is sent in a frame of
-    its own.
-    """
+    """Bytes of messages to merge into one frame. A larger message is sent alone."""
 
     frame_bytes_max: int = attrs.field(default=16 * _MIB, validator=whole(_MIB, FRAME_BYTES_LIMIT))
-    """The largest frame that is written. A message that needs more is dropped, counted and logged,
-    unless it carries a single entry of the log.
+    """The largest frame to write. A larger message is dropped, counted and logged, unless it
+    carries a single log entry.
     """
 
     queue_bytes_max: int = attrs.field(default=32 * _MIB, validator=whole(1024, 1 << 30))
-    """How many bytes may wait for one lane of one peer. A single larger message is accepted if the
-    queue is empty.
-    """
+    """The size limit of each connection's send queue. An empty queue accepts one larger message."""
 
     queue_messages_max: int = attrs.field(default=16384, validator=whole(1, 1 << 20))
-    """How many messages may wait for one lane of one peer: small messages cost more memory than
-    their bytes.
+    """The message limit of each connection's send queue. It bounds the overhead of small messages.
     """
 
     ping_interval: float = attrs.field(default=10, validator=seconds(0.01, 600))
-    """The time between the answer to a ping and the next ping on the same lane, whether the lane is
-    idle or busy. Must be below `read_timeout`.
+    """Seconds from a pong to the next ping, on idle and busy connections alike. Must be less than
+    `read_timeout`.
     """
 
     backoff_min: float = attrs.field(default=0.05, validator=seconds(0.001, 60))
-    """The first wait before a peer is dialled again. Each failure doubles the wait. Each wait is
-    then shortened at random, by up to a half.
+    """The initial reconnect delay in seconds. It doubles with each failure, and jitter shortens it
+    by up to half.
     """
 
     backoff_max: float = attrs.field(default=1.0, validator=seconds(0.001, 600))
-    """The longest such wait. Also how long a connection must last to count as a success."""
+    """The longest reconnect delay. A connection must last this long to reset the backoff."""
 
     insecure: bool = attrs.field(default=False, validator=truth)
-    """True: plain TCP may leave this machine. Everyone on the way can then read and forge it. With
-    `tls` of `open_manager`, a peer that does not answer in TLS is dialled in plain text.
+    """Allow plaintext TCP to other hosts, which anyone on the path can read and forge. With `tls`,
+    fall back to plaintext for peers that do not use TLS.
     """
 
     def __attrs_post_init__(self) -> None:
@@ -326,69 +307,64 @@ def _check_ping(config: TcpTransportConfig) -> None:
 
 @attrs.frozen(kw_only=True)
 class RpcServerConfig:
-    """Where a node listens, and how much it grants to its callers."""
+    """A node's bind address, and the limits on its incoming connections."""
 
     bind_addr: str = attrs.field(default="127.0.0.1:5001")
-    """``host:port``, ``[::1]:port`` or ``unix:/path``; port 0 lets the system choose. A name stands
-    for each of its addresses, and ``*:port`` for all of the machine, with IPv4 and IPv6.
+    """``host:port``, ``[::1]:port`` or ``unix:/path``. Port 0 picks a free port. A name binds all
+    its addresses, and ``*:port`` all IPv4 and IPv6 interfaces.
     """
 
     max_connections: int = attrs.field(default=1024, validator=whole(1, 1 << 16))
-    """How many connections of peers that have introduced themselves may be open."""
+    """The limit on peer connections that have completed the handshake."""
 
     max_connections_per_addr: int = attrs.field(default=5, validator=whole(3, 64))
-    """How many of these connections one peer may have: one for each lane, and the rest for
-    snapshots.
-    """
+    """The limit per peer: control, append, and the rest for snapshots."""
 
     unauthenticated_connections_max: int = attrs.field(default=64, validator=whole(1, 1 << 16))
-    """How many connections that have not introduced themselves may be open. One more closes the
-    oldest of them.
+    """The limit on connections that have not completed the handshake. Beyond it, the oldest is
+    closed.
     """
 
     clients_max: int = attrs.field(default=64, validator=whole(0, 1 << 16))
-    """How many connections of callers that are no nodes may be open. They take no places of peers.
-    """
+    """The limit on client connections, which do not count towards `max_connections`."""
 
     client_requests_max: int = attrs.field(default=4096, validator=whole(4, 1 << 20))
-    """How many requests all these callers may have under way; one of them a quarter of that. One
-    more is refused with `BusyError`.
+    """The limit on in-flight requests of all clients; one client may use a quarter. Further
+    requests fail with `BusyError`.
     """
 
     client_bytes_max: int = attrs.field(default=64 * _MIB, validator=whole(1024, 1 << 36))
-    """The same in bytes, of requests and of answers that wait. A single larger request is accepted
-    if nothing else is under way.
+    """The same limit in bytes, for requests and unsent responses. One larger request is accepted if
+    nothing else is in flight.
     """
 
     handshake_timeout: float = attrs.field(default=10, validator=seconds(0.01, 600))
-    """How long a connection may take to introduce itself."""
+    """Seconds allowed for the handshake."""
 
     read_timeout: float = attrs.field(default=30, validator=seconds(0.01, 3600))
-    """How long a connection may be silent before it is closed. The `ping_interval` of the peers
-    must be below this time.
-    """
+    """Seconds of silence before a connection is closed. Must exceed the peers' `ping_interval`."""
 
     write_timeout: float = attrs.field(default=30, validator=seconds(0.01, 3600))
-    """How long the answer to a ping may take to be written."""
+    """Seconds allowed for writing a pong, or responses to a client."""
 
     frame_bytes_max: int = attrs.field(default=16 * _MIB, validator=whole(_MIB, FRAME_BYTES_LIMIT))
-    """The largest frame that is read, unless the peer has told at the handshake that it writes
-    larger ones. Nodes tell at least 64 MiB, which the largest entry of a log may need. The
-    connection of a peer that announces a larger frame is closed before anything is allocated.
+    """The largest frame to accept, unless a peer announces a higher limit in the handshake. Nodes
+    announce at least 64 MiB, for the largest log entry. A larger frame closes the connection before
+    any memory is allocated for it.
     """
 
     tcp_keepalive: bool = attrs.field(default=True, validator=truth)
-    """Use the system's own probes, in addition to the peers' pings. TCP only."""
+    """Enable TCP keepalive, in addition to the peers' pings."""
 
     tcp_nodelay: bool = attrs.field(default=True, validator=truth)
-    """Send answers at once. TCP only."""
+    """Disable Nagle's algorithm for responses. TCP only."""
 
     backlog: int = attrs.field(default=128, validator=whole(1, 1 << 16))
-    """How many connections the system may hold before the listener accepts them."""
+    """The listen backlog of the socket."""
 
     insecure: bool = attrs.field(default=False, validator=truth)
-    """True: plain TCP may be offered to other machines. Everyone who can reach the port can then
-    act as any node. With `tls` of `open_manager`, peers may come in TLS and in plain text.
+    """Accept plaintext TCP from other hosts, so anyone who can reach the port can impersonate any
+    node. With `tls`, accept both TLS and plaintext.
     """
 
     @bind_addr.validator
@@ -406,10 +382,10 @@ class RpcServerConfig:
 def check_protected(
     address: AnyAddress, config: TcpTransportConfig | RpcServerConfig, *, is_encrypted: bool
 ) -> None:
-    """Refuse plain TCP that leaves this machine, unless it was asked for.
+    """Reject plaintext TCP beyond this host, unless `insecure` is set.
 
     Raises:
-        ConfigError: it would. The text names both ways out.
+        ConfigError: the address is not loopback, and neither TLS nor `insecure` is set.
     """
     if not (is_encrypted or config.insecure or address.is_loopback):
         raise ConfigError(

@@ -1,19 +1,15 @@
-"""One connection that this node dialled, from the handshake to its end.
+"""The sender task of an outgoing connection, after the handshake.
 
-- The dialling node says who it is and which node it wants. The accepting node answers who it is, or
-  why it refuses. Nothing else is read from a connection before that, and at most `HELLO_BYTES_MAX`
-  bytes are kept for it.
-- Then one task writes frames, and another task reads the answers to pings. Only the writer ever
-  writes, so a cancellation can cut a frame only together with its connection.
-- All messages that wait become one frame, up to `batch_bytes_max`. So frames grow with the load,
-  and no message waits for a frame to fill up.
-- Messages of a small round (`SendRound`) leave without a step of the writer's task, if that task is
-  idle and there is a socket, also below TLS. What the socket does not take is left to the task.
-- Frames are encrypted when they are made (`TlsStream.seal`), and leave in that order.
-- The reader asks for a ping `ping_interval` after the last answer, whether the connection is idle
-  or busy. Without pings, small writes could vanish in the system's buffer for hours before this
-  node notices that the peer is gone. If the answer does not come within `read_timeout` of the ping,
-  the connection ends.
+- One task receives batches from the `Outbox` and writes frames; another reads pongs. Cancellation
+  can interrupt a frame only when it also closes the connection.
+- All waiting messages are merged into one frame, up to `batch_bytes_max`. Frames grow with the
+  load, and no message waits for a frame to fill.
+- On a nearly idle node, `SendRound` writes directly to the socket (plain or under TLS) while the
+  sender task is idle. The task writes whatever the socket did not accept.
+- Frames are encrypted as they are built (`TlsStream.seal`) and must be written in that order.
+- A ping is sent `ping_interval` after the last pong, even on a busy connection. Otherwise small
+  writes to a dead peer could sit in the kernel's buffer for hours. The connection ends if no pong
+  arrives within `read_timeout`.
 """
 
 from __future__ import annotations
@@ -44,14 +40,13 @@ from ._tls import TlsError, TlsStream
 _PONG_BODY = PONG[FRAME_HEADER_SIZE:]
 _ANSWER_BYTES_MAX = 1024
 DEADLINE_SLACK = 1 / 8
-"""A deadline that moves with each frame is set later than needed by this share of its timeout. So
-the deadline is seldom moved.
+"""A per-frame deadline is extended by this fraction of its timeout, so that it rarely has to move.
 """
 _CLOSED = "closed: the peer closed the connection"
 
 
 class OutgoingConnection:
-    """Writes the frames of one lane to a stream, and checks with pings that the peer answers."""
+    """Writes an outbox's messages to a stream, and monitors the peer with pings."""
 
     def __init__(
         self,
@@ -69,20 +64,16 @@ class OutgoingConnection:
         self._ping_wanted = False
         self._reason = "closed: by us"
         self._is_sending = False
-        self._rest = b""  # of a frame that the socket did not take as a whole
-        # NB: there is one scope per direction for the whole connection, and its deadline is moved
-        # now and then. A scope for each frame would cost 13 us.
+        self._rest = b""  # the unwritten tail of a frame
+        # NB: each direction has one cancel scope with a moving deadline. A scope per frame would
+        # cost 13 us.
         self._stall = trio.CancelScope()
         self._silence = trio.CancelScope()
 
     async def run(self) -> str:
-        """Write what is in the outbox until the connection ends, then close the stream.
-
-        Returns: why the connection ended, as a kind, a colon and a text.
-        """
-        # NB: Trio's own `send` takes two steps of a task, and is the only public one. Without the
-        # attribute, the writer's task does all the work. So it does for streams of other kinds,
-        # which may encrypt by themselves.
+        """Send until the connection ends, close the stream, and return why as ``code: text``."""
+        # NB: Trio has no public synchronous `send`, hence `_sock`. Without that attribute, and for
+        # other stream types (which may encrypt), the sender task does all the writing.
         if type(self._below) is trio.SocketStream and hasattr(self._below.socket, "_sock"):
             self._outbox.write_now = partial(self._write_now, self._below.socket._sock)
         try:
@@ -95,9 +86,7 @@ class OutgoingConnection:
         return self._reason
 
     async def _part(self, part: Callable[[], Awaitable[str]], scope: trio.CancelScope) -> None:
-        """Run the writer or the reader. The first of the two to end gives the reason, and cancels
-        the other.
-        """
+        """Run the writer or the reader. The first to finish sets the reason and cancels the other."""
         try:
             reason = await part()
         except trio.EndOfChannel:
@@ -118,8 +107,7 @@ class OutgoingConnection:
                 await self._write_on()
             if self._is_sending:
                 return "write-timeout: the peer does not read"
-            # Nothing was being written: the deadline of an earlier frame passed while the writer
-            # was idle.
+            # The deadline of an earlier frame expired while the writer was idle.
             self._stall = trio.CancelScope()
 
     async def _write_on(self) -> None:
@@ -139,8 +127,8 @@ class OutgoingConnection:
             await outbox.wait()
 
     def _write_now(self, socket: socket_module.socket) -> bool:
-        """Write the next frame, unless the writer's task is sending one. Return False if that task
-        has to go on: more waits, or the connection broke.
+        """Try to write the next frame without blocking. Return False if work remains for the sender
+        task: it is mid-frame, more is queued, or the connection broke.
         """
         if self._is_sending or self._rest:
             return False
@@ -160,8 +148,8 @@ class OutgoingConnection:
         return not self._rest and not self._outbox.count
 
     def _next_frame(self) -> bytes | None:
-        """Return the next frame to write, or None if nothing waits. The pulse goes first, because
-        the liveness of the nodes depends on it.
+        """Build the next frame, if anything is queued. The node heartbeat goes first, because
+        liveness depends on it.
         """
         seal = self._seal
         pulse = self._outbox.take_pulse()

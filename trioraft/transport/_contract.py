@@ -1,26 +1,17 @@
 """The contract between a node and its transport.
 
-A transport has four verbs, because there are four classes of delivery:
+There is one send method for each class of delivery:
 
-=====================  ========================  ========================  =========================
-verb                   carries                   lane                      when there is no room
-=====================  ========================  ========================  =========================
-send_append_entries    entries, forwards and     append                    drops the newest, reports
-                       replies to forwards                                 `unreachable`
-send_vote              votes, replies,           control                   drops the oldest, reports
-                       heartbeats                                          `unreachable`
-send_heartbeat_batch   the pulse                 control                   the newest pulse replaces
-                                                                           an unsent one
-send_install_snapshot  one snapshot stream       a connection of its own   waits
-=====================  ========================  ========================  =========================
+- `send_append_entries`: entries, forwarded requests and their responses, on the append connection.
+  A full queue drops the newest message.
+- `send_vote`: votes, responses and group heartbeats, on the control connection. A full queue drops
+  the oldest message.
+- `send_heartbeat_batch`: the node heartbeat (`Pulse`), on the control connection. It replaces an
+  unsent one.
+- `send_install_snapshot`: one snapshot, on a dedicated connection. It blocks instead of dropping.
 
-While a lane is not open, only the newest pulse is kept for it. Votes and entries are dropped: they
-would be stale by the time the lane opens.
-
-The file has, in this order: who a node is (`Identity`), what a transport calls (`Receiver`,
-`SnapshotReceiver`, and `Service` for callers that are no nodes), the transport itself with its
-statistics (`MultiplexedTransport`), the listening side (`Acceptor`), and the counters of both
-sides.
+Dropped messages are reported through `Receiver.unreachable`. While a connection is down, only the
+latest node heartbeat is kept, because votes and entries would be stale when it reopens.
 """
 
 from __future__ import annotations
@@ -43,7 +34,7 @@ from ._tls import Credentials
 
 @attrs.frozen
 class Identity:
-    """Who a node is, as it introduces itself to its peers."""
+    """The identity that a node presents in the handshake."""
 
     cluster_id: str
     node_id: NodeId
@@ -53,58 +44,54 @@ class Identity:
 
 
 class Receiver(Protocol):
-    """What a transport calls when something has happened or arrived. All methods are synchronous
-    and quick, and never raise.
+    """The callbacks through which a transport notifies its node.
 
-    They are called from the transport's tasks, and never from inside a synchronous verb: a node
-    that is sending is not entered again. `check_peer` may also be called in the task that waits in
-    `send_install_snapshot`.
+    All methods are synchronous and fast, and never raise. They are called from the transport's
+    tasks, never from inside a synchronous send method, so a node is not re-entered while it sends.
+    `check_peer` may also be called from the task that waits in `send_install_snapshot`.
     """
 
     def check_peer(self, peer: Identity) -> str | None:
-        """Decide about a peer that introduced itself, on either side of a connection. Return None
-        to accept the peer, or the reason for a refusal (``wrong-store: ...``).
+        """Accept or reject a peer during the handshake, on either side of the connection.
 
-        The transport has checked the cluster id and the node id. The receiver judges the store id
-        and the incarnation. The word before the colon is the kind of the refusal: short, stable,
-        and shown in the logs of both sides. The refused node gets the whole reason, so the reason
-        must not name what would let a stranger pass: a store id, or an incarnation.
+        Return None to accept it, or a reason such as ``wrong-store: ...``. The transport has
+        already checked the cluster id and node id; the receiver checks the store id and
+        incarnation.
+
+        The part before the colon is a short, stable code that both sides log. The rejected node
+        sees the whole reason, so it must not reveal a store id or incarnation.
         """
 
     def messages(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        """Take all messages of one frame."""
+        """Handle all messages of one frame."""
 
     def pulse(self, peer: NodeId, pulse: Pulse) -> None:
-        """Take the peer's pulse. Earlier pulses may be missing: a newer pulse replaces an unsent
+        """Handle a node heartbeat. There may be gaps, since a newer heartbeat replaces an unsent
         one.
         """
 
     def unreachable(self, peer: NodeId) -> None:
-        """Messages to this peer may have been lost since the last call: a connection broke, or a
-        queue overflowed.
+        """Note that messages to `peer` may have been lost: a connection broke or a queue
+        overflowed.
 
-        Called once per incident. An incident ends when the lane is open again, or when the queue
-        has drained to half its limits.
+        Called once per incident. An incident ends when the connection reopens or the queue drains
+        to half its limits.
         """
 
     def connected(self, peer: NodeId) -> None:
-        """A lane to this peer has been opened, or the peer has opened a lane to this node."""
+        """Note that a control or append connection with `peer` has opened, in either direction."""
 
     def is_needed(self, peer: NodeId) -> bool:
-        """Whether a group of this node has the peer as a member. A peer that is gone and not needed
-        should be dialled seldom.
-        """
+        """Return whether `peer` is a member of any local group. If not, redial it only rarely."""
 
 
 @runtime_checkable
 class SnapshotReceiver(Protocol):
-    """The method that a receiver also has if it takes snapshots. A node without it refuses
-    connections for snapshots.
-    """
+    """Optional extension of `Receiver`. Without it, snapshot connections are rejected."""
 
     async def snapshot(self, peer: NodeId, data: bytes) -> None:
-        """Take one piece of a snapshot stream. The next piece on that connection is read after this
-        method returns: that is the back-pressure.
+        """Handle one piece of a snapshot. The next piece is not read until this returns, which
+        provides back-pressure.
         """
 
 
@@ -118,21 +105,21 @@ class LoadReporter(Protocol):
 
 @attrs.frozen
 class Caller:
-    """A program that is no node, and calls one."""
+    """A client connected to a node."""
 
     remote: str
-    """Where its connection came from."""
+    """The client's address."""
     name: str | None = None
-    """The name in its certificate. None: the caller may do everything. Either the node uses no TLS,
-    or the certificate is that of a node.
+    """The name in its certificate. None means unrestricted access: the node does not use TLS, or
+    the certificate belongs to a node.
     """
 
 
 class Reply(Protocol):
-    """Takes the answer to an `Ask`, once. Its methods return at once and raise nothing."""
+    """Receives the outcome of an `Ask`, once. Its methods never block or raise."""
 
     begun: float
-    """When the request came, on Trio's clock."""
+    """When the request arrived, on Trio's clock."""
 
     def succeed(self, result: Any) -> None: ...
 
@@ -140,85 +127,78 @@ class Reply(Protocol):
 
 
 class Service(Protocol):
-    """What a node does for callers that are no nodes."""
+    """The interface that a node offers to clients."""
 
     def ask(self, caller: Caller, request: Ask, reply: Reply) -> None:
-        """Pass a request on to its group. Returns at once; `reply` gets the answer, also if that is
-        a refusal.
-        """
+        """Pass a request to its group without blocking. `reply` receives the result or the error."""
 
     async def call(
         self, caller: Caller, method: str, arguments: Sequence[Any], send: SendPiece | None
     ) -> Any:
-        """Carry out a request and return its result, a value that CBOR can carry. Cancelled when
-        the caller does not want the answer, or is gone.
+        """Execute a request and return its CBOR-serializable result. Cancelled if the client
+        cancels the request or disconnects.
 
         Args:
-            send: sends a part of a stream, when the caller has room for it. For one task at a time.
-                None: the caller asked for a result, and not for a stream.
+            send: sends one part of a streamed result, waiting until the client has capacity. Use it
+                from one task at a time. None if the client did not ask for a stream.
 
         Raises:
-            RaftError: the caller gets it, as the same class.
+            RaftError: re-raised in the client as the same class.
         """
 
 
 SendPiece: TypeAlias = Callable[[bytes], Awaitable[None]]
-"""Sends one piece of a snapshot stream. Returns when the connection has taken the piece.
+"""Sends one piece of a snapshot, and returns once the connection has accepted it.
 
-A piece that fails or is cancelled may have been cut. Then the stream has ended: each later piece
-raises `TransportError`.
+A failed or cancelled piece may have been partly written. That ends the stream: later calls raise
+`TransportError`.
 """
 
 
 @attrs.frozen(kw_only=True)
 class PeerStatistics:
-    """What has been sent to one peer since the transport was made."""
+    """Counters for the outgoing connections to one peer."""
 
     connected_lanes: int = 0
-    """How many of the two lanes are open."""
+    """Open control and append connections: 0 to 2."""
     encrypted_lanes: int = 0
-    """How many of these speak TLS."""
+    """How many of them use TLS."""
     queued_messages: int = 0
     queued_bytes: int = 0
-    """Estimated size of the messages in the queues of both lanes. A frame that is being written
-    does not count.
-    """
+    """Estimated size of both send queues, excluding a frame that is being written."""
     dropped_messages: int = 0
-    """Messages that a verb accepted and that were never written: no room, no connection, too large,
-    or not encodable.
-    """
+    """Messages that were never written: queue full, no connection, too large or not encodable."""
     replaced_pulses: int = 0
-    """Unsent pulses that a newer one replaced."""
+    """Unsent node heartbeats that were replaced by a newer one."""
     messages_sent: int = 0
     frames_sent: int = 0
     bytes_sent: int = 0
     frames_received: int = 0
-    """Frames that came back on connections that this node dialled: answers to pings. The listener
-    counts the frames that peers send on their own connections.
+    """Pongs received on the connections that this node dialled. Frames on connections that the peer
+    dialled are counted by the listener.
     """
     bytes_received: int = 0
     attempts: int = 0
-    """How often an address was dialled."""
+    """Connection attempts."""
     connects: int = 0
-    """How often a lane was opened, including the handshake."""
+    """Control and append connections that completed the handshake."""
     last_refusal: str | None = None
-    """Why the last attempt or connection ended: a short kind, a colon, a text. None: none has ended
-    yet.
-    """
+    """Why the last attempt or connection ended, as ``code: text``. None if none has ended."""
 
 
 @attrs.frozen(kw_only=True)
 class TransportStatistics:
-    """What a transport has done since it was made."""
+    """A transport's counters."""
 
     peers: Mapping[NodeId, PeerStatistics]
     dropped_unknown: int = 0
-    """Messages and pulses for nodes whose address this transport does not know."""
+    """Messages and heartbeats dropped because the target's address is unknown."""
 
 
 class MultiplexedTransport(ABC):
-    """Moves messages between nodes, for all groups. The first three verbs never block, and never
-    raise because a peer is away.
+    """Carries the messages of all groups between nodes.
+
+    Except for snapshots, sending never blocks and never raises because a peer is down.
     """
 
     def __init_subclass__(cls, **arguments: Any) -> None:
@@ -226,11 +206,11 @@ class MultiplexedTransport(ABC):
         adapt_subclass(cls)
 
     def use_tls(self, credentials: Credentials | None) -> None:
-        """Encrypt from now on, and show these certificates; None: do not. `open_manager` calls this
-        first of all. A transport that cannot encrypt need not have this method.
+        """Use TLS with these credentials, or no TLS if None. `open_manager` calls this first. A
+        transport without TLS support need not override it.
 
         Raises:
-            ConfigError: this transport does not encrypt.
+            ConfigError: this transport does not support TLS.
         """
         if credentials is not None:
             raise ConfigError(
@@ -239,8 +219,8 @@ class MultiplexedTransport(ABC):
             )
 
     def serve_clients(self, service: Service) -> None:  # noqa: B027  # most need not do anything
-        """Take callers that are no nodes, too, and have this answer them. `open_manager` calls this
-        before `serve`. A transport without a listener of its own need not do anything.
+        """Also accept clients, and pass their requests to `service`. `open_manager` calls this
+        before `serve`. Only a transport with a built-in listener needs to override it.
         """
 
     @abstractmethod
@@ -251,29 +231,27 @@ class MultiplexedTransport(ABC):
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Run the senders until cancelled; `started()` once the verbs may be used."""
+        """Run the senders until cancelled. Calls `started()` once the send methods are usable."""
 
     def check_address(self, address: str) -> str:
-        """Return an address in its normal form: the form in which addresses are compared and told
-        to other nodes.
+        """Return the normalized form of an address, in which it is compared and sent to peers.
 
         Raises:
-            ConfigError: as `set_address`.
+            ConfigError: as for `set_address`.
         """
         return str(parse_address(address))
 
     @abstractmethod
     def set_address(self, peer: NodeId, address: str = "", *addresses: str) -> None:
-        """Add a peer, or move it: connections to another address than the first one are closed, and
-        the first one is dialled. Does nothing if the peer has these addresses already.
+        """Add a peer or change its addresses. Connections to any address but the first are closed,
+        and the first is dialled. Does nothing if the addresses are unchanged.
 
         Args:
-            address: the first one. It is required.
-            addresses: further ones. After each failed attempt the next one is dialled, in turn.
+            address: the preferred address. Required.
+            addresses: fallbacks, tried in rotation after each failed attempt.
 
         Raises:
-            ConfigError: an address has no form that this transport knows, or this transport may not
-                dial it.
+            ConfigError: an address is malformed, or this transport is not allowed to dial it.
         """
 
     @abstractmethod
@@ -282,61 +260,61 @@ class MultiplexedTransport(ABC):
 
     @abstractmethod
     def retry_now(self, peer: NodeId) -> None:
-        """Dial a peer now if one of its lanes waits for the next attempt. The node calls this when
-        a connection with the peer has been opened, in either direction. Does nothing if the peer
-        is unknown or connected.
+        """Skip the backoff delay and redial `peer`. The node calls this when a connection with the
+        peer opens in either direction. Does nothing if the peer is unknown or connected.
         """
 
     @abstractmethod
     def send_append_entries(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        """Queue entries, forwards and replies to forwards, in this order. Messages without room are
-        dropped and reported as `unreachable`.
+        """Queue entries, forwarded requests and their responses, in order. Messages that do not fit
+        are dropped and reported through `unreachable`.
         """
 
     @abstractmethod
     def send_vote(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        """Queue votes, replies and heartbeats; also replies to forwards, while the lane for them is
-        not open. If there is no room, the oldest messages are dropped and reported as
-        `unreachable`.
+        """Queue votes, responses and group heartbeats. Also used for responses to forwarded
+        requests while the append connection is down. A full queue drops its oldest messages and
+        reports that through `unreachable`.
         """
 
     @abstractmethod
     def send_heartbeat_batch(self, peer: NodeId, pulse: Pulse) -> None:
-        """Send the pulse. It replaces an earlier pulse that has not been sent yet."""
+        """Queue the node heartbeat, replacing an unsent one."""
 
     @abstractmethod
     def send_install_snapshot(self, peer: NodeId) -> AbstractAsyncContextManager[SendPiece]:
-        """Open a connection for one snapshot stream, and close it at the end of the block. The
-        block gets the function that sends a piece. Pieces of one stream arrive in order, and what
-        was sent before the end of the block still arrives.
+        """Return a context manager that opens a connection for one snapshot and yields a function
+        to send each piece. Pieces arrive in order, including those still in transit when the block
+        exits.
 
         Raises:
-            TransportError: the peer is away or was removed, or the connection broke. This may
-                happen at the beginning of the block, or wherever the block waits.
-        Cancellation: the connection is closed; the last piece may have arrived.
+            TransportError: the peer is unreachable or was removed, or the connection broke. Raised
+                on entry or at any checkpoint in the block.
+
+        Cancellation: the connection is closed. The last piece may have arrived.
         """
 
     def begin_round(self) -> None:  # noqa: B027  # a transport need not do anything
-        """Note that many messages may follow, until `end_round`, in one synchronous stretch. They
-        may wait for its end, so that they leave together.
+        """Start a scheduler round. Messages may be held until `end_round`, so that they are sent
+        together. There is no checkpoint between the two calls.
         """
 
     def end_round(self, *, at_once: bool) -> None:  # noqa: B027  # as above
-        """Note that all messages of the round were handed over.
+        """End the round and release the messages that were held.
 
         Args:
-            at_once: they are few, and should leave as quickly as possible.
+            at_once: the node is nearly idle, so favour latency over batching.
         """
 
     @property
     @abstractmethod
     def payload_bytes_max(self) -> int:
-        """The largest command or result that fits into a message."""
+        """The size of the largest command or result that fits into a message."""
 
     @abstractmethod
     def has_room(self, peer: NodeId) -> bool:
-        """Return False while the append queue to this peer is full or its lane is not open. The
-        node then refuses forwards with `BusyError`.
+        """Return False while the append connection to `peer` is down or its queue is full. The node
+        then rejects requests that it would forward with `BusyError`.
         """
 
     @abstractmethod
@@ -353,16 +331,16 @@ class Acceptor(ABC):
     async def serve(
         self, *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Accept peers until cancelled; `started()` with the addresses on which it listens."""
+        """Accept peers until cancelled. Passes the bound addresses to `started()`."""
 
 
-# The two classes of counters that change. Callers get frozen copies: `PeerStatistics`,
+# The two mutable counter classes. Callers get frozen copies: `PeerStatistics` and
 # `ServerStatistics`.
 
 
 @attrs.define
 class LaneCounters:
-    """Counters of one lane of a peer, or of the peer's snapshot connections."""
+    """Counters for a peer's control connection, append connection or snapshot connections."""
 
     messages_sent: int = 0
     frames_sent: int = 0
@@ -372,13 +350,13 @@ class LaneCounters:
     attempts: int = 0
     connects: int = 0
     is_encrypted: bool = False
-    """The last connection was."""
+    """Whether the latest connection used TLS."""
     last_refusal: str | None = None
 
 
 @attrs.define
 class InboundCounters:
-    """Counters of what has come in from one peer."""
+    """Counters for the traffic received from one peer."""
 
     frames: int = 0
     bytes: int = 0
@@ -388,7 +366,7 @@ class InboundCounters:
 
 @attrs.frozen(kw_only=True)
 class InboundStatistics:
-    """What one peer has sent to a listener since the listener was made."""
+    """What a listener has received from one peer."""
 
     connections: int = 0
     """Connections that are open now."""
@@ -396,31 +374,31 @@ class InboundStatistics:
     bytes: int = 0
     messages: int = 0
     bad_messages: int = 0
-    """Messages that were skipped: of an unknown kind, or with a field that is not valid."""
+    """Messages skipped because of an unknown kind or an invalid field."""
 
 
 @attrs.frozen(kw_only=True)
 class ServerStatistics:
-    """What a listener has seen since it was made."""
+    """A listener's counters."""
 
     connections: int
-    """Open connections of peers that have introduced themselves."""
+    """Open peer connections that have completed the handshake."""
     unauthenticated: int
-    """Open connections that have not introduced themselves yet."""
+    """Open connections that have not completed the handshake."""
     clients: int = 0
-    """Open connections of callers that are no nodes."""
+    """Open client connections."""
     accepted: int
-    """Connections whose introduction was accepted."""
+    """Successful handshakes."""
     evicted: int
     """Unauthenticated connections that were closed to make room for a newer one."""
     replaced: int
-    """Connections that a newer connection of the same peer replaced: on the same lane, or from
-    another start or store of the peer.
+    """Connections replaced by a newer one from the same peer: of the same kind, or from another
+    incarnation or store.
     """
     bad_frames: int
     """Connections that were closed because a frame failed its check, was too large, or could not be
     decoded.
     """
     refusals: Mapping[str, int]
-    """Connections that were not accepted, by the kind of the refusal."""
+    """Rejected connections, by reason code."""
     peers: Mapping[NodeId, InboundStatistics]

@@ -1,4 +1,4 @@
-"""Keeps programs working that were written against the transports of b8069af."""
+"""Backward compatibility for code written against earlier transport interfaces."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ def adapt_subclass(cls: type) -> None:
 
         @functools.wraps(set_address)
         def set_first_address(self: object, *arguments: Any, **keywords: Any) -> None:
-            # It knows no fallback addresses.
+            # The old signature has no fallback addresses.
             set_address(self, *arguments[:2], **keywords)
 
         cls.set_address = set_first_address  # type: ignore[attr-defined]  # `cls` is a transport
     if inspect.iscoroutinefunction(vars(cls).get("send_install_snapshot")):
-        # Say it now: otherwise it would fail only when a follower first needs a snapshot.
+        # Warn now, rather than fail when a follower first needs a snapshot.
         warnings.warn(
             f"{cls.__name__} cannot send snapshots: send_install_snapshot(peer) must now return an"
             " async context manager that yields a function to send each piece",
@@ -47,7 +47,7 @@ class DeprecatedNetworkMembers:
         def _weather_between(self, source: NodeId, target: NodeId) -> Weather: ...
 
     def reach(self, source: NodeId, target: NodeId) -> MemoryTransport | None:
-        """Return the transport that answers when `source` dials `target`, if any."""
+        """Return the transport that `source` reaches when it dials `target`, if any."""
         return None if (source, target) in self._cuts else self._nodes.get(target)
 
     def weather(self, source: NodeId, target: NodeId) -> Weather:

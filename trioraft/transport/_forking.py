@@ -1,11 +1,11 @@
-"""Keeps our sockets out of forked children.
+"""Closes the library's sockets in forked children.
 
-A child gets copies of all descriptors. While it lived, they would keep the parent's ports bound,
-and peers would not notice that the parent has died. So each child closes our sockets at once. It
-does not shut them down, which would also end the parent's connections.
+A child inherits all descriptors. They would keep the parent's ports bound and hide the parent's
+death from its peers. So the child closes them immediately, without `shutdown`, which would also end
+the parent's connections.
 
-Another thread or task may fork at any time. Therefore a connection is created and registered in
-one step, under a lock that `os.fork` also takes.
+Any thread may fork at any time, so a socket is created and registered under a lock that `os.fork`
+also takes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _no_fork: Final = threading.RLock()
 
 
 def socket_below(carrier: Any) -> trio.socket.SocketType | None:
-    """Return the socket of a stream or a listener, also below TLS; None if there is none."""
+    """Return the socket underlying a stream or listener, looking through TLS, or None."""
     while (inner := getattr(carrier, "transport_stream", None)) is not None:
         carrier = inner
     found = getattr(carrier, "socket", None)

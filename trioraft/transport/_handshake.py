@@ -1,4 +1,10 @@
-"""The handshake of both sides."""
+"""The handshake that opens every connection.
+
+The dialling side (`introduce`, `greet`) sends a `Hello` with its identity and the node it expects.
+The accepting side (`judge`, `judge_client`, `answer`) returns a `Welcome` with its own identity or
+the reason for a rejection. Nothing else is read before that, and a handshake frame is limited to
+`HELLO_BYTES_MAX`.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +33,7 @@ _TEXT_MAX = 300
 
 
 def printable(text: str) -> str:
-    """Return a text from another node in a form that is fit for a log line: bounded, and without
-    line breaks or control characters.
-    """
+    """Make text from a peer safe to log: truncate it and replace control characters."""
     return "".join(letter if letter.isprintable() else "?" for letter in text[:_TEXT_MAX])
 
 
@@ -41,11 +45,11 @@ async def receive_greeting(stream: trio.abc.ReceiveStream, begun: bytes = b"") -
     """Read the first frame of a connection and return its body.
 
     Args:
-        begun: what was read of the connection already.
+        begun: bytes already read from the stream.
 
     Raises:
-        WireError: what came is no valid frame, or is too large for a handshake.
-        TransportError: ``closed``: the connection ended before the frame was whole.
+        WireError: the frame is invalid or too large for a handshake.
+        TransportError: ``closed``: the connection ended before the frame was complete.
     """
     reader = FrameReader(HELLO_BYTES_MAX)
     reader.feed(begun)
@@ -58,10 +62,10 @@ async def receive_greeting(stream: trio.abc.ReceiveStream, begun: bytes = b"") -
 
 
 async def greet(stream: trio.abc.Stream, hello: Hello) -> Welcome:
-    """Say hello on a connection that was dialled, and return the answer.
+    """Send `hello` on an outgoing connection and return the response.
 
     Raises:
-        TransportError: the other side refused, or is no node; `kind` says why.
+        TransportError: the other side rejected it or is not a trioraft node; see `kind`.
     """
     peer = hello.receiver or None
     try:
@@ -85,11 +89,10 @@ async def greet(stream: trio.abc.Stream, hello: Hello) -> Welcome:
 async def introduce(
     stream: trio.abc.Stream, me: Identity, peer: NodeId, lane: str, receiver: Receiver
 ) -> Identity:
-    """Introduce this node on a connection that it dialled, and make sure that the right node
-    answers.
+    """Perform the dialling side of the handshake, and verify that the expected node responded.
 
     Raises:
-        TransportError: the other side refused, or this side did; `kind` says why.
+        TransportError: either side rejected the other; see `kind`.
     """
     doubt = distrust(stream, me.cluster_id, peer)
     if doubt is not None:
@@ -109,8 +112,8 @@ async def introduce(
     identity = Identity(
         me.cluster_id, welcome.sender, welcome.store_id, welcome.incarnation, welcome.settings
     )
-    # NB: a snapshot is sent in its caller's task. When the transport ends, that task is cancelled
-    # only here, and the receiver may be gone by now.
+    # NB: snapshots are sent from the caller's task. If the transport has stopped, that task must
+    # see its cancellation before it calls the receiver.
     await trio.lowlevel.checkpoint_if_cancelled()
     reason = receiver.check_peer(identity)
     if reason is not None:
@@ -120,9 +123,7 @@ async def introduce(
 
 
 def judge(hello: Hello, me: Identity, receiver: Receiver) -> tuple[str, str] | None:
-    """Decide whether the sender of `hello` is accepted. Return None, or the kind and the text of
-    the refusal.
-    """
+    """Check a peer's `hello`. Return None to accept it, or the code and text of the rejection."""
     if hello.cluster_id != me.cluster_id:
         return _other_cluster(hello)
     if hello.receiver != me.node_id:
@@ -138,11 +139,11 @@ def judge(hello: Hello, me: Identity, receiver: Receiver) -> tuple[str, str] | N
 def judge_client(
     hello: Hello, me: Identity, who: PeerName | None, *, is_near: bool
 ) -> tuple[str, str] | None:
-    """Decide whether a caller that is no node is accepted. Return as `judge` does.
+    """Check a client's `hello`. Returns the same as `judge`.
 
     Args:
-        who: the name in its certificate, if it has one.
-        is_near: it is on this machine.
+        who: the name in the client's certificate, if any.
+        is_near: whether the client is on this host.
     """
     if who is not None and who.cluster != me.cluster_id:
         text = f"the certificate is that of {who}, and this node is of another cluster"
@@ -155,7 +156,7 @@ def judge_client(
 
 
 def _other_cluster(hello: Hello) -> tuple[str, str]:
-    # NB: the refusal does not name this node's own cluster id, because anyone may ask.
+    # NB: do not reveal this node's cluster id to an unauthenticated connection.
     text = f"the caller is of cluster {printable(hello.cluster_id)!r}, and this node is not"
     return "wrong-cluster", text
 
@@ -170,8 +171,8 @@ def _other_node(hello: Hello, me: Identity) -> tuple[str, str]:
 async def answer(
     stream: trio.abc.SendStream, me: Identity, refusal: tuple[str, str] | None
 ) -> None:
-    """Send the welcome: this node's identity, or the refusal. A refused caller does not learn the
-    store id and the incarnation by which it could pass for this node elsewhere.
+    """Send the `Welcome`. A rejection omits the store id and incarnation, which would help the
+    caller impersonate this node.
     """
     if refusal is None:
         welcome = Welcome(me.node_id, me.store_id, me.incarnation, settings=me.settings)
@@ -181,8 +182,6 @@ async def answer(
 
 
 def split_reason(reason: str) -> tuple[str, str]:
-    """Split a reason into its kind and its text: ``wrong-store: node 2 was another one``. A reason
-    without a valid kind gets the kind ``refused``.
-    """
+    """Split ``code: text`` into its parts. A reason without a valid code gets ``refused``."""
     kind, _, text = reason.partition(":")
     return (kind, text.strip() or reason) if _KIND.fullmatch(kind) else ("refused", reason)

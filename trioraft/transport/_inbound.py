@@ -57,15 +57,13 @@ logger = logging.getLogger("trioraft.transport")
 _RECEIVE_BYTES = 64 << 10
 
 STRETCH_SECONDS: Final = 0.005
-"""Other tasks have their turn after this time, even if more frames have come."""
+"""Delivery yields to other tasks after this long, even if more frames are waiting."""
 
 _Decoded = TypeVar("_Decoded")
 
 
 class BadFrame(Exception):
-    """The bytes that came in cannot be read, so the connection ends. This error never leaves the
-    package.
-    """
+    """Invalid input ends the connection. Never raised outside this package."""
 
 
 _CONNECTION_ERRORS: Final = (
@@ -78,9 +76,7 @@ _CONNECTION_ERRORS: Final = (
 
 
 class InboundReader:
-    """Reads one connection that a peer dialled, from the end of the handshake to the end of the
-    connection.
-    """
+    """Reads one incoming peer connection, after the handshake."""
 
     def __init__(
         self,
@@ -105,13 +101,10 @@ class InboundReader:
         self._error: Exception | None = None
 
     async def run(self, *, is_snapshot: bool) -> str:
-        """Read until the connection ends.
-
-        Returns: why it ended, as a kind, a colon and a text.
+        """Read until the connection ends, and return why as ``code: text``.
 
         Raises:
-            BadFrame: something came in that is no frame, or a frame that does not belong on this
-                connection.
+            BadFrame: a frame is corrupt, or not allowed on this connection.
         """
         try:
             with self._silence:
@@ -131,11 +124,8 @@ class InboundReader:
         return f"read-timeout: nothing came for {self._config.read_timeout} s"
 
     async def _receive(self) -> bool:
-        """Read the next bytes and feed them to the frame reader. Return False at the end of the
-        connection.
-        """
-        # NB: one scope serves all reads, and its deadline is moved now and then. That is cheaper
-        # than a scope for each read.
+        """Read from the stream into the frame reader. Return False at the end of the stream."""
+        # NB: one cancel scope with a moving deadline is cheaper than a scope per read.
         until = trio.current_time() + self._config.read_timeout
         if not until <= self._silence.deadline < math.inf:
             self._silence.deadline = until + self._config.read_timeout * DEADLINE_SLACK
@@ -213,8 +203,8 @@ class InboundReader:
         batch.clear()  # a task that waits for the next batch must not keep this one in memory
 
     async def _read_pieces(self) -> None:
-        """Read a connection for snapshots. Each body is a piece. The next piece is read when the
-        receiver has finished with the one before.
+        """Read a snapshot connection, where each frame is one piece. The next piece is read only
+        after the receiver has handled the previous one.
         """
         receiver = self._receiver
         if not isinstance(receiver, SnapshotReceiver):
@@ -261,8 +251,8 @@ class InboundReader:
     def _guarded(
         self, what: str, decode: Callable[..., _Decoded], *arguments: Any, **options: Any
     ) -> _Decoded:
-        """Run a decoder. Only `WireError` should leave it. Any other error costs the peer its
-        connection, and does not stop this node.
+        """Run a decoder. An unexpected exception closes the connection instead of stopping the
+        node.
         """
         try:
             return decode(*arguments, **options)

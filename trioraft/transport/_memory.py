@@ -1,30 +1,21 @@
-"""A network in memory, for tests, examples and the guide: no sockets, no threads, and everything on
-Trio's clock, so that a mock clock runs it in no time.
+"""An in-memory network for tests and examples. It uses no sockets or threads, so it runs on a mock
+clock.
 
-How it works:
+`MemoryTransport` is a real `TcpTransport` and `RpcServer` whose streams are `MemoryStream` pairs,
+so queues, handshakes, pings and snapshots behave as in production. Each frame is one `send_all`
+call, and is delayed or lost as a whole. As with sockets, a writer blocks when the reader falls
+behind.
 
-- Nothing of the transport is imitated. `MemoryTransport` is a `TcpTransport` whose streams are
-  opened on a `MemoryNetwork`, and serves what comes in with an `RpcServer`. Lanes, queues,
-  handshakes, pings and snapshots are those of a real node.
-- The network carries frames between two ends of a connection (`MemoryStream`). The transport writes
-  each frame with one call of `send_all`, so a frame is delayed or lost as a whole.
-- A connection is limited like one with sockets: a sender that writes more than the peer reads has
-  to wait.
+A test can inject these faults:
 
-What a test may do to the network:
+- `cut`, `cut_one_way`, `isolate`: partition nodes until `heal` or `heal_all`. Frames in transit are
+  lost.
+- `set_delay`: delay frames. Each connection stays in order, as with TCP.
+- `set_loss`: silently drop messages and heartbeats. Other frames are never lost, since that would
+  end the connection; use `cut` for that.
+- `kill`: crash a node. Frames that it already sent still arrive.
 
-- `cut`, `cut_one_way`, `isolate`: the connections between nodes break with everything that is on
-  its way, and cannot be dialled before `heal` or `heal_all`.
-- `set_delay`: frames take their time. Frames of one connection stay in order, as with TCP.
-- `set_loss`: messages and pulses vanish, and neither side is told. Other frames are not lost:
-  without them a connection ends, and `cut` does that.
-- `kill`: a node is dead at once, as after a crash. What it had sent still arrives.
-
-Programs that are no nodes connect by ``trioraft.connect(..., network=network)``. For all that a
-test does to the network, they are node 0.
-
-The file has, in this order: one end of a connection (`MemoryStream`), `MemoryNetwork` and
-`MemoryTransport`.
+Clients connect with ``trioraft.connect(..., network=network)``. In fault injection they are node 0.
 """
 
 from __future__ import annotations
@@ -48,13 +39,13 @@ from ._tcp import TcpTransport
 from ._tls import Credentials
 
 _WINDOW_BYTES: Final = 64 << 10
-"""A writer waits while this much is on its way. The last frame may go beyond that."""
+"""A writer blocks while this many bytes are in transit. The last frame may exceed it."""
 
 _LOSABLE: Final = frozenset({BodyKind.MESSAGES, BodyKind.PULSE})
 
 
 class MemoryStream(trio.abc.Stream):
-    """One end of a connection, with the frames that are on their way to this end."""
+    """One end of a connection. It holds the frames in transit to this end."""
 
     other: MemoryStream
 
@@ -63,11 +54,11 @@ class MemoryStream(trio.abc.Stream):
         self.is_closed = self.is_cut = False
         self._network = network
         self._frames: deque[tuple[float, memoryview]] = deque()
-        """Each with the time at which it arrives."""
+        """Each frame with its arrival time."""
         self._bytes = 0
         self._readable, self._writable = Wakeup(), Wakeup()
         self._arriving = trio.CancelScope()
-        """The reader waits in it. It ends when the next frame is here."""
+        """The scope in which the reader waits. Its deadline is the next frame's arrival."""
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Send one frame. Waits while the connection is full."""
@@ -95,7 +86,7 @@ class MemoryStream(trio.abc.Stream):
         return self._take(max_bytes) if self._frames else b""
 
     def _due(self) -> float:
-        """Return when the reader has something to hear. Infinite: it is not known yet."""
+        """Return when the reader will next have data or an error, or infinity if not yet known."""
         if self._frames:
             return self._frames[0][0]
         return -math.inf if self.is_closed or self.is_cut or self.other.is_closed else math.inf
@@ -110,7 +101,7 @@ class MemoryStream(trio.abc.Stream):
         self._drop()
 
     def cut(self) -> None:
-        """Break the connection. What is on its way is lost."""
+        """Break the connection and lose the frames in transit."""
         for end in (self, self.other):
             end.is_cut = True
             end._drop()
@@ -131,7 +122,7 @@ class MemoryStream(trio.abc.Stream):
             end._writable.set()
 
     def _arrive(self, due: float, frame: memoryview) -> None:
-        # No frame overtakes another one of its connection.
+        # Keep the frames of a connection in order.
         last = self._frames[-1][0] if self._frames else 0.0
         self._frames.append((max(due, last), frame))
         self._bytes += len(frame)
@@ -153,7 +144,7 @@ class MemoryStream(trio.abc.Stream):
 
 @attrs.frozen
 class Weather:
-    """What happens to the frames from one node to another."""
+    """The network conditions from one node to another."""
 
     delay: float = 0.0
     jitter: float = 0.0
@@ -161,9 +152,7 @@ class Weather:
 
 
 class MemoryNetwork(DeprecatedNetworkMembers):
-    """Joins the memory transports of several nodes, and does to their connections what a test asks
-    for.
-    """
+    """Connects the `MemoryTransport` of each node, and injects network faults for tests."""
 
     def __init__(
         self,
@@ -172,13 +161,11 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         codec: bool = True,
         queue_bytes_max: int = 32 << 20,
     ) -> None:
-        """
-        Args:
-            random: draws losses and delays, and the waits of the transports between two attempts to
-                dial a peer.
-            codec: deprecated, and without effect: messages are always encoded.
-            queue_bytes_max: deprecated: the limit of the queues of transports that have no
-                `TcpTransportConfig` of their own.
+        """Args:
+        random: the source of losses, delays and backoff jitter.
+        codec: deprecated and ignored. Messages are always encoded.
+        queue_bytes_max: deprecated. The queue limit for transports without a
+            `TcpTransportConfig`.
         """
         self.codec, self.queue_bytes_max = codec, queue_bytes_max
         self.random = random if random is not None else random_module.Random(0)
@@ -190,7 +177,7 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         self._cuts: set[tuple[NodeId, NodeId]] = set()
         self._weather: dict[tuple[NodeId | None, NodeId | None], Weather] = {}
 
-    # What a test asks for.
+    # Fault injection.
 
     def cut(self, one: NodeId, other: NodeId) -> None:
         """Break the connections between two nodes, until `heal`."""
@@ -198,8 +185,8 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         self.cut_one_way(other, one)
 
     def cut_one_way(self, source: NodeId, target: NodeId) -> None:
-        """Break the connections that `source` has dialled to `target`: those that carry its
-        messages. The connections that `target` dials stay, and new ones can be dialled.
+        """Break the connections that carry messages from `source` to `target`, until `heal`. The
+        opposite direction keeps working.
         """
         self._cuts.add((source, target))
         for stream in self._dialled:
@@ -207,20 +194,20 @@ class MemoryNetwork(DeprecatedNetworkMembers):
                 stream.cut()
 
     def isolate(self, node: NodeId) -> None:
-        """Cut a node from all nodes that are there now, and from the clients."""
+        """Partition a node from all current nodes and from clients."""
         for other in (_CLIENTS, *self._nodes):
             if other != node:
                 self.cut(node, other)
 
     def heal(self, one: NodeId, other: NodeId) -> None:
-        """End the cuts between two nodes, and let both dial at once."""
+        """End the partition between two nodes, and have both redial immediately."""
         self._cuts -= {(one, other), (other, one)}
         for source, target in ((one, other), (other, one)):
             if source in self._nodes:
                 self._nodes[source].retry_now(target)
 
     def heal_all(self) -> None:
-        """End all cuts. Delays and losses stay."""
+        """End all partitions. Delay and loss settings remain."""
         for source, target in sorted(self._cuts):
             self.heal(source, target)
 
@@ -232,7 +219,7 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         source: NodeId | None = None,
         target: NodeId | None = None,
     ) -> None:
-        """Let frames take `seconds`, and up to `jitter` seconds more.
+        """Delay frames by `seconds`, plus a random time of up to `jitter` seconds.
 
         Args:
             source: only frames from this node.
@@ -243,7 +230,7 @@ class MemoryNetwork(DeprecatedNetworkMembers):
     def set_loss(
         self, probability: float, *, source: NodeId | None = None, target: NodeId | None = None
     ) -> None:
-        """Let frames with messages or a pulse vanish, without a word to either side.
+        """Silently drop each frame of messages or heartbeats with this probability.
 
         Args:
             source: only frames from this node.
@@ -252,45 +239,45 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         self._change(source, target, loss=probability)
 
     def kill(self, node: NodeId) -> None:
-        """Let a node die at once, as in a crash. Its tasks may be cancelled later. A new transport
-        may take its place.
+        """Disconnect a node as if it had crashed. Its tasks can be cancelled later, and a new
+        transport can take its id.
         """
         transport = self._nodes.pop(node, None)
         if transport is None:
             return
-        # NB: before the streams close. So the node's own tasks are cancelled, and do not see that
-        # their connections broke.
+        # NB: cancel before closing the streams, so that the node's own tasks never see its
+        # connections break.
         transport.life.cancel()
         for stream in self._dialled:
             for end in (stream, stream.other):
                 if end.node == node:
                     end.close()
 
-    # What the transports ask for.
+    # Used by the transports.
 
     def join(self, transport: MemoryTransport) -> None:
-        """Let a node in.
+        """Register a node.
 
         Raises:
-            trio.BusyResourceError: a node with this id is there already.
+            trio.BusyResourceError: a node with this id is already registered.
         """
         if transport.node_id in self._nodes:
             raise trio.BusyResourceError(f"node {transport.node_id} is on this network already")
         self._nodes[transport.node_id] = transport
 
     def leave(self, transport: MemoryTransport) -> None:
-        """Let a node go. Does nothing if it has been killed."""
+        """Unregister a node. Does nothing if it was killed."""
         if self._nodes.get(transport.node_id) is transport:
             del self._nodes[transport.node_id]
 
     async def dial_client(self, address: str) -> MemoryStream:
-        """Open a connection from a program that is no node.
+        """Open a client connection.
 
         Args:
-            address: as the nodes know it, or ``node-3:1`` for node 3.
+            address: an address that the nodes use, or ``node-3:1`` for node 3.
 
         Raises:
-            ConnectionRefusedError: as `dial`.
+            ConnectionRefusedError: as for `dial`.
         """
         await trio.lowlevel.checkpoint()
         names = {str(_address_of(node_id)): node_id for node_id in self._nodes}
@@ -303,7 +290,7 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         """Open a connection, and hand its other end to the target.
 
         Raises:
-            ConnectionRefusedError: the target is not there, or cut off; or the source is dead.
+            ConnectionRefusedError: the target is down or partitioned, or the source was killed.
         """
         node_id = source.node_id if isinstance(source, MemoryTransport) else source
         accepting, route = self._nodes.get(target), (node_id, target)
@@ -324,7 +311,7 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         return ours
 
     def draw_arrival(self, source: NodeId, target: NodeId, kind: int) -> float | None:
-        """Return when a frame that is sent now arrives. None: it is lost."""
+        """Return the arrival time of a frame that is sent now, or None if it is lost."""
         weather = self._weather_between(source, target)
         if weather.loss and kind in _LOSABLE and self.random.random() < weather.loss:
             return None
@@ -332,9 +319,7 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         return trio.current_time() + weather.delay + jitter
 
     def _weather_between(self, source: NodeId, target: NodeId) -> Weather:
-        """Return what was set for this very direction, else for the source, else for the target,
-        else for all.
-        """
+        """Return the most specific conditions: for this pair, the source, the target or all nodes."""
         for key in ((source, target), (source, None), (None, target), (None, None)):
             if key in self._weather:
                 return self._weather[key]
@@ -353,11 +338,10 @@ class _Served:
 
 
 class MemoryTransport(TcpTransport, DeprecatedTransportMembers):
-    """A `TcpTransport` on a `MemoryNetwork`. It also accepts the connections of its peers, so the
-    node needs no listener.
+    """A `TcpTransport` on a `MemoryNetwork`. It also accepts connections, so the node needs no
+    `server`.
 
-    Any text will do as an address: it only says that there is such a peer. The network finds the
-    peer by its node id.
+    Any string works as an address, because the network finds peers by node id.
     """
 
     def __init__(self, network: MemoryNetwork, config: TcpTransportConfig | None = None) -> None:
@@ -380,8 +364,8 @@ class MemoryTransport(TcpTransport, DeprecatedTransportMembers):
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Dial the peers and accept their connections until cancelled. After that, the transport
-        can serve again. A transport whose node was killed does nothing until cancelled.
+        """Dial peers and accept their connections until cancelled. The transport can then be
+        reused. If its node is killed, it idles until cancelled.
         """
         if self._server is not None:
             raise trio.BusyResourceError("this transport serves a node already")
@@ -409,13 +393,13 @@ class MemoryTransport(TcpTransport, DeprecatedTransportMembers):
         self._service = service
 
     def accept(self, stream: MemoryStream) -> bool:
-        """Serve a connection that a peer has dialled. Return False if the node is just stopping."""
+        """Serve an incoming connection. Return False if the node is stopping."""
         return self._server is not None and self._start(
             self._server.serve_stream, stream, str(_address_of(stream.peer))
         )
 
     def use_tls(self, credentials: Credentials | None) -> None:
-        MultiplexedTransport.use_tls(self, credentials)  # refuses: a network in memory needs none
+        MultiplexedTransport.use_tls(self, credentials)  # raises if TLS is requested
 
     def check_address(self, address: str) -> str:
         return address
@@ -430,7 +414,7 @@ class MemoryTransport(TcpTransport, DeprecatedTransportMembers):
 
 
 _CLIENTS: Final = 0
-"""Stands for all programs that are no nodes."""
+"""The node id that stands for all clients."""
 
 _HOST: Final = "node-"
 

@@ -1,30 +1,18 @@
-"""Everything that a `TcpTransport` holds for one peer: two lanes, and the connections for
-snapshots.
+"""The outgoing connections to one peer: control, append and snapshots.
 
-How it works:
-
-- A `Sender` keeps one lane open: it dials, introduces this node, writes until the connection ends,
-  waits, and dials again.
-- Each failure doubles the wait, up to a limit. Each wait is shortened at random, by up to a half,
-  so that nodes which lost the same peer at the same moment do not all dial it again at the same
-  moment.
-- A peer may have several addresses. After a failed attempt the next one is dialled, in turn. The
-  handshake tells whether the right node is there.
-- A peer that is in no group of this node is dialled every half minute once it is gone
-  (`Receiver.is_needed`).
-- The wait starts again at `backoff_min` only after a connection that lasted for `backoff_max`, or
-  when the node calls `retry_now` because it has just met a peer that was away. So a peer that
-  refuses, or that accepts a connection and closes it at once, is dialled no more often than a peer
-  that is away.
-- `retry_now` ends a wait at most once a second: a restless peer is met again and again.
-- Each stream of a snapshot has a connection of its own, so its pieces arrive in order. The number
-  of these connections is bounded. The caller's task sends its pieces itself, and waits until the
-  connection has taken them. No piece is queued here.
-- A loss is often noticed inside a verb, and so inside the turn of the very driver that must hear of
-  it. `Incidents` notes the loss there, and reports it from a task of its own.
-
-The file has, in this order: `Backoff`, `Sender`, `SnapshotConnections`, `Peer` (all of these
-together) and `Incidents`.
+- A `Sender` keeps one connection open: it dials, performs the handshake, writes until the
+  connection ends, backs off and dials again. After a failed attempt it tries the peer's next
+  address.
+- Each failure doubles the delay, up to `backoff_max`. Jitter shortens it by up to half, so that
+  nodes which lost the same peer do not redial in lockstep.
+- The delay resets only after a connection has lasted `backoff_max`, or on `retry_now`. So a peer
+  that rejects or immediately closes connections is dialled no more often than one that is down.
+- `retry_now` takes effect at most once per second, in case a peer is flapping.
+- An unreachable peer that shares no group with this node is dialled about every 30 seconds.
+- Each snapshot has a dedicated connection, which keeps its pieces in order. The caller's task
+  writes the pieces itself; nothing is queued.
+- Loss is often detected inside a send method, during a step of the very group that must be told.
+  `Incidents` therefore reports it later, from a separate task.
 """
 
 from __future__ import annotations
@@ -54,17 +42,17 @@ from ._tls import TlsError, TlsStream
 logger = logging.getLogger("trioraft.transport")
 
 _REST_SECONDS: Final = 30.0
-"""The longest wait between attempts to reach a peer that is gone and that no group needs."""
+"""The longest delay between attempts to reach a peer that no group needs."""
 
 _TRIES: Final = 8
-"""Attempts before a peer that no group needs counts as gone. It may just be starting."""
+"""Failed attempts before an unneeded peer gets the long delay. It may just be starting."""
 
 RETRY_SECONDS: Final = 1.0
-"""The shortest time between two waits that end early."""
+"""The minimum interval between two early retries."""
 
 
 class Backoff:
-    """How long to wait before a peer is dialled again."""
+    """Exponential backoff with jitter."""
 
     def __init__(self, low: float, high: float, random: random.Random) -> None:
         self._low, self._high, self._random = low, high, random
@@ -73,20 +61,20 @@ class Backoff:
         self._next_retry = -math.inf
 
     def reset(self) -> None:
-        """Start again from the shortest wait."""
+        """Return to the shortest delay."""
         self._next = self._low
 
     def draw(self) -> float:
-        """Return the next wait in seconds. Each call counts as a failure."""
+        """Return the next delay in seconds. Each call counts as a failure."""
         limit, self._next = self._next, min(self._next * 2, self._high)
         return limit * self._random.uniform(0.5, 1.0)
 
     async def wait(self) -> bool:
-        """Wait for one drawn time, or until `retry_now` ends the wait. Return False if it did."""
+        """Sleep for the next delay. Return False if `retry_now` cut it short."""
         return await self._wait_for(self.draw())
 
     async def rest(self) -> None:
-        """Wait for a long time, or until `retry_now` ends the wait."""
+        """Sleep for the long delay of an unneeded peer, or until `retry_now`."""
         await self._wait_for(_REST_SECONDS * self._random.uniform(0.5, 1.0))
 
     async def _wait_for(self, seconds: float) -> bool:
@@ -96,10 +84,10 @@ class Backoff:
         return trio.current_time() >= end
 
     def retry_now(self, *, anew: bool) -> None:
-        """End the present wait, now or `RETRY_SECONDS` after the last call that did so.
+        """End the current delay, but no sooner than `RETRY_SECONDS` after the last early retry.
 
         Args:
-            anew: start again from the shortest wait, unless that was done so lately.
+            anew: also reset the backoff, unless this call is rate-limited.
         """
         now = trio.current_time()
         if now < self._next_retry:
@@ -117,11 +105,11 @@ reached.
 """
 
 OpenAny: TypeAlias = Callable[[AnyAddress], Awaitable[trio.abc.Stream]]
-"""The same for an address of any form."""
+"""Like `OpenStream`, but also for Unix sockets."""
 
 
 class Sender:
-    """Keeps one lane of one peer open, and writes what is in its outbox."""
+    """Keeps one connection to a peer open, and writes its outbox to it."""
 
     def __init__(
         self,
@@ -138,27 +126,27 @@ class Sender:
         self.peer, self.lane, self.outbox = peer, lane, outbox
         self.counters = LaneCounters()
         self._addresses, self.address = addresses, addresses[0]
-        self._has_missed = False  # the last attempt did not reach the peer
+        self._has_missed = False  # the last attempt failed
         self._tries = _TRIES
         self._config, self._open_stream, self._backoff = config, open_stream, backoff
         self._attempt = trio.CancelScope()
         self._was_turned_away = False
         self._repeats = repeats
-        self._is_open_in_log = False  # the latest record of this lane says that it is open
+        self._is_open_in_log = False  # the latest log line reports it as open
 
     async def run(self, me: Identity, receiver: Receiver) -> None:
-        """Keep the lane open until cancelled."""
+        """Keep the connection open until cancelled."""
         while True:
             with trio.CancelScope() as self._attempt:
                 await self._run_once(me, receiver)
                 is_due = await self._backoff.wait()
-                # NB: this is asked after the wait. The peer may have left its last group meanwhile.
+                # NB: checked after the delay, during which the peer may have left its last group.
                 if is_due and self._tries <= 0 and not receiver.is_needed(self.peer):
                     await self._backoff.rest()
 
     def move(self, addresses: Sequence[AnyAddress]) -> None:
-        """The peer has other addresses now. Unless the first of them is in use already, close the
-        connection or give up the attempt, and dial that address at once.
+        """Change the peer's addresses. Unless the first is already in use, abandon the connection
+        or attempt and dial that address immediately.
         """
         self._addresses = addresses
         if self.address == addresses[0]:
@@ -170,15 +158,13 @@ class Sender:
         self.stop()
 
     def stop(self) -> None:
-        """End the connection or the attempt. What waits is dropped at once, before the writer hears
-        of it.
-        """
+        """Abandon the connection or attempt. Queued messages are dropped immediately."""
         self.outbox.shut()
         self._attempt.cancel()
 
     def retry_now(self) -> None:
-        """End a wait. If the peer has just refused this node, or ended a connection soon, the
-        following waits stay long: that the peer runs does not mean that it accepts this node.
+        """End the current delay. If the peer recently rejected this node or closed a connection
+        early, keep the backoff: a running peer does not necessarily accept us.
         """
         self._tries = _TRIES
         self._backoff.retry_now(anew=not self._was_turned_away)
@@ -198,10 +184,10 @@ class Sender:
             self._tries = 0
 
     async def open(self, me: Identity, receiver: Receiver) -> trio.abc.Stream:
-        """Dial the peer and introduce this node.
+        """Dial the peer and perform the handshake.
 
         Raises:
-            TransportError: ``away``, ``timeout``, or a refusal of either side.
+            TransportError: ``away``, ``timeout``, or a rejection by either side.
         """
         self.counters.attempts += 1
         if self._has_missed:
@@ -255,7 +241,7 @@ class Sender:
 
 
 class SnapshotConnections:
-    """The connections over which snapshots are sent to one peer: one for each stream."""
+    """The snapshot connections to one peer, one per transfer."""
 
     def __init__(
         self,
@@ -272,7 +258,7 @@ class SnapshotConnections:
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[SendPiece]:
-        """See `MultiplexedTransport.send_install_snapshot`. Waits while all places are taken."""
+        """See `MultiplexedTransport.send_install_snapshot`. Waits for a free connection slot."""
         async with self._places:
             with trio.CancelScope() as scope:
                 self._scopes.add(scope)
@@ -281,7 +267,7 @@ class SnapshotConnections:
                     try:
                         yield partial(self._send, stream)
                     finally:
-                        # NB: what was sent before still arrives.
+                        # NB: data that was already written still arrives.
                         await trio.aclose_forcefully(stream)  # noqa: ASYNC102  # waits for nothing
                 finally:
                     self._scopes.discard(scope)
@@ -289,7 +275,7 @@ class SnapshotConnections:
                 raise TransportError("moved", self._peer, "the peer was moved or removed")
 
     def close_all(self) -> None:
-        """End the streams that are under way."""
+        """Abort all transfers in progress."""
         for scope in self._scopes:
             scope.cancel()
 
@@ -307,7 +293,7 @@ class SnapshotConnections:
                 try:
                     await stream.send_all(frame)
                 except BaseException:
-                    # NB: the frame may have been cut, so nothing can follow it on this connection.
+                    # NB: the frame may be incomplete, so the connection is unusable.
                     await trio.aclose_forcefully(stream)  # noqa: ASYNC102  # waits for nothing
                     raise
         except trio.TooSlowError as error:
@@ -319,7 +305,7 @@ class SnapshotConnections:
 
 
 class Peer:
-    """Both lanes of one peer and its connections for snapshots, as one object."""
+    """All outgoing connections to one peer."""
 
     def __init__(
         self,
@@ -338,8 +324,7 @@ class Peer:
         self._on_incident, self._round, self._repeats = on_incident, send_round, repeats
         self.control = self._sender(CONTROL, Overflow.DROP_OLDEST)
         self.append = self._sender(APPEND, Overflow.DROP_NEWEST)
-        # This sender dials and introduces the node as the lanes do, but only when a snapshot is
-        # sent. Its outbox is never used.
+        # This sender is used only to dial snapshot connections. Its outbox stays empty.
         self._dialler = self._sender(SNAPSHOT, Overflow.DROP_NEWEST)
         self.snapshots = SnapshotConnections(
             node_id, self._open_snapshot, config=config, counters=self._dialler.counters
@@ -372,7 +357,7 @@ class Peer:
         )
 
     async def run(self, me: Identity, receiver: Receiver) -> None:
-        """Keep both lanes open until cancelled or closed."""
+        """Keep the control and append connections open until cancelled or closed."""
         self._who = me, receiver
         try:
             with self._scope:
@@ -399,7 +384,7 @@ class Peer:
         self.append.retry_now()
 
     def close(self) -> None:
-        """End all connections and tasks of this peer, for good."""
+        """Permanently close all connections to this peer and stop its tasks."""
         self.control.stop()
         self.append.stop()
         self._scope.cancel()
@@ -433,9 +418,7 @@ class Peer:
 
 
 class Incidents:
-    """Reports losses to the receiver from a task of its own, and never from inside the verb that
-    noticed the loss.
-    """
+    """Reports message loss to the receiver from a separate task, never from inside a send method."""
 
     def __init__(self) -> None:
         self._peers: dict[NodeId, None] = {}
@@ -447,9 +430,7 @@ class Incidents:
         self._wakeup.set()
 
     async def tell(self, unreachable: Callable[[NodeId], None]) -> None:
-        """Report the noted peers until cancelled. Several incidents of one peer are reported as
-        one.
-        """
+        """Report losses until cancelled. Pending incidents of one peer are merged."""
         while True:
             await self._wakeup.wait()
             peers, self._peers = self._peers, {}

@@ -1,26 +1,17 @@
-"""The listener of a node. A connection introduces itself, and is then accepted as a connection of a
-peer or of a caller that is no node, or refused.
+"""The listener that a node's groups share. It performs the handshake, then serves each connection
+as a peer (`_inbound`) or a client (`_calls`).
 
-A *stranger* is a connection that has not introduced itself yet. Rules:
-
-- The cost of a stranger is bounded: one task, one buffer of the size of a handshake,
-  `handshake_timeout` seconds, and one of `unauthenticated_connections_max` places.
-- When all these places are taken, the *oldest* stranger is closed. A peer needs its place for one
-  round trip only, so a flood of silent connections cannot keep peers out for the length of a
-  timeout.
-- A new connection of a peer replaces the previous one on the same lane, which is usually half-open.
-  On the snapshot lane a peer has one connection for each snapshot that it sends.
-- A newer incarnation of a peer ends every connection of the older one.
-- The reader of a connection writes only the answers to pings.
-- A caller may begin with TLS. Its first three bytes tell: a handshake in plain text is shorter than
-  64 KiB, so its third byte is 0, and that of a record of TLS is 1 or 3.
-- A frame that fails its check ends the connection, and nothing of the frame is delivered: frames
-  have no mark at which reading could continue. A single message that cannot be decoded is skipped
-  and counted.
-
-The file has, in this order: the reader of one accepted connection (`InboundReader`), and the
-listener (`RpcServer`): strangers and the handshake, the connections of peers, then those of callers
-that are no nodes (`_calls`).
+- An unauthenticated connection has a bounded cost: one task, one handshake-sized buffer,
+  `handshake_timeout` seconds, and one of `unauthenticated_connections_max` slots.
+- When those slots are full, the *oldest* is evicted. A real peer needs its slot for only one round
+  trip, so a flood of silent connections cannot lock it out.
+- A peer's new control or append connection replaces the previous one, which is usually half-open.
+  Snapshot connections do not replace each other.
+- A peer's newer incarnation closes all connections of the older one.
+- TLS is detected from the first three bytes. A plain handshake is shorter than 64 KiB, so its third
+  byte is 0; that of a TLS record is 1 or 3.
+- A corrupt frame ends the connection, because the stream has no marker to resynchronize on. A
+  single undecodable message is skipped and counted.
 """
 
 from __future__ import annotations
@@ -79,37 +70,31 @@ def _is_on_this_machine(remote: str) -> bool:
 
 
 _ABSENT_PEERS_MAX = 1024
-"""How many nodes without a connection a listener remembers: their newest incarnation, and their
-counters.
-"""
+"""How many disconnected nodes the listener keeps counters and the latest incarnation for."""
 
 _ANSWER_SECONDS_MAX = 2
-"""How long the writing of a refusal may take."""
+"""Timeout for sending a rejection."""
 
 DESCRIPTORS_RESERVED: Final = 32
-"""When no more descriptors than these are left, few strangers may stay. The others are for files
-of the log, snapshots, and connections of peers.
+"""File descriptors reserved for log files, snapshots and peers. When only these are left, few
+unauthenticated connections are allowed.
 """
 _STRANGERS_MIN: Final = 8
-"""So many strangers may always stay: nodes that have just dialled are among them."""
+"""Unauthenticated connections that are always allowed, since peers start out as such."""
 _PER_PEER: Final = 4
-"""Descriptors that a peer takes without snapshots: two lanes in each direction."""
+"""Descriptors per peer, excluding snapshots: two connections in each direction."""
 
 _SHORTAGES: Final = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
-"""Errors of `accept` that pass when the process or the system has room again."""
+"""Transient errors of `accept`, caused by a lack of resources."""
 _SHORTAGE_SECONDS: Final = 0.1
 
 _TLS_START: Final = b"\x16\x03"
-"""How the first record of TLS begins: it is a handshake, and its version is 3.1 or 3.3."""
+"""The start of a TLS handshake record of version 3.1 or 3.3."""
 _START_BYTES: Final = 3
 
 
 def warn_of_low_limit(peers: int) -> None:
-    """Log a warning if this process may open fewer files and connections than its node needs.
-
-    Args:
-        peers: how many peers the node has.
-    """
+    """Log a warning if the open-file limit is too low for a node with `peers` peers."""
     taken = limit = _limit()
     with suppress(OSError):  # no descriptor is left
         free = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
@@ -132,7 +117,7 @@ def _limit() -> float:
 
 
 def _is_reserved(newest: trio.abc.Stream) -> bool:
-    """Whether the newest connection has taken one of the reserved descriptors."""
+    """Return whether a new connection uses one of the reserved descriptors."""
     taken = socket_below(newest)
     # NB: the system gives the lowest free number, so all lower ones are taken.
     return taken is not None and taken.fileno() >= _limit() - DESCRIPTORS_RESERVED
@@ -143,20 +128,20 @@ class ServedNode(Protocol):
 
     @property
     def identity(self) -> Identity:
-        """The identity with which the listener answers."""
+        """The identity that the listener presents in handshakes."""
 
     @property
     def receiver(self) -> Receiver:
-        """The object that gets what comes in."""
+        """The receiver of peers' messages."""
 
     @property
     def service(self) -> Service | None:
-        """What the node does for callers that are no nodes. None: they are refused."""
+        """The handler of clients' requests. If None, clients are rejected."""
 
 
 @attrs.define(eq=False)
 class _Caller:
-    """One connection. It is a stranger until `hello` is set."""
+    """One accepted connection. It is unauthenticated until `hello` is set."""
 
     remote: str
     scope: trio.CancelScope = attrs.Factory(trio.CancelScope)
@@ -179,13 +164,12 @@ class RpcServer(Acceptor):
         manager: ServedNode,
         credentials: Credentials | None = None,
     ) -> None:
-        """
-        Args:
-            credentials: accept TLS over TCP, and plain text only if `insecure` is set. None: accept
-                plain text only.
+        """Args:
+            credentials: if given, TCP connections must use TLS unless `insecure` is set. If None,
+                only plaintext is accepted.
 
         Raises:
-            ConfigError: plain TCP would leave this machine, and `insecure` is not set.
+            ConfigError: the address is not loopback, and neither TLS nor `insecure` is set.
         """
         check_protected(config.address, config, is_encrypted=credentials is not None)
         self._config, self._node, self._credentials = config, manager, credentials
@@ -202,11 +186,11 @@ class RpcServer(Acceptor):
     async def serve(
         self, *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Listen until cancelled; `started()` with the addresses on which it listens, in the form
-        in which peers dial them.
+        """Listen until cancelled. Passes the bound addresses to `started()`, in dialable form.
 
         Raises:
-            TransportError: ``bind``: it is not possible to listen on the address.
+            TransportError: ``bind``: the address cannot be bound.
+
         Cancellation: the listener and all its connections are closed.
         """
         address = self._config.address
@@ -260,11 +244,11 @@ class RpcServer(Acceptor):
         await self.serve_stream(stream, remote)
 
     async def serve_stream(self, stream: trio.abc.Stream, remote: str) -> None:
-        """Serve one connection that was accepted elsewhere until it ends, then close it. Without
-        `credentials`, the caller is responsible for its protection.
+        """Serve a connection that was accepted elsewhere, and close it when it ends. Without
+        `credentials`, the caller is responsible for securing the stream.
 
         Args:
-            remote: where the connection came from, for the log.
+            remote: the remote address, for logging.
         """
         caller = _Caller(remote)
         close_in_children(stream)
@@ -283,11 +267,11 @@ class RpcServer(Acceptor):
             self._forget(caller)
             await trio.aclose_forcefully(stream)
 
-    # Strangers and the handshake.
+    # Unauthenticated connections and the handshake.
 
     def _places(self, newest: trio.abc.Stream) -> int:
-        """Return how many strangers may be there: few, if the newest connection has taken one of
-        the reserved descriptors.
+        """Return the limit on unauthenticated connections, which is lower if descriptors are
+        scarce.
         """
         most = self._config.unauthenticated_connections_max
         return min(most, _STRANGERS_MIN) if _is_reserved(newest) else most
@@ -296,8 +280,7 @@ class RpcServer(Acceptor):
         self._evicted += 1
         text = "too many connections have not introduced themselves: the oldest is closed, from %s"
         self._warn("evicted", text, stranger.remote)
-        # NB: the stranger leaves the count at once, not when its task ends. A newer one may come in
-        # before that.
+        # NB: free the slot now. Another connection may arrive before the evicted task has exited.
         self._forget(stranger)
         stranger.close()
 
@@ -308,8 +291,8 @@ class RpcServer(Acceptor):
     async def _greet(
         self, stream: trio.abc.Stream, caller: _Caller
     ) -> tuple[trio.abc.Stream, Hello] | None:
-        """Return the stream, decrypted if the caller speaks TLS, and the introduction of the caller
-        if it is accepted. Otherwise refuse the caller and return None.
+        """Perform the handshake. Return the stream (wrapped in TLS if used) and the `Hello`, or
+        None if the connection was rejected.
         """
         with trio.move_on_after(self._config.handshake_timeout):
             try:
@@ -319,7 +302,7 @@ class RpcServer(Acceptor):
             except ProtocolVersionError as error:
                 await self._send_away(stream, caller, None, ("version", str(error)))
             except WireError as error:
-                # NB: no answer is sent, because the caller does not speak this protocol.
+                # NB: no response, because the other side does not speak this protocol.
                 self._refused(caller, None, ("garbage", str(error)))
             except (TransportError, TlsError) as error:
                 self._refused(caller, None, (error.kind, str(error)))
@@ -334,10 +317,10 @@ class RpcServer(Acceptor):
         return None
 
     async def _begin(self, stream: trio.abc.Stream) -> tuple[trio.abc.Stream, bytes]:
-        """Begin TLS if the caller does. Return the stream, and what was read of it already.
+        """Start TLS if the other side does. Return the stream and any bytes already read from it.
 
         Raises:
-            TlsError: TLS failed, or this listener has no certificate.
+            TlsError: the TLS handshake failed, or this listener has no certificate.
         """
         begun = b""
         while len(begun) < _START_BYTES:
@@ -356,7 +339,7 @@ class RpcServer(Acceptor):
         return await self._credentials.server_stream(stream, begun), b""
 
     def _check_encryption(self, stream: trio.abc.Stream) -> tuple[str, str] | None:
-        """Return why a caller of any kind is refused that speaks plain text. None: it may."""
+        """Return the rejection for a plaintext connection where TLS is required, or None."""
         if (
             self._takes_plain_text
             or isinstance(stream, TlsStream)
@@ -367,7 +350,7 @@ class RpcServer(Acceptor):
 
     async def _answer(self, stream: trio.abc.Stream, caller: _Caller, hello: Hello) -> bool:
         if caller.is_closed:
-            return False  # Evicted after its introduction had arrived.
+            return False  # evicted after its `Hello` arrived
         if hello.lane == CLIENT:
             return await self._answer_client(stream, caller, hello)
         refusal = (
@@ -379,15 +362,14 @@ class RpcServer(Acceptor):
         if refusal is not None:
             await self._send_away(stream, caller, hello, refusal)
             return False
-        # NB: the caller is entered before the answer is sent, in the same synchronous stretch as
-        # the checks. So two callers cannot take one place.
+        # NB: register before the next checkpoint, so that two connections cannot take one slot.
         self._enter(caller, hello)
         await answer(stream, self._node.identity, None)
         return True
 
     def _check_room(self, hello: Hello) -> tuple[str, str] | None:
-        """Return why this listener refuses a caller that the receiver accepted, or None: an older
-        incarnation, a lane that is not served here, or no free place.
+        """Apply the listener's own checks: stale incarnation, unsupported connection kind and
+        connection limits. Return the rejection, or None.
         """
         store_id, incarnation = self._newest.get(hello.sender, (hello.store_id, 0))
         if store_id == hello.store_id and hello.incarnation < incarnation:
@@ -410,8 +392,8 @@ class RpcServer(Acceptor):
         return None
 
     def _to_replace(self, hello: Hello) -> list[_Caller]:
-        """Return the connections of the same peer that end when this caller is accepted: those on
-        the same lane, and those of another store or incarnation.
+        """Return the peer's connections that this one replaces: those of the same kind, and those
+        of another store or incarnation.
         """
         return [
             other
@@ -425,9 +407,7 @@ class RpcServer(Acceptor):
         ]
 
     def _enter(self, caller: _Caller, hello: Hello) -> None:
-        """Give the caller its place among the connections of peers, and end the connections that it
-        replaces.
-        """
+        """Register a peer's connection and close the ones that it replaces."""
         for other in self._to_replace(hello):
             self._replaced += 1
             other.close()
@@ -441,9 +421,7 @@ class RpcServer(Acceptor):
         self._forget_absent_peers()
 
     def _forget_absent_peers(self) -> None:
-        """Bound what is remembered of nodes without a connection. Without TLS anyone can claim to
-        be any node, so this memory must not grow with the number of claimed nodes.
-        """
+        """Bound the state kept for disconnected nodes. Without TLS, anyone can claim any node id."""
         for book in (self._newest, self._counters):
             while len(book) > self._config.max_connections + _ABSENT_PEERS_MAX:
                 del book[next(peer for peer in book if peer not in self._callers)]
@@ -469,7 +447,7 @@ class RpcServer(Acceptor):
             try:
                 await answer(stream, self._node.identity, refusal)
             except (trio.BrokenResourceError, trio.ClosedResourceError):
-                pass  # The caller has closed the connection itself.
+                pass  # already closed by the other side
 
     def _refused(self, caller: _Caller, hello: Hello | None, refusal: tuple[str, str]) -> None:
         kind, text = refusal
@@ -481,17 +459,17 @@ class RpcServer(Acceptor):
             if hello.lane == CLIENT
             else f"node {hello.sender} at {caller.remote} ({hello.lane} lane)"
         )
-        # NB: strangers share one subject. They could fill the log otherwise, by new names.
+        # NB: unknown nodes share one rate limit, or made-up ids could flood the log.
         is_known = hello is not None and hello.sender in self._newest
         subject = f"{kind} {hello.sender}" if hello is not None and is_known else kind
         self._warn(subject, "refused %s: %s: %s", who, kind, text)
 
-    # Connections of peers.
+    # Peer connections.
 
     async def _read(self, stream: trio.abc.Stream, caller: _Caller, hello: Hello) -> None:
         peer, node = hello.sender, self._node
-        # NB: a peer's limit may be higher than that of this node, and its log may have entries that
-        # need it. A replica that could not read them would never catch up.
+        # NB: honour the peer's frame limit if it is higher. Its log may hold entries that large,
+        # and a replica that cannot read them would never catch up.
         reader = InboundReader(
             stream,
             me=node.identity.node_id,
@@ -502,8 +480,8 @@ class RpcServer(Acceptor):
             counters=self._counters[peer],
             repeats=self._repeats,
         )
-        # NB: each snapshot stream opens a connection. A node with thousands of groups must not take
-        # each of them for news about the peer.
+        # NB: every snapshot opens a connection. With thousands of groups, these must not each count
+        # as the peer reconnecting.
         is_snapshot = hello.lane == SNAPSHOT
         level = logging.DEBUG if is_snapshot else logging.INFO
         lane = f"{peer} {hello.lane}"
@@ -521,7 +499,7 @@ class RpcServer(Acceptor):
             text = "the %s lane of node %d has ended: %s"
             self._repeats.log(logger, level, f"ended {lane}", text, hello.lane, peer, reason)
 
-    # Connections of callers that are no nodes.
+    # Client connections.
 
     async def _answer_client(self, stream: trio.abc.Stream, caller: _Caller, hello: Hello) -> bool:
         config, me = self._config, self._node.identity
@@ -548,7 +526,8 @@ class RpcServer(Acceptor):
         caller.hello = hello
         self._clients[caller] = None
         self._accepted += 1
-        # NB: a caller needs no store id and no incarnation. It could pass for this node by them.
+        # NB: withhold the store id and incarnation, which would help a client impersonate this
+        # node.
         settings = Settings(frame_bytes_max=config.frame_bytes_max)
         await answer(stream, Identity(me.cluster_id, me.node_id, NO_STORE, 0, settings), None)
         return True

@@ -1,26 +1,17 @@
-"""The transport over TCP and Unix sockets, or over any other stream that an opener brings. The form
-of an address decides between TCP and a Unix socket.
+"""`TcpTransport`, and the TCP and Unix socket code beneath it.
 
-Each node dials its peers. So between two nodes there are two sets of connections, and each set
-carries one direction. Both nodes may dial at the same time: that is the normal case and needs no
-agreement. `RpcServer` serves the connections that come in.
+Each node dials all its peers and uses those connections only for sending, so simultaneous dialling
+needs no tie-break. `RpcServer` handles the incoming connections.
 
-Unix sockets are for nodes on one machine. They need no port, and the permissions of a file say who
-may connect. Their rules:
+Unix sockets connect nodes on one host, with file permissions as access control:
 
-- A socket file outlives a process that was killed, and no process can listen where a file is. So a
-  new listener removes the file, but only if it is a socket, and only if no process listens on it.
-  Connecting to the socket tells that.
-- Between `bind` and `listen`, a socket looks as if no process listened on it. Therefore looking,
-  removing, binding and listening happen under a lock on the directory. This lock leaves no file
-  behind.
-- Only the owner may use the file (mode 0o600), from before the first connection can be made.
-- Closing the listener removes the file if it is still the listener's own. The file is removed
-  before the socket is closed: as long as the socket listens, no other process puts a file in its
-  place.
-
-The file has, in this order: Unix sockets, TCP sockets, the functions that choose between them, and
-`TcpTransport`.
+- A killed process leaves its socket file behind, which blocks `bind`. A new listener removes the
+  file, but only if it is a socket and a test connection is refused.
+- Between `bind` and `listen` a live socket also looks stale. So the test, removal, `bind` and
+  `listen` run under a lock on the directory, which leaves no lock file.
+- The mode is set to 0o600 before the first connection is possible.
+- On close, the listener removes the file if it is still its own. It does so before closing the
+  socket, while no other process would replace the file.
 """
 
 from __future__ import annotations
@@ -59,10 +50,9 @@ from ._peer import Incidents, OpenStream, Peer
 from ._tls import NO_TLS, Credentials, TlsError
 
 _MODE = 0o600
-"""The owner may read and write; all others may not connect."""
+"""Only the owner may connect."""
 _LOCK_SECONDS = 0.01
-"""The time between two attempts to take the lock. A process holds it only for a few system calls.
-"""
+"""Polling interval for the directory lock, which is held for only a few system calls."""
 
 
 async def open_unix(address: UnixAddress) -> trio.SocketStream:
@@ -73,8 +63,8 @@ async def open_unix(address: UnixAddress) -> trio.SocketStream:
     """
     stream = await connect_socket(socket.AF_UNIX, address.path)
     try:
-        # NB: with a full backlog Linux returns EAGAIN. That looks like a connection under way, but
-        # there is no connection.
+        # NB: with a full backlog Linux returns EAGAIN, which looks like a connection in progress
+        # although there is none.
         stream.socket.getpeername()
     except OSError:
         await trio.aclose_forcefully(stream)
@@ -97,8 +87,8 @@ class UnixListener(trio.abc.Listener[trio.SocketStream]):
     async def aclose(self) -> None:
         path, file, self._file = Path(self.address.path), self._file, None
         try:
-            # Remove the file only once, and never a file that another process has put there
-            # instead. Where the socket is closed, this is a child, and the file is its parent's.
+            # Remove the file only once, and only if it is still ours. If the socket is already
+            # closed, we are a forked child and the file belongs to the parent.
             is_open = self._listener.socket.fileno() >= 0
             if file is not None and is_open and _identity(path) == file:
                 path.unlink()
@@ -110,12 +100,13 @@ class UnixListener(trio.abc.Listener[trio.SocketStream]):
 
 
 async def open_unix_listener(address: UnixAddress, backlog: int) -> UnixListener:
-    """Listen at a socket file.
+    """Listen on a socket file.
 
     Raises:
-        OSError: another process listens there, something that is no socket is there, or the file
-            cannot be made.
-    Cancellation: nothing has happened.
+        OSError: another process listens there, the path is not a socket, or the file cannot be
+            created.
+
+    Cancellation: has no effect on the file system.
     """
     await trio.lowlevel.checkpoint()
     path = Path(address.path)
@@ -164,7 +155,7 @@ def _remove_stale(path: Path) -> None:
             path.unlink()
             return
         except BlockingIOError:
-            pass  # The backlog is full: a process listens, and is slow.
+            pass  # the backlog is full, so a process is listening
     raise OSError(errno.EADDRINUSE, "another process listens there", str(path))
 
 
@@ -177,8 +168,7 @@ def _listen(path: Path, backlog: int) -> socket.socket:
         made.close()
         raise
     try:
-        # No process can connect before `listen`, so the mode that the umask gave the file until
-        # here does not matter.
+        # Nobody can connect before `listen`, so the mode up to this point does not matter.
         path.chmod(_MODE)
         made.listen(backlog)
     except BaseException:
@@ -189,17 +179,16 @@ def _listen(path: Path, backlog: int) -> socket.socket:
 
 
 def _identity(path: Path) -> tuple[int, int]:
-    """Return the device and inode of a file, which tell it from a later file at the same path."""
+    """Return the device and inode, which distinguish a file from a later one at the same path."""
     found = path.lstat()
     return found.st_dev, found.st_ino
 
 
-# What a thread usually needs to look up a name.
+# Expected upper bound for a DNS lookup in a thread.
 LOOK_UP_SECONDS = 1.0
-# A look-up is given up after this part of the time that its caller has, so that the error can name
-# the cause.
+# A lookup times out after this fraction of the caller's deadline, so that the error can blame DNS.
 _LOOK_UP_SHARE = 0.9
-# How long an IP address may take to answer if the name has further ones.
+# Connect timeout for each of a name's IP addresses except the last.
 _NEXT_SECONDS = 1.0
 
 _turns: Final = trio.lowlevel.RunVar[WeakValueDictionary[str, trio.CapacityLimiter]](
@@ -208,13 +197,13 @@ _turns: Final = trio.lowlevel.RunVar[WeakValueDictionary[str, trio.CapacityLimit
 
 
 async def _look_up(address: Address) -> list[str]:
-    """Return the IP addresses of a host.
+    """Resolve a host to its IP addresses.
 
-    A name server that does not answer holds a thread for half a minute or longer. So there is one
-    thread at most for each name, and it is none of the threads that the application and Trio share.
+    An unresponsive DNS server can block a thread for 30 seconds or more. So each name gets at most
+    one thread, outside Trio's default limiter, which the application shares.
 
     Raises:
-        OSError: there is no such name, or no answer.
+        OSError: the name does not exist, or the lookup timed out.
     """
     ask = partial(socket.getaddrinfo, address.host, address.port, type=socket.SOCK_STREAM)
     try:
@@ -255,8 +244,8 @@ def set_options(stream: trio.SocketStream, *, nodelay: bool, keepalive: bool) ->
 def quick_receive(
     stream: trio.abc.ReceiveStream,
 ) -> Callable[[int], Awaitable[bytes | bytearray]]:
-    """Return the `receive_some` of a stream that is read all the time. For a plain socket it takes
-    half of the steps: it waits first, since there is seldom anything to read at once.
+    """Return a `receive_some` for a stream that is read continuously. For a plain socket it waits
+    for readability first, which halves the task switches because data is rarely ready.
     """
     if type(stream) is not trio.SocketStream or not hasattr(stream.socket, "_sock"):
         return stream.receive_some
@@ -271,7 +260,7 @@ def quick_receive(
                 try:
                     return carrier.recv(bytes_max)
                 except BlockingIOError:
-                    pass  # the system may wake a reader for nothing
+                    pass  # spurious wakeup
         except OSError as error:
             raise trio.BrokenResourceError("the connection broke") from error
 
@@ -279,11 +268,11 @@ def quick_receive(
 
 
 async def open_tcp(address: Address, *, nodelay: bool, keepalive: bool) -> trio.SocketStream:
-    """Dial an address. A host name is looked up again each time. Its IP addresses are dialled one
-    after the other.
+    """Connect over TCP. A host name is resolved on every call, and its IP addresses are tried in
+    order.
 
     Raises:
-        OSError: the address does not answer.
+        OSError: the connection failed.
     """
     stream = await _dial(address)
     try:
@@ -297,10 +286,10 @@ async def open_tcp(address: Address, *, nodelay: bool, keepalive: bool) -> trio.
 async def open_stream(
     address: AnyAddress, *, nodelay: bool = True, keepalive: bool = True
 ) -> trio.SocketStream:
-    """Dial an address of any form.
+    """Connect to a TCP address or a Unix socket.
 
     Raises:
-        OSError: the address does not answer.
+        OSError: the connection failed.
     """
     return await (
         open_unix(address)
@@ -312,13 +301,12 @@ async def open_stream(
 async def open_listeners(
     address: AnyAddress, backlog: int
 ) -> tuple[list[trio.abc.Listener[trio.SocketStream]], list[str]]:
-    """Listen at an address. If its host is a name, listen at each of the IP addresses of that name;
-    for ``*``, at all addresses of this machine.
+    """Listen on an address: on every IP address of a host name, or on all interfaces for ``*``.
 
-    Returns: the listeners, and the address at which each is to be dialled.
+    Returns: the listeners, and the dialable address of each.
 
     Raises:
-        OSError: it is not possible to listen on the address.
+        OSError: the address cannot be bound.
     """
     if isinstance(address, UnixAddress):
         return [await open_unix_listener(address, backlog)], [str(address)]
@@ -332,15 +320,15 @@ async def open_listeners(
 
 
 def remote_address(stream: trio.SocketStream, here: AnyAddress) -> str:
-    """Return where a connection came from, for the log. Callers of a Unix socket have no address,
-    so the address of the socket is returned for them.
+    """Return the remote address for logging. Unix socket clients have none, so the listener's
+    address is used.
     """
     return str(here if isinstance(here, UnixAddress) else Address(*stream.socket.getpeername()[:2]))
 
 
 class TcpTransport(MultiplexedTransport):
-    """The senders of one node: two lanes for each peer, and connections for snapshots. A peer is
-    dialled over TCP or at its Unix socket.
+    """The sending side of a node, over TCP or Unix sockets. It keeps a control and an append
+    connection to each peer, and opens one for each snapshot.
     """
 
     def __init__(
@@ -350,13 +338,11 @@ class TcpTransport(MultiplexedTransport):
         *,
         open_stream: OpenStream | None = None,
     ) -> None:
-        """
-        Args:
-            random: draws the random part of the waits between attempts.
-            open_stream: opens a stream to a ``host:port`` instead of plain TCP. The caller who
-                passes an opener is responsible for the protection of its streams: `insecure` is not
-                checked. With `tls` of `open_manager`, they are encrypted. Unix sockets are dialled
-                without the opener.
+        """Args:
+        random: the source of backoff jitter.
+        open_stream: replaces plain TCP for ``host:port`` addresses; Unix sockets do not use it.
+            You are then responsible for securing the streams, and `insecure` is not checked. If
+            `open_manager` is given `tls`, the streams are wrapped in TLS.
         """
         check_kind("config", config, TcpTransportConfig)
         self._config = config if config is not None else TcpTransportConfig()
@@ -375,8 +361,8 @@ class TcpTransport(MultiplexedTransport):
         self._has_stopped = False
 
     def _reset_if_stopped(self) -> None:
-        """Drop what is left of the previous `serve`. This waits until the transport is used again,
-        so that the statistics of a stopped transport can still be read.
+        """Discard the state of the previous `serve`. This is deferred until the next use, so that a
+        stopped transport's statistics stay readable.
         """
         if self._has_stopped:
             self._has_stopped = False
@@ -397,10 +383,10 @@ class TcpTransport(MultiplexedTransport):
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Dial the peers and keep their lanes open until cancelled. After that the transport can
-        serve again, with the peers that are set from then on.
+        """Keep the connections to all peers open until cancelled. The transport can then be reused,
+        with peers added anew.
 
-        Cancellation: all connections are closed, and the queued messages are dropped.
+        Cancellation: all connections are closed and queued messages are dropped.
         """
         if self._serving is not None:
             raise trio.BusyResourceError("this transport serves a node already")
@@ -417,8 +403,8 @@ class TcpTransport(MultiplexedTransport):
             self._serving, self._has_stopped = None, True
 
     def _start(self, task: Callable[..., Awaitable[object]], *arguments: object) -> bool:
-        """Run a task beside the senders. Return False if the transport does not serve."""
-        # NB: a nursery is closed some steps before `serve` returns, and has been cancelled by then.
+        """Start a task in the transport's nursery. Return False if the transport is not serving."""
+        # NB: the nursery closes slightly before `serve` returns, but is always cancelled by then.
         if self._serving is None or self._serving[0].cancel_scope.cancel_called:
             return False
         self._serving[0].start_soon(task, *arguments)
@@ -456,7 +442,7 @@ class TcpTransport(MultiplexedTransport):
         except TlsError as error:
             if error.kind != NO_TLS or not self._config.insecure:
                 raise
-        # The peer has not been given `tls` yet.
+        # The peer does not use TLS yet, so fall back to plaintext.
         stream = await self._open_tcp(address)
         close_in_children(stream)
         return stream

@@ -1,33 +1,25 @@
-"""Who is at the other end of a connection: TLS with certificates on both sides over TCP, and the
-user of the other process on a Unix socket.
+"""Authenticates the other end of a connection: by mutual TLS over TCP, and by user id on a Unix
+socket.
 
-How it works:
+- A certificate's identity is a subjectAltName URI, ``trioraft://CLUSTER/node/3`` or
+  ``trioraft://CLUSTER/client/NAME``, with percent-encoded parts. So node 2's certificate cannot be
+  used as node 3, nor a client's as a node.
+- OpenSSL checks the chain, dates and key usage. `distrust` checks the identity afterwards, so that
+  trioraft's handshake can tell the rejected node why.
+- `Credentials` holds the SSL contexts. `reload` accepts new files only if they pass a handshake
+  with themselves. Open connections are unaffected.
 
-- A certificate names what it is for in a URI of its subjectAltName: ``trioraft://CLUSTER/node/3``
-  or ``trioraft://CLUSTER/client/NAME``, cluster and name percent-encoded. So a stolen certificate
-  of node 2 is not good for node 3, and the certificate of a client is never that of a node.
-- TLS checks that a known authority signed the certificate, its dates and its use. The name is
-  checked right after the handshake of TLS (`distrust`), so that the welcome of trioraft's own
-  handshake can tell the refused node the reason.
-- `Credentials` holds the contexts of TLS. `reload` makes new ones from the files, and takes them
-  only if they work: a handshake with itself finds each fault that a peer would find. Open
-  connections keep what they began with.
+`TlsStream` is used instead of `trio.SSLStream` for three reasons:
 
-`TlsStream` takes the place of `trio.SSLStream`, for three reasons:
+- It sends the alert that explains a rejected certificate. Trio drops the alert, so the other side
+  would only see the connection close.
+- `seal` encrypts synchronously, so an idle node can write a frame without a task switch.
+- It returns all available records in one call. A frame often spans several.
 
-- It sends the alert that says why a certificate was refused. Trio drops it, so the refused side
-  would only see the end of the connection.
-- `seal` encrypts without a step of a task, so the engine can write a frame itself
-  (`OutgoingConnection`).
-- It returns all records that have arrived at once. A frame often has several.
-
-It has one reader and one writer at a time. Only the writer writes: an answer that TLS itself wants
-to give, such as that to a change of keys, leaves with the next frame. The end of a TCP connection
-is the end of the stream, with or without a word of TLS. That is safe, because frames know their
-length, and nothing follows from a connection that ends between two of them.
-
-The parts, in this order: the configuration, names, `TlsStream`, texts of errors, `Credentials`, and
-`distrust`.
+It allows one reader and one writer at a time. Only the writer writes, so TLS's own responses (to a
+key update, for example) go out with the next frame. A TCP close without ``close_notify`` counts as
+the end of the stream. That is safe because frames carry their length, and a close between frames
+has no meaning.
 """
 
 from __future__ import annotations
@@ -64,18 +56,18 @@ def _is_path(_instance: object, attribute: attrs.Attribute[Path], value: Any) ->
 
 @attrs.frozen
 class TlsConfig:
-    """The files with which a process proves who it is, in PEM format. They are read again when they
-    change. ``~`` is expanded, and relative paths are made absolute when this object is created.
+    """The paths of a process's PEM files. A node reloads them when they change. ``~`` is expanded
+    and relative paths are made absolute on construction.
     """
 
     certificate: Path = attrs.field(converter=_as_path, validator=_is_path)
-    """The certificate of this node, followed by those between it and the authority, if any."""
+    """This process's certificate, followed by any intermediate certificates."""
 
     key: Path = attrs.field(converter=_as_path, validator=_is_path)
-    """The private key of the certificate, not encrypted."""
+    """The certificate's unencrypted private key."""
 
     authorities: Path = attrs.field(converter=_as_path, validator=_is_path)
-    """The certificates of the authorities that sign those of the peers."""
+    """The certificate authorities (CAs) that are trusted to sign peers' certificates."""
 
 
 Kind: TypeAlias = Literal["node", "client"]
@@ -85,12 +77,12 @@ _NAME: Final = re.compile("trioraft://([^/]+)/(node|client)/([^/]+)")
 
 @attrs.frozen
 class PeerName:
-    """What a certificate is for."""
+    """The identity in a certificate."""
 
     cluster: str
     kind: Kind
     name: str
-    """Of a node: its id, in decimal digits."""
+    """The client's name, or the node's id in decimal."""
 
     @classmethod
     def of_node(cls, cluster: str, node_id: NodeId) -> PeerName:
@@ -98,7 +90,7 @@ class PeerName:
 
     @classmethod
     def parse(cls, uri: str) -> PeerName | None:
-        """Read a URI. None: it is no such name, or not written in the one way that it has."""
+        """Parse an identity URI. Return None if it is invalid or not in canonical form."""
         found = _NAME.fullmatch(uri)
         if found is None:
             return None
@@ -115,9 +107,7 @@ class PeerName:
 
 
 class TlsError(trio.BrokenResourceError):
-    """One side of a connection has refused the other before a word was said. `kind` is short and
-    stable.
-    """
+    """TLS failed, or one side rejected the other. `kind` is a short, stable code."""
 
     def __init__(self, kind: str, text: str) -> None:
         self.kind = kind
@@ -125,15 +115,15 @@ class TlsError(trio.BrokenResourceError):
 
 
 HANDSHAKE_SECONDS: Final = 10
-"""How long a handshake of TLS may take."""
+"""Timeout of the TLS handshake."""
 
 NO_TLS: Final = "no-tls"
-"""The other side ended the connection without a word of TLS: it may speak plain text only."""
+"""The other side closed the connection without any TLS response. It may support only plaintext."""
 
 _RECORD_BYTES: Final = 16 << 10
 _RECEIVE_BYTES: Final = 64 << 10
 _UNSENT_BYTES_MAX: Final = 64 << 10
-"""What TLS itself may want to send while this side has nothing to write."""
+"""The limit on TLS's own pending output while this side has nothing to write."""
 _ALERT_SECONDS: Final = 1
 
 
@@ -143,9 +133,8 @@ class TlsStream(trio.abc.Stream):
     def __init__(
         self, stream: trio.abc.Stream, context: ssl.SSLContext, *, received: bytes | None = None
     ) -> None:
-        """
-        Args:
-            received: None: this side has dialled. Otherwise what the caller has sent already.
+        """Args:
+        received: None on the client side. On the server side, the bytes already read.
         """
         self.transport_stream: Final = stream
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -156,13 +145,15 @@ class TlsStream(trio.abc.Stream):
         )
         self._is_over = False
         self._is_confirmed = False
-        """The other side has sent something after the handshake, so it accepts this side."""
+        """Whether data has arrived after the handshake, which proves that the other side accepted
+        us.
+        """
 
     async def do_handshake(self) -> None:
-        """Agree on keys and check the certificate of the other side.
+        """Perform the TLS handshake and verify the other side's certificate.
 
         Raises:
-            TlsError: either side refuses the other, or the other side does not answer.
+            TlsError: either side rejected the other, or the handshake timed out.
         """
         with trio.move_on_after(HANDSHAKE_SECONDS):
             while True:
@@ -180,7 +171,7 @@ class TlsStream(trio.abc.Stream):
 
     async def _flush(self) -> None:
         if self._outgoing.pending:
-            with suppress(trio.BrokenResourceError):  # What comes next finds the end, too.
+            with suppress(trio.BrokenResourceError):  # the next read detects this too
                 await self.transport_stream.send_all(self._outgoing.read())
 
     async def _receive_greeting(self) -> None:
@@ -202,13 +193,13 @@ class TlsStream(trio.abc.Stream):
         return cast("dict[str, Any]", self._tls.getpeercert())
 
     def seal(self, data: bytes) -> bytes:
-        """Encrypt what is to be sent. The result must be sent before any that comes later.
+        """Encrypt `data`. Results must be sent in the order of the calls.
 
         Raises:
-            TlsError: the connection has broken.
+            TlsError: the connection is broken.
         """
         try:
-            self._tls.write(data)  # all of it: memory is never full
+            self._tls.write(data)  # a memory BIO never writes partially
         except ssl.SSLError as error:
             raise TlsError(*_explain(error)) from error
         return self._outgoing.read()
@@ -222,8 +213,8 @@ class TlsStream(trio.abc.Stream):
             await self.transport_stream.send_all(self.seal(bytes(data)))
         except trio.BrokenResourceError:
             if not self._is_confirmed:
-                # The other side may have refused this one while the handshake was over here
-                # already. Its alert says why.
+                # In TLS 1.3 the server may reject us after our handshake has completed. Read its
+                # alert for the reason.
                 with trio.move_on_after(_ALERT_SECONDS):
                     await self.receive_some(1)
             raise
@@ -232,10 +223,10 @@ class TlsStream(trio.abc.Stream):
         await self.transport_stream.wait_send_all_might_not_block()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
-        """Return what has arrived; nothing at the end of the stream.
+        """Return the available plaintext, or ``b""`` at the end of the stream.
 
         Raises:
-            TlsError: the bytes were changed on their way, or the other side has refused this one.
+            TlsError: the data was tampered with, or the other side rejected this one.
         """
         if self._is_over or self._has_more():
             await trio.lowlevel.checkpoint()
@@ -283,7 +274,7 @@ _DATES: Final = {
     10: "it has expired: renew it",
 }
 _PURPOSE: Final = 26
-"""Numbers of OpenSSL for what is wrong with a certificate."""
+"""OpenSSL's certificate verification codes."""
 
 _FOREIGN: Final = frozenset({2, 18, 19, 20, 21})
 
@@ -310,7 +301,7 @@ def _reason(error: OSError) -> str:
 
 
 def _fault(error: ssl.SSLError) -> str:
-    """Return what is wrong with a certificate."""
+    """Describe why a certificate failed verification."""
     if not isinstance(error, ssl.SSLCertVerificationError):
         return _reason(error)
     code = error.verify_code
@@ -328,7 +319,7 @@ def _fault(error: ssl.SSLError) -> str:
 
 @attrs.frozen
 class Validity:
-    """Until when a certificate is good."""
+    """The expiry of a certificate."""
 
     path: Path
     """Its file."""
@@ -339,7 +330,7 @@ class Validity:
 
 @attrs.frozen
 class _Loaded:
-    """What was made of the files at one moment."""
+    """The result of loading the files once."""
 
     client: ssl.SSLContext
     server: ssl.SSLContext
@@ -351,16 +342,15 @@ _Files: TypeAlias = tuple[object, ...]
 
 
 class Credentials:
-    """The certificates of this process, ready for use. They are read from their files by the
-    constructor and by `reload`, which therefore may block: call them in a thread if the files are
-    not local. `client_stream` and `server_stream` may be used meanwhile.
+    """This process's loaded certificates.
+
+    The constructor and `reload` do blocking file I/O, so call them in a thread if the files are not
+    local. `client_stream` and `server_stream` remain usable during a reload.
     """
 
     def __init__(self, tls: TlsConfig) -> None:
-        """
-        Raises:
-            ConfigError: a file cannot be read, or no peer would accept what is in it. The text says
-                why.
+        """Raises:
+        ConfigError: a file is unreadable, or peers would reject the certificate.
         """
         self.tls: Final = tls
         self._tried = self._seen = self._look()
@@ -368,20 +358,20 @@ class Credentials:
 
     @property
     def name(self) -> PeerName:
-        """What the certificate of this process is for."""
+        """The identity in this process's certificate."""
         return self._loaded.name
 
     @property
     def validities(self) -> tuple[Validity, ...]:
-        """Until when the certificate of this process and those of the authorities are good."""
+        """The expiry of this process's certificate and of each CA certificate."""
         return self._loaded.validities
 
     def reload(self) -> None:
-        """Read the files again. New connections use what they hold; open ones go on as they are.
+        """Reload the files for new connections. Open connections are unaffected.
 
         Raises:
-            ConfigError: as the constructor; or the new certificate is for another name. Nothing has
-                changed.
+            ConfigError: as for the constructor, or the new certificate has a different identity.
+                The old credentials stay in use.
         """
         self._tried = self._look()
         loaded = _load(self.tls)
@@ -393,8 +383,8 @@ class Credentials:
         self._loaded = loaded
 
     def have_changed(self) -> bool:
-        """Whether the files are others than those that were read last, and have been so since the
-        call before this one: files that are replaced one after the other do not fit meanwhile.
+        """Return whether the files have changed since the last load, and have been stable since the
+        previous call. Files that are replaced one by one are inconsistent in between.
         """
         seen, self._seen = self._seen, self._look()
         return self._seen == seen != self._tried
@@ -403,20 +393,21 @@ class Credentials:
         return tuple(map(_identity, (self.tls.certificate, self.tls.key, self.tls.authorities)))
 
     async def client_stream(self, stream: trio.abc.Stream) -> TlsStream:
-        """Begin TLS on a connection that this side has dialled. Check with `peer_name` who answers.
+        """Start TLS on an outgoing connection. Check the other side's identity with `peer_name`.
 
         Raises:
-            TlsError: one side refuses the other, or the other side does not answer. The connection
-                is closed.
-        Cancellation: the connection is closed.
+            TlsError: either side rejected the other, or the handshake timed out. The stream is
+                closed.
+
+        Cancellation: the stream is closed.
         """
         return await _begin(TlsStream(stream, self._loaded.client))
 
     async def server_stream(self, stream: trio.abc.Stream, received: bytes = b"") -> TlsStream:
-        """Begin TLS on a connection that was accepted. The rest is as with `client_stream`.
+        """Start TLS on an accepted connection. Otherwise like `client_stream`.
 
         Args:
-            received: what was read from the connection already.
+            received: bytes already read from the stream.
         """
         return await _begin(TlsStream(stream, self._loaded.server, received=received))
 
@@ -458,7 +449,7 @@ def _load(tls: TlsConfig) -> _Loaded:
 
 
 def _check_files(tls: TlsConfig) -> None:
-    """Find what OpenSSL would report without a name."""
+    """Check for problems that OpenSSL would report without naming the file."""
     for path, kind in (
         (tls.certificate, b"CERTIFICATE"),
         (tls.key, b"PRIVATE KEY"),
@@ -478,12 +469,13 @@ _DAMAGED: Final = "is damaged, or of a kind that cannot be used"
 def _context(tls: TlsConfig, protocol: int) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False  # Nodes have names of their own, and addresses that change.
+    context.check_hostname = False  # identity is in the URI, and addresses may change
     context.verify_mode = ssl.CERT_REQUIRED
-    # An authority of a large organisation signs for others too: the one below it may be given.
+    # Allow trusting an intermediate CA, since an organisation's root also signs for others.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        # Without tickets there is no way round the certificate, and each handshake ends in a read.
+        # Without session tickets, every connection checks the certificate, and the server's
+        # handshake ends with a read.
         context.num_tickets = 0
 
     def refuse() -> str:
@@ -508,10 +500,10 @@ def _context(tls: TlsConfig, protocol: int) -> ssl.SSLContext:
 
 
 def _shake_hands(tls: TlsConfig, client: ssl.SSLContext, server: ssl.SSLContext) -> dict[str, Any]:
-    """Let the credentials meet themselves, in both roles. Return the certificate as it is seen.
+    """Handshake with ourselves in both roles, and return the certificate as a peer sees it.
 
     Raises:
-        ConfigError: a peer would refuse it.
+        ConfigError: a peer would reject the certificate.
     """
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialling = client.wrap_bio(back, there)
@@ -539,19 +531,18 @@ _NAMELESS: Final = (
 
 
 def name_in(certificate: dict[str, Any]) -> PeerName | None:
-    """Return what a certificate is for. None: it has no such name, or more than one."""
+    """Return a certificate's identity, or None unless it has exactly one."""
     uris = [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
     names = [uri for uri in uris if uri.lower().startswith("trioraft:")]
     return PeerName.parse(names[0]) if len(names) == 1 else None
 
 
 def peer_name(stream: trio.abc.Stream) -> PeerName | None:
-    """Return whose certificate the other end of a connection has shown. None: the connection is in
-    plain text.
+    """Return the identity of the other end of a connection, or None if it is plaintext.
 
     Raises:
-        TlsError: ``wrong-certificate``: it has no such name. ``wrong-user``: at the other end of a
-            Unix socket is a process of another user.
+        TlsError: ``wrong-certificate``: the certificate has no identity. ``wrong-user``: the other
+            end of a Unix socket runs as another user.
     """
     if isinstance(stream, TlsStream):
         name = name_in(stream.peer_certificate())
@@ -568,8 +559,8 @@ def peer_name(stream: trio.abc.Stream) -> PeerName | None:
 
 
 def distrust(stream: trio.abc.Stream, cluster_id: str, node_id: NodeId) -> tuple[str, str] | None:
-    """Return why the other end of a connection is not the node that it should be, as kind and text.
-    None: it is, or the connection is in plain text.
+    """Check that the other end is the given node. Return the code and text of the rejection, or
+    None if it matches or the connection is plaintext.
     """
     try:
         found, wanted = peer_name(stream), PeerName.of_node(cluster_id, node_id)
@@ -585,8 +576,8 @@ def distrust(stream: trio.abc.Stream, cluster_id: str, node_id: NodeId) -> tuple
 
 
 def _user_of(stream: trio.abc.Stream) -> int | None:
-    """Return the user of the process at the other end of a Unix socket. None: it is none, or this
-    system does not tell. The permissions of the file hold all the same.
+    """Return the uid at the other end of a Unix socket. None for other streams, and on platforms
+    without ``SO_PEERCRED``, where only the file's permissions apply.
     """
     if not isinstance(stream, trio.SocketStream) or stream.socket.family != socket.AF_UNIX:
         return None
