@@ -536,7 +536,7 @@ def test_a_damaged_file_is_named(replica: Replica) -> None:
         each.unlink()
     (damaged / path.name).write_bytes(b"no database" * 1000)
     with pytest.raises(
-        StorageError, match="damaged.*stop the node, move .*/damaged away"
+        StorageError, match="database is corrupt.*stop the node, move .*/damaged away"
     ) as caught:
         Replica(damaged)
     assert caught.value.kind == "corrupt"

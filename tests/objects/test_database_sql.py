@@ -170,7 +170,7 @@ def test_an_index_that_disagrees_with_its_table_is_never_a_result(tmp_path):
     data = bytearray(copy.read_bytes())
     data[data.index(b"\x09Ada", (page - 1) * 4096)] = 8  # the entry now refers to rowid 0
     copy.write_bytes(data)
-    with pytest.raises(StorageError, match="damaged"):
+    with pytest.raises(StorageError, match="database is corrupt"):
         start(copy.parent, script).do("each", "SELECT amount FROM orders WHERE customer = 'Ada'")
 
 
@@ -275,7 +275,7 @@ def test_corruption_is_never_a_result(tmp_path: Path, level: int, name: str, par
             file.seek((page - 1) * 4096)
             file.write(b"\xff" * 64)
     damaged = start(copy.parent, FAULTY, level=level)
-    with pytest.raises(StorageError, match="damaged"):
+    with pytest.raises(StorageError, match="database is corrupt"):
         damaged.do(name, "SELECT body FROM search WHERE search MATCH 'indexed'")
 
 
