@@ -1,4 +1,4 @@
-"""Tasks that run beside a block of code, and end with it."""
+"""Runs a background task for the duration of an ``async with`` block."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import trio
 
 @asynccontextmanager
 async def beside(task: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
-    """Run a task beside a block, and end it with the block. An error of the block comes out as it
-    is, and not in a group.
+    """Run `task` in the background and cancel it when the block exits. An exception from the block
+    propagates unwrapped, not as an exception group.
     """
     error: BaseException | None = None
     try:
@@ -23,7 +23,7 @@ async def beside(task: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
                 error = raised
             nursery.cancel_scope.cancel()
     except BaseExceptionGroup as group:
-        # NB: Ctrl-C may hit the task. Then the block was only cancelled.
+        # Ctrl-C may have hit the task, in which case the block was only cancelled.
         failure: BaseException | None = group.split(trio.Cancelled)[1]
         while isinstance(failure, BaseExceptionGroup):
             failure = failure.exceptions[0]

@@ -1,53 +1,33 @@
-"""One Raft group as a task tree: the only floor where core, disk and network meet.
+"""One replica of one Raft group: the layer that connects the core to disk, network and state
+machine.
 
-`RaftGroup` is one replica of one group. The node (`manager`) makes it from what the storage has
-recovered, and starts it (`Driver.start`). This is the task tree::
+Users hold a `RaftGroup`, and the node holds its `Driver`. One scheduler task steps all groups of a
+node. A group has tasks of its own only while it has background work::
 
-    the node's nursery of groups
-    └── the group's own nursery, only while there is work that takes time
-        └── one task for each work: entries read from the disk, batches of a blocking machine,
-            snapshots taken, sent, received and restored, digests
+    the manager's nursery for groups
+    └── "trioraft group 7"
+        └── log reads, batches of a blocking state machine, snapshots, digests
 
-The *turns* of all groups run in one task of the node, the engine (`_scheduler`). A turn of a group
-(`_driver`)::
-
-    take all events of the inbox; hold back commands that the machine has no room for
-    step each event into the core
-    take one Ready from the core, and carry it out
-    let the machine apply the next slice, and tell the core how far it is
-    begin the snapshots and comparisons that are due
-    answer callers that have waited for too long
-    tell the node when the next turn is due at the latest
-
-A `Ready` is carried out in this order:
-
-1. Callers get their answers and refusals.
-2. The log gets one write, without waiting for the disk.
-3. Messages leave. Those that promise durability leave when all writes so far are durable.
-4. The applier gets a snapshot to restore, and then the committed entries.
-5. The log is cut, and reads from the disk and streams of snapshots begin.
-6. Observers hear of a machine that hangs, and last of a new role, term or leader.
+A *step* takes all events from the inbox, feeds them to the core, carries out one `Ready`, applies
+committed entries, starts background work that is due, and sets the group's next deadline.
 
 Invariants:
 
-- A turn has no checkpoint, so it needs no lock.
-- The driver never waits for the disk, a thread or a peer. Each result wakes it for another turn.
-- An entry is applied when it is committed and durable here, in order, once in a machine's life.
-- Each caller gets one answer. If the group stops, that is an error which says what is known.
-- A failure stops this group and no other.
+- A step contains no checkpoint, so it needs no lock.
+- The driver never waits for the disk, a thread or a peer. Their results schedule another step.
+- Entries are applied in order, once per state machine instance, and only when they are both
+  committed and durable on this node.
+- Each caller gets exactly one result. If the group stops, that is an error that states what is
+  known about the outcome.
+- A failure stops only this group.
 
-Read `_group`, `_driver`, `_scheduler`, `_inbox` and `_applier` first, in this order. Then, by
-subject:
+Modules:
 
-- callers: `_requests`, `_waiter`, `_leadership`, `_backlog`, `_session`, `_session_table`
-- snapshots: `_taking`, `_sending`, `_receiving`, `_restoring`
-- replicas that differ: `_divergence`; states that cannot be serialized: `_state_check`
-- what users see: `_status`, with the stream of applied entries; `_problems`, why a group cannot
-  answer
-- what the parts work with: `_context`, the node and what they share
-
-Not here: the rules of Raft (`core`), files (`storage`), connections (`transport`), which groups run
-and when their deadlines pass (`manager`), and replicated objects (`objects`).
+- API: `_group`, `_status`, `_local_group` (for replicated objects), `_deprecated`
+- execution: `_driver`, `_scheduler`, `_stepper`, `_inbox`, `_nursery`, `_startup`, `_context`
+- state machine: `_applier`, `_queries`, `_views`, `_codec`, `_backlog`, `snapshots`
+- requests: `_requests`, `_retries`, `_leadership`, `_levels`, `_tracing`
+- diagnosis: `_problems`, `_divergence`, `_state_check`
 """
 
 from __future__ import annotations

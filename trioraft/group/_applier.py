@@ -1,18 +1,16 @@
-"""The applier: takes committed entries to the state machine, and the results to the callers that
-wait for them.
+"""Applies committed entries to the state machine, and delivers the results to callers.
 
-- Inline machines get their entries in slices, between two checkpoints of the driver. So a long
-  replay does not hold up other groups.
-- Blocking machines run in a worker thread, one batch at a time, in a child task that exists only
-  while there is work. Results are told while the batch goes on. So callers do not wait for the rest
-  of the batch, and a machine that is slow can be told from one that hangs.
-- A machine that stores its state ends a transaction with each batch, and with each part of a slow
-  one (`StateMachine.store_state`). Results are told when they are stored, because queries of other
-  threads see only that.
+- A non-blocking state machine runs on the event loop, in slices, so that a long replay does not
+  stall other groups.
+- A blocking one runs in a worker thread, one batch at a time, under a task that exists only while
+  there is work. Results are delivered during the batch, so callers need not wait for its end and a
+  slow state machine can be told from a hung one.
+- A durable one commits a transaction after each batch, and after each part of a slow batch
+  (`StateMachine.store_state`). Results are delivered only then, because concurrent queries see only
+  stored state.
 
-One thing at a time is done with the machine: a batch is applied, its state is replaced by a
-snapshot, or a view of its state is taken. So a view shows exactly what was applied up to
-`applied_index`, and nothing of a half-applied batch.
+Applying a batch, restoring a snapshot and taking a view are mutually exclusive, so a view never
+reflects half a batch. `_queries` and `_views` implement the two kinds of reading.
 """
 
 from __future__ import annotations
@@ -57,46 +55,39 @@ from .snapshots._restoring import defines, restore_machine
 T = TypeVar("T")
 
 SLICE: Final = 256
-"""Entries applied between two checkpoints: about a millisecond for a machine as quick as it should
-be.
-"""
+"""Entries applied between two checkpoints: about a millisecond for a fast state machine."""
 
 SLICE_SECONDS: Final = 0.05
-"""A slower machine ends its slice after this time, because the event loop waits for it. The thread
-of a blocking machine tells its results after this time, and goes on unless the machine is needed
-for something else.
+"""A slice on the event loop ends after this time. A worker thread delivers its results after this
+time, and continues unless the state machine is needed for something else.
 """
 
 RETRY_SECONDS: Final = 1.0
-"""A machine that could not store its state, because its disk was full, tries again after this
-time.
-"""
+"""The delay before retrying when a state machine could not store its state (`is_transient`)."""
 
 _PACE_UNKNOWN: Final = 0.001
 
-_COMMAND: Final = EntryKind.COMMAND  # NB: needed for each entry; a look-up takes longer
+_COMMAND: Final = EntryKind.COMMAND  # needed per entry, and an enum lookup is slow
 
 _new: Final = tuple.__new__
-"""Makes a named tuple in half the time that its class takes."""
+"""Creates a named tuple in half the time of calling its class."""
 
-# NB: a node holds very many idle groups. They share these until they have some of their own.
+# Shared placeholders that keep idle groups small.
 _NO_WAITERS: Final = IndexWaiters()
 _NOTHING_DONE: Final = list[tuple[Callable[..., None], tuple[Any, ...]]]()
 
 
 @attrs.frozen
 class ApplyThreads:
-    """The worker threads that a node lends to its blocking machines."""
+    """The worker threads that a node provides to its blocking state machines."""
 
     limiter: trio.CapacityLimiter
     patience: float
-    """Seconds that a stopping group waits for its batch in a thread. After that, the thread is left
-    to itself.
-    """
+    """How many seconds a stopping group waits for its thread before abandoning it."""
 
 
 class Applier:
-    """Applies entries in order, and each exactly once in the life of a machine."""
+    """Applies entries in order, each exactly once per state machine instance."""
 
     __slots__ = (
         *("_codec", "_commands", "_done", "_failure", "_has_to_wait", "_host", "_inbox"),
@@ -128,77 +119,71 @@ class Applier:
         self._thread_scope: trio.CancelScope | None = None
         self._restore_scope: trio.CancelScope | None = None
         self.closed_error: Exception | None = None
-        # NB: lists, since an empty deque takes 0.7 KiB, and every idle group has these objects.
+        # A list, because an empty deque would cost every idle group 0.7 KiB.
         self.queue: list[Entry] = []
-        """Entries to apply. All other work is announced by `wake`."""
+        """Entries waiting to be applied. All other work is signalled through `wake`."""
         self._is_busy = False
-        # On Trio's clock: when work that takes time was begun, or when a part of it was last done.
+        # When the exclusive task started or last made progress, on Trio's clock.
         self._moved_at = 0.0
-        # Filled by the machine's thread: functions to call on the event loop, with their arguments.
+        # Callbacks, with arguments, that the worker thread queues for the event loop.
         self._done = _NOTHING_DONE
-        self._commands = 0  # commands run since the pace was last measured
-        # Seconds for a command: the last two measurements.
+        self._commands = 0  # commands run since the last measurement
+        # The last two measurements of seconds per command.
         self._paces = (_PACE_UNKNOWN, _PACE_UNKNOWN)
-        self._snapshot: EntryId | None = None  # to be restored before anything else is applied
+        self._snapshot: EntryId | None = None  # to be restored before any further entry
         self.is_restoring = False
-        """The machine takes over a snapshot, or is about to."""
+        """Whether a snapshot is being restored or is about to be."""
         self.views: Final = Views(self, machine)
-        # Up to this time it was reported that the machine held up the event loop.
+        # Blocking of the event loop has been reported up to this time.
         self._told_slow = 0.0
         self.queries: Final = QueryRunner(self, machine)
         self.run_query: Callable[[Any], Any] | None = None
-        """Called in place of `StateMachine.query`, to check that queries change nothing."""
+        """Replaces `StateMachine.query`, to check that queries do not mutate the state."""
         self._has_to_wait = False  # the last batch could not be stored
         self._failure: Exception | None = None
         self.halted: Exception | None = None
-        """Why the machine is neither used nor asked until a snapshot has been restored. None: the
-        machine is in use.
-        """
+        """Why the state machine is out of use until a snapshot is restored, or None."""
         self._waiting = _NO_WAITERS
         self.applied_index: Index = 0
         self.level = 0
-        """The group's feature level, as far as this replica has applied the log."""
+        """The group's feature level as of `applied_index`."""
         machine._trioraft_set_level(0)
         self.applied_bytes = 0
-        """Bytes of payload that were applied in this process."""
+        """The payload bytes applied in this process."""
         self.uses = 0
-        """How often the machine was used: commands, questions, restores. While this number stays
-        the same, so does the machine's state.
-        """
+        """Counts commands, queries and restores. The state cannot change while this does not."""
 
     def begin(self, applied: Index, snapshot: EntryId | None) -> None:
-        """Set what the machine has at the start: everything up to `applied`, once it has been
-        restored from `snapshot`.
+        """Set the initial state: everything up to `applied`, after restoring `snapshot` if given.
         """
         if snapshot is None:
             self.applied_index = applied
             if applied and self._machine._trioraft_has_levels:
-                # The level is stored with the state, and no further entry may come for long.
+                # Load the stored level now, because the next entry may be a long time away.
                 self.views.pending += (ViewRequest(int, self._load_level, None),)
         else:
             self.restore(snapshot)
             self.wake()
 
     def _load_level(self) -> None:
-        """Give the machine the level of the session table. Called where commands are applied."""
+        """Pass the session table's level to the state machine. Runs in the thread of commands."""
         self._sessions.load()
         self._machine._trioraft_set_level(self._sessions.level)
         self.level = max(self.level, self._sessions.level)
 
     def wake(self) -> None:
-        """Give the driver another turn."""
+        """Schedule a step of the driver."""
         self._inbox.wake()
 
     def add(self, entries: Sequence[Entry]) -> None:
-        """Have `work` apply entries."""
+        """Queue entries for `work`."""
         self.queue.extend(entries)
 
     def apply(self, entries: Sequence[Entry]) -> None:
-        """Apply entries at once, if nothing else is to be done with the machine first. Otherwise
-        `work` applies them.
+        """Apply entries immediately if the state machine is free, or else queue them for `work`.
 
         Raises:
-            StateMachineError: the machine raised an error that it does not declare.
+            StateMachineError: the state machine raised an undeclared error.
         """
         if (
             self.queue
@@ -215,18 +200,17 @@ class Applier:
             self._apply_slice(entries)
 
     def restore(self, at: EntryId) -> None:
-        """Replace the machine's state by the snapshot at `at`, before any entry that is added from
-        now on. The snapshot holds the entries that are still waiting, so these are dropped.
+        """Restore the snapshot at `at` before any further entry. Queued entries are dropped, since
+        the snapshot covers them.
         """
         self.queue.clear()
         self._snapshot, self.is_restoring = at, True
-        # NB: the machine's state for the last entry may be wrong, so no caller may count on it
-        # before the snapshot is restored.
+        # A diverged replica may already be at this index with a wrong state, so callers must wait
+        # for the restore.
         self.applied_index = min(self.applied_index, at.index - 1)
 
     def halt(self, reason: Exception) -> None:
-        """Stop using the machine until a snapshot has been restored, because its state is wrong.
-        All callers are refused with `reason`.
+        """Stop using a diverged state machine until a snapshot is restored. Callers get `reason`.
         """
         self.halted = reason
         self.queries.questions.refuse(reason)
@@ -234,22 +218,21 @@ class Applier:
 
     @property
     def is_patient(self) -> bool:
-        """Whether callers wait for an answer for as long as the machine works on it."""
+        """Whether a running query is exempt from the request timeout."""
         return self._machine._trioraft_is_patient
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is being done with the machine just now."""
+        """Whether no batch, restore or view is in progress, and no restore is pending."""
         return not self._is_busy and self._snapshot is None
 
     def work(self, nursery: Nursery) -> None:
-        """Apply the next slice, or hand a batch to a thread. Wakes the driver when there is more to
-        do or to tell.
+        """Apply the next slice, or start a batch in a thread. Schedules another step if work
+        remains.
 
         Raises:
-            StateMachineError: the machine raised an error that it does not declare, now or in its
-                thread.
-            SnapshotError, StorageError: the machine could not be restored from a snapshot.
+            StateMachineError: the state machine raised an undeclared error, here or in its thread.
+            SnapshotError, StorageError: a snapshot could not be restored.
         """
         if self._done:
             self._tell_done()
@@ -293,7 +276,7 @@ class Applier:
     def start_exclusive(
         self, nursery: Nursery, name: str, work: Callable[..., Awaitable[None]], *arguments: Any
     ) -> None:
-        """Start a child task that does something with the machine."""
+        """Start a task that has exclusive use of the state machine until `end_exclusive`."""
         self._is_busy, self._moved_at = True, trio.current_time()
         nursery.start_soon(self._run, work, arguments, name=name)
 
@@ -305,24 +288,22 @@ class Applier:
     async def _run(self, work: Callable[..., Awaitable[None]], arguments: tuple[Any, ...]) -> None:
         try:
             await work(*arguments)
-        except Exception as error:  # noqa: BLE001  # for example, no worker thread could be started
-            # The driver stops the group in its next turn, and tells the callers why.
+        except Exception as error:  # noqa: BLE001  # for example, no thread could start
+            # The next step stops the group and reports the error to callers.
             self._fail(error)
             self.wake()
 
     # --- batches ----------------------------------------------------------------------------------
 
     def _slice_size(self) -> int:
-        """Return how many entries may be applied before another task has a turn, or before a view
-        is to be taken.
-        """
+        """Return how many entries may be applied before yielding or taking a requested view."""
         size = min(SLICE, len(self.queue))
         return (
             min(size, self.views.next_index() - self.applied_index) if self.views.pending else size
         )
 
     def _apply_slice(self, entries: Sequence[Entry]) -> None:
-        """Apply entries that stand before the queue. What there is no time for goes back there."""
+        """Apply entries that precede the queue, and put back those for which time runs out."""
         begun = since = now = perf_counter()
         end = begun + SLICE_SECONDS
         for entry in entries:
@@ -334,21 +315,20 @@ class Applier:
             now = perf_counter()
             self._applied(entry, result, error)
             if now >= end:
-                # NB: callers that waited for the entry before may have asked the machine since
-                # then.
+                # Exclude queries that ran, and were reported, after the previous entry.
                 self.note_slow(now - max(since, self._told_slow), "apply", entry)
                 self.queue[:0] = entries[entry.index - entries[0].index + 1 :]
                 break
             since = now
-        if self._commands:  # as `_note_pace`
+        if self._commands:  # `_note_pace`, inlined
             self._paces = self._paces[1], (now - begun) / self._commands
             self._commands = 0
 
     def note_slow(self, seconds: float, method: str, argument: Any) -> None:
-        """Report code of the machine that was at work for so long, if it held up the event loop.
+        """Report state machine code that blocked the event loop for too long.
 
         Args:
-            argument: the query, or the entry of the command.
+            argument: the query, or the command's entry.
         """
         if seconds < SLOW_SECONDS or self._machine.blocking:
             return
@@ -360,7 +340,7 @@ class Applier:
                 else argument.payload
             )
             if payload is None or argument.kind not in (EntryKind.SESSION, EntryKind.COMMAND):
-                return  # no code of the machine ran: perhaps the process got no time
+                return  # no user code ran, so the process was probably descheduled
             argument = self._codec.decode(payload)
         code = self._machine._trioraft_code(method, argument)
         self._host.loop_blocked(self._key.group_id, code, seconds)
@@ -376,14 +356,14 @@ class Applier:
                 partial(self._run_batch, batch, asked, self.applied_index, loop)
             )
             if self.is_closed() or rest is None:
-                return  # all callers are answered already
+                return  # `close` has already failed all callers
             if self._done or not self._has_to_wait:
                 self._tell_done()
             if not self._has_to_wait or self._snapshot is not None:
                 break
             batch, asked = rest, []
             await trio.sleep(RETRY_SECONDS)
-        if self._snapshot is None:  # otherwise the snapshot holds the rest
+        if self._snapshot is None:  # otherwise the snapshot covers the rest
             self.queue[:0] = rest
         self.end_exclusive()
 
@@ -394,19 +374,19 @@ class Applier:
         applied: Index,
         loop: trio.lowlevel.TrioToken,
     ) -> list[Entry]:
-        """Answer the questions `asked` and apply the batch; return the entries that are left of it.
-        Runs in the machine's thread.
+        """Run the queries in `asked`, apply the batch, and return its unapplied rest. Runs in the
+        worker thread.
         """
-        # NB: questions and commands share one hop to the thread. Otherwise callers that ask all the
-        # time would keep the commands waiting.
-        # To tell of no answers would count as progress of a machine that hangs (`stalled`).
+        # Queries and commands share one trip to the thread, so constant queries cannot starve
+        # commands. An empty list of results is not queued, because it would count as progress
+        # (`stalled`).
         if asked:
             self._done.append(
                 (self.queries.questions.tell, (self.queries.answer_all(asked), applied))
             )
         stored, done = 0, self._done
         if stores := isinstance(self._sessions, StoredSessions):
-            done = []  # until it is stored
+            done = []  # withheld until stored
             self._load_level()
         database, level = self.queries.database, self._sessions.level
         begun = perf_counter()
@@ -418,7 +398,7 @@ class Applier:
                     stored, done = number - 1, []
                 done.append((self._applied, (entry, *self._apply(entry))))
                 is_slow = perf_counter() >= begun + SLICE_SECONDS
-                # A transaction ends at a new level, so all its commands follow the same rules.
+                # A new level ends the transaction, so all its commands follow the same rules.
                 if stores and (is_slow or number == len(batch) or level != self._sessions.level):
                     level = self._sessions.level
                     self._store(entry.index)
@@ -447,20 +427,20 @@ class Applier:
         return []
 
     def _store(self, index: Index) -> None:
-        """Have the machine store what it has applied up to `index`, with the sessions."""
+        """Make the state machine store its state and the session table as of `index`."""
         sessions = self._sessions
         try:
             if isinstance(sessions, StoredSessions):
                 sessions.store(index)
         except (KeyboardInterrupt, trio.Cancelled):
             raise
-        except BaseException as error:  # as for a command
+        except BaseException as error:  # as in `_run_command`
             code = f"{type(self._machine).__name__}.store_state()"
             raise StateMachineError(self._key.group_id, index, code, error) from error
 
     def _forget_unstored(self, error: StateMachineError) -> None:
-        """Note that the machine could not store its state, and has to wait. It has returned to what
-        it stored last, and so do the sessions.
+        """Handle a transient failure to store. The state machine has rolled back, so roll back the
+        session table too, and retry later.
         """
         self._sessions = StoredSessions(self._machine.declared_errors, self._machine)
         self._has_to_wait = True
@@ -468,7 +448,7 @@ class Applier:
         self._host.announcer.log_failure(f"storing group {self._key.group_id}", text, error)
 
     def _tell_done(self) -> None:
-        """Tell what the machine's thread has done since the last call."""
+        """Run the callbacks that the worker thread has queued."""
         self._moved_at = trio.current_time()
         while self._done:
             tell, what = self._done.pop(0)
@@ -478,30 +458,27 @@ class Applier:
         self._failure = error
 
     def _note_pace(self, begun: float) -> None:
-        # NB: this is real time, even where Trio's clock is a mock. On a mock clock a slice takes no
-        # time, and a thread cannot read that clock.
+        # Uses real time: a slice takes no time on a mock clock, and threads cannot read Trio's
+        # clock.
         if self._commands:
             self._paces = (self._paces[1], (perf_counter() - begun) / self._commands)
             self._commands = 0
 
     @property
     def pace(self) -> float:
-        """Seconds that the machine needs for a command. This is the lower of two measurements: one
-        slow command does not make a slow machine.
-        """
+        """Seconds per command. The lower of two measurements, to ignore a single slow command."""
         return min(self._paces)
 
     @property
     def stalled(self) -> float:
-        """Seconds for which the machine has been busy with the same thing; 0 if it is not busy."""
+        """Seconds since the exclusive task last made progress, or 0 if there is none."""
         return trio.current_time() - self._moved_at if self._is_busy else 0.0
 
     async def in_thread(self, code: Callable[[], T]) -> T | None:
-        """Run `code` of the machine in a worker thread. None: the group stopped, and the thread was
-        left to itself.
+        """Run `code` in a worker thread. Return None if the group stopped and abandoned the thread.
         """
-        # NB: shielded, so that a stop waits for the code: the application may close the machine's
-        # files next. `close` sets the time limit.
+        # Shielded, so that stopping waits for the code: the application may close the state
+        # machine's files next. `close` sets the deadline.
         with trio.CancelScope(shield=True) as self._thread_scope, giving_way():
             return await trio.to_thread.run_sync(
                 code, abandon_on_cancel=True, limiter=self.threads.limiter
@@ -531,8 +508,8 @@ class Applier:
         try:
             command = self._codec.decode(payload)
         except (KeyboardInterrupt, trio.Cancelled):
-            raise  # meant for the whole program
-        except BaseException as error:  # declared or not: other replicas may have decoded it
+            raise  # these concern the whole program
+        except BaseException as error:  # even if declared: other replicas may have decoded it
             raise StateMachineError(
                 group_id, entry.index, f"{type(self._codec).__name__}.decode()", error
             ) from error
@@ -556,7 +533,7 @@ class Applier:
         self.applied_bytes += len(entry.payload)
         if self._proposals.waiting:
             self._proposals.answer(index, entry.term, result, error)
-        self.applied_index = index  # as `_advance`, without a call for each entry
+        self.applied_index = index  # `_advance`, inlined
         if self._waiting is not _NO_WAITERS:
             self._waiting.reach(index)
 
@@ -581,7 +558,7 @@ class Applier:
                     self.threads.limiter,
                     patience=self.threads.patience,
                 )
-            except Exception as error:  # noqa: BLE001  # any error stops this group and no other
+            except Exception as error:  # noqa: BLE001  # any error stops only this group
                 failure = error
         if self.is_closed():
             return
@@ -593,7 +570,7 @@ class Applier:
             self.uses += 1
             self.halted, self.level = None, max(self.level, self._sessions.level)
             self._advance(at.index)
-        # If `_snapshot` is set, a newer snapshot is restored next, and may have replaced this one.
+        # A failure is ignored if a newer snapshot is pending, which may have replaced this file.
         elif self._snapshot is None:
             self._failure = failure
         self._is_busy, self.is_restoring = False, self._snapshot is not None
@@ -603,20 +580,19 @@ class Applier:
         """Return the session table as the records that lead a snapshot."""
         return self._sessions.records()
 
-    # --- who waits for an index -------------------------------------------------------------------
+    # --- callers that wait for an index -----------------------------------------------------------
 
     async def wait_applied(self, index: Index, begun: float = math.inf) -> Index:
-        """Wait until everything up to `index` is applied. Return the last index that is.
+        """Wait until `index` is applied, and return the applied index.
 
         Args:
-            begun: when a caller that gives up after a time began to wait. inf: the caller does not
-                give up.
+            begun: when the caller started waiting. inf exempts it from the request timeout.
 
         Raises:
-            GroupStoppedError: nothing more will be applied.
-            NotLeaderError: this replica gets no entries from `index` on.
+            GroupStoppedError: the replica has stopped.
+            NotLeaderError: the replica was removed and will not receive that entry.
 
-        *Cancellation:* nothing is left behind.
+        *Cancellation:* has no side effects.
         """
         waiter = Waiter(begun)
         self.notify(index, waiter)
@@ -628,7 +604,7 @@ class Applier:
         return self.applied_index
 
     def notify(self, index: Index, token: Token) -> None:
-        """Tell `token` once everything up to `index` is applied."""
+        """Complete `token` once `index` is applied."""
         if self.closed_error is not None:
             token.fail(self.closed_error)
         elif index <= self.applied_index and self.halted is None:
@@ -640,19 +616,18 @@ class Applier:
         if self._waiting is _NO_WAITERS:
             self._waiting = IndexWaiters()
         self._waiting.add(index, token)
-        # NB: the driver checks in its turns whether the entry can still come, and without this
-        # there may be no turn for long.
+        # A step checks whether the entry can still arrive, and an idle group might have none.
         self.wake()
 
     def forget(self, token: Token) -> None:
-        """Remove a token whose caller has left: it waited for an index, or asked a question."""
+        """Remove the token of a cancelled caller that waited for an index or a query."""
         self._waiting.forget(token)
         if isinstance(token, Question):
             self.queries.questions.forget(token)
 
     def take_overdue(self, limit: float) -> list[tuple[Index, Token]]:
-        """Remove the callers that asked the machine at `limit` or before and have no answer. Return
-        them, each with the index that the machine must have applied for the answer.
+        """Remove the callers that have waited since `limit` or longer. Return each with the index
+        that it needs.
         """
         return [
             *self._waiting.take_overdue(limit),
@@ -661,23 +636,20 @@ class Applier:
 
     @property
     def has_callers(self) -> bool:
-        """Whether a caller waits for the machine that gives up after a time."""
+        """Whether any waiting caller is subject to the request timeout."""
         return self._waiting.are_bounded or self.queries.questions.are_awaited
 
     def abandon_from(self, index: Index, error: Exception) -> None:
-        """Fail the callers that wait for `index` or more: these entries will not come to this
-        replica.
-        """
+        """Fail the callers that wait for `index` or later, which this replica will not receive."""
         self._waiting.abandon_from(index, error)
 
     @property
     def waiting(self) -> int:
-        """How many callers wait for an index."""
+        """The number of callers that wait for an index."""
         return len(self._waiting)
 
     def close(self, error: Exception) -> None:
-        """Apply nothing more, except for the batch that is in a thread, and answer all callers with
-        `error`.
+        """Stop applying, apart from a batch already in a thread, and fail all callers with `error`.
         """
         self.closed_error = error
         if self._restore_scope is not None:
@@ -691,5 +663,5 @@ class Applier:
 
 
 def will_pass(error: BaseException | None) -> bool:
-    """Whether a machine that stores its state should try again, and need not be stopped."""
+    """Whether a failure to store should be retried instead of stopping the group."""
     return isinstance(error, StorageError) and error.kind in {"full", "busy"}

@@ -1,4 +1,4 @@
-"""The backlog: commands that wait because the leader's machine is slower than its log."""
+"""Admission control for a leader whose state machine is slower than its log."""
 
 from __future__ import annotations
 
@@ -11,40 +11,37 @@ from ..core import Event, Propose
 from ._context import Shared
 
 ROOM_SECONDS: Final = 0.3
-"""How much work may wait in the log for a leader's machine, in seconds that the machine needs for
-it.
-"""
+"""How many seconds of state machine work may be waiting in the leader's log."""
 
 ROOM_MIN: Final = 16
-"""So many commands may wait in the log, however slow the machine is."""
+"""This many unapplied commands are always allowed, however slow the state machine is."""
 
 PATIENCE: Final[Millis] = 5000
-"""Milliseconds that a command waits for room before it is refused."""
+"""How long a command may be held before it is rejected."""
 
 IN_ORDER: Final[Millis] = 1000
-"""Milliseconds. When the oldest command has waited for longer, the newest commands go first."""
+"""Once the oldest held command has waited this long, the queue switches from FIFO to LIFO."""
 
 HELD_MAX: Final = 65536
-"""How many commands may wait for room."""
+"""The maximum number of held commands."""
 
 _NOTHING_HELD: Final = deque[tuple[Millis, Propose]]()
 
 
 class Backlog:
-    """Holds back commands from the log of a leader whose machine is slower than the log.
+    """Holds commands outside the log while the leader's state machine is behind.
 
-    What is in the log must be applied, whether its caller still waits or not. If callers gave up
-    and asked again, their commands would pile up in front of a slow machine. Therefore a leader
-    lets no more commands into its log than its machine applies in `ROOM_SECONDS`, but at least
-    `ROOM_MIN`. Other commands are held before the log, where they can still be refused. They get
-    `BusyError` when there was no room for `PATIENCE`, or when too many commands are held
-    (`HELD_MAX`, or `inbox_bytes_max` in bytes).
+    A logged command must be applied even if its caller has given up, so callers that time out and
+    retry would bury a slow state machine. The leader therefore admits only as many commands as it
+    can apply in `UNAPPLIED_SECONDS`, but at least `UNAPPLIED_MIN`. The rest are held here, where
+    they can still be rejected with `BusyError`: after `HOLD_TIMEOUT`, or beyond `HELD_MAX` commands
+    or `inbox_bytes_max` bytes.
 
-    Commands are let in in the order in which they came. When the oldest has waited for longer than
-    `IN_ORDER`, the newest go first: their callers are the least likely to have given up.
+    Commands are admitted in arrival order. After a delay of `LIFO_AFTER` the newest go first,
+    because their callers are the most likely to be still waiting.
 
-    Only commands that this replica took as leader count. Entries that are replayed after a restart
-    do not, nor do entries that another leader took.
+    Only commands that this replica accepted as leader count, not replayed entries or those of
+    earlier leaders.
     """
 
     __slots__ = ("_applier", "_bytes", "_bytes_max", "_core", "_held", "_key", "deadline")
@@ -52,24 +49,22 @@ class Backlog:
     def __init__(self, shared: Shared) -> None:
         self._key, self._core, self._applier = shared.key, shared.core, shared.applier
         self._bytes_max = shared.config.inbox_bytes_max
-        # Each command with the time from which on it was held; the oldest first. NB: an empty deque
-        # takes 0.7 KiB. So all groups share one until they hold something.
+        # (arrival time, command), oldest first. An empty deque takes 0.7 KiB, so groups share one
+        # until they hold a command.
         self._held = _NOTHING_HELD
         self._bytes = 0
         self.deadline: Millis = NEVER
-        """When the oldest held command is refused because it waited too long; NEVER if none is
-        held.
-        """
+        """When the oldest held command times out, or NEVER."""
 
     @property
     def held(self) -> int:
-        """How many commands wait for room in the log."""
+        """The number of held commands."""
         return len(self._held)
 
     @property
     def delay(self) -> float:
-        """Seconds that the machine needs for all commands that wait for it. If the machine has been
-        busy with the same thing for longer than that: for how many seconds.
+        """The estimated seconds to apply all pending commands, or the time for which the state
+        machine has made no progress if that is longer.
         """
         return max(
             self._applier.stalled, (self._core.unapplied + len(self._held)) * self._applier.pace
@@ -86,10 +81,8 @@ class Backlog:
         return limit - self._core.unapplied
 
     def admit(self, events: list[Event], now: Millis) -> list[Event]:
-        """Return the events that the core gets in this turn: the new ones, without commands that
-        there is no room for, and held commands that there is room for now.
-
-        Commands that have waited for too long are refused.
+        """Return the events for this step: drop excess commands into the queue, and add held
+        commands that now fit. Reject commands that have timed out.
         """
         room = self._room
         if not self._held and len(events) <= room:
@@ -112,11 +105,11 @@ class Backlog:
 
     @property
     def has_next(self) -> bool:
-        """Whether the next turn lets in a command that is held."""
+        """Whether the next step can admit a held command."""
         return bool(self._held) and self._room > 0
 
     def close(self, error: Exception) -> None:
-        """Fail all held commands with `error`: the group stops."""
+        """Fail all held commands with `error`."""
         while self._held:
             self._release().token.fail(error)
 
@@ -138,7 +131,7 @@ class Backlog:
         return command
 
     def describe(self) -> str:
-        """Say how far the machine is behind."""
+        """Describe how far the state machine is behind."""
         waiting = self._core.unapplied + len(self._held)
         return (
             f"the machine of group {self._key.group_id} is {waiting} commands behind, for"

@@ -8,12 +8,12 @@ from .._machine import Codec, StateMachine
 from ..wire import decode_value, encode_value
 
 _BYTES: Final = b"\xff"
-"""The beginning of a command that is `bytes`. No CBOR item begins like that."""
+"""The prefix of a `bytes` command. No CBOR item starts with this byte."""
 
 
 class ValueCodec:
-    """The codec of machines that name none. A command is any CBOR value, encoded deterministically
-    and decoded strictly. A command that is `bytes` stays as it is, behind one byte that says so.
+    """The default codec. A command is any CBOR value, encoded deterministically and decoded
+    strictly. A `bytes` command is stored verbatim after a one-byte prefix.
     """
 
     def encode(self, command: Any) -> bytes:
@@ -27,5 +27,5 @@ _VALUES: Final = ValueCodec()
 
 
 def codec_of(machine: StateMachine) -> Codec:
-    """Return the machine's own codec, or `ValueCodec`."""
+    """Return the state machine's codec, or the default one."""
     return machine.codec if machine.codec is not None else _VALUES

@@ -1,8 +1,7 @@
-"""What the parts of a replica work with.
+"""The dependencies of a replica's components.
 
-`SnapshotTraffic` and `Host` are what a group needs of the node that runs it. The node (`manager`)
-implements both. A group knows nothing else of its node. `Shared` has the host, and the objects of
-the replica that most of its parts use.
+`Host` and `SnapshotTraffic` are all that a group knows of its node, which implements both in
+`manager`. `Shared` bundles the host with the replica's own core objects.
 """
 
 from __future__ import annotations
@@ -33,45 +32,43 @@ if TYPE_CHECKING:
 
 
 SendSnapshotPiece: TypeAlias = Callable[[SnapshotPiece], Awaitable[None]]
-"""Sends one piece on the connection of its stream."""
+"""Sends one snapshot chunk on its transfer's connection."""
 
 
 class SnapshotTraffic(Protocol):
-    """The node's limits on snapshots that are sent and received, and the way out for their
-    pieces.
-    """
+    """The node's limits on snapshot transfers, and their connections."""
 
     @property
     def piece_bytes(self) -> int:
-        """How many bytes of a snapshot's file go into one piece."""
+        """The size of one chunk of a snapshot file."""
 
     @property
     def reply_timeout(self) -> float:
-        """Seconds to wait for the answer to an offer, or to the last piece."""
+        """Seconds to wait for the response to an offer or to the last chunk."""
 
     def outgoing(self, peer: NodeId) -> AbstractAsyncContextManager[None]:
-        """Hold one of the places for streams to `peer`. Entering waits until a place is free."""
+        """Hold a slot for a transfer to `peer`. Entering waits for a free slot."""
 
     def peer_is_busy(self, peer: NodeId) -> None:
-        """Note that `peer` had no room for a stream. All streams to it pause for a moment."""
+        """Briefly pause all transfers to `peer`, which has reported that it has no free slot."""
 
     def incoming(self) -> AbstractContextManager[bool]:
-        """Hold one of the places for streams to this node. Entering does not wait: it gives False
-        if no place is free, and then no place is held.
+        """Hold a slot for an incoming transfer. Entering does not wait: it returns False, and holds
+        nothing, if no slot is free.
         """
 
     def connect(self, peer: NodeId) -> AbstractAsyncContextManager[SendSnapshotPiece]:
-        """Open a connection for one attempt to send a snapshot. The block gets the function that
-        sends a piece, no faster than the node's bandwidth for snapshots allows.
+        """Open a connection for one transfer attempt. The block gets a function that sends a chunk,
+        within the node's snapshot bandwidth limit.
 
         Raises:
-            TransportError: the peer is not connected, or the connection broke. This may happen
-                wherever the block waits.
+            TransportError: the peer is not connected or the connection broke. Any await in the
+                block may raise this.
         """
 
 
 class Host(Protocol):
-    """The node as its groups see it. Every call is synchronous and returns at once."""
+    """The node, as its groups see it. The synchronous methods never block."""
 
     @property
     def node_id(self) -> NodeId: ...
@@ -81,20 +78,20 @@ class Host(Protocol):
 
     @property
     def election_timeout_max(self) -> Millis:
-        """The longest election timeout of all nodes: an election may take as long as that of a node
-        whose vote is needed.
+        """The longest election timeout of any node. An election that needs its vote may take that
+        long.
         """
 
     @property
     def bound_until(self) -> Millis:
-        """Until when promises may hold that replicas of this node gave before its start."""
+        """Until when lease promises from before this node's restart may still be in force."""
 
     @property
     def random(self) -> random.Random: ...
 
     @property
     def liveness(self) -> Mapping[NodeId, Millis]:
-        """Until when each peer counts as live. The node updates this, and the cores read it."""
+        """Until when each peer counts as live. The node updates this and the cores read it."""
 
     @property
     def wall_clock(self) -> WallClock: ...
@@ -107,50 +104,50 @@ class Host(Protocol):
 
     @property
     def tracing(self) -> Tracing | None:
-        """Makes spans for requests. None: nothing is traced."""
+        """Creates spans for requests, or None if tracing is off."""
 
     @property
     def forward_timeout(self) -> float:
-        """Seconds within which requests are answered."""
+        """The request timeout, in seconds."""
 
     @property
     def engine(self) -> GroupScheduler:
-        """What gives the groups their turns."""
+        """The scheduler that steps the groups."""
 
     def has_room(self) -> bool:
-        """False while the log cannot take proposals."""
+        """Whether the log can accept proposals."""
 
     def why_no_room(self) -> str:
-        """Say why the log cannot take proposals, and what to do about it."""
+        """Explain why the log cannot accept proposals, and what to do about it."""
 
     @property
     def apply_threads(self) -> ApplyThreads:
-        """The threads that blocking machines run in."""
+        """The threads that run blocking state machines."""
 
     @property
     def snapshot_traffic(self) -> SnapshotTraffic:
-        """The limits on when and how fast snapshots are streamed."""
+        """The limits on concurrency and bandwidth of snapshot transfers."""
 
     @property
     def snapshot_threads(self) -> trio.CapacityLimiter:
-        """The threads that users' snapshot code runs in. They are separate, so that snapshot code
-        that hangs does not hold up any `apply`.
+        """The threads that run users' snapshot code. They are separate so that hung snapshot code
+        cannot block `apply`.
         """
 
     @property
     def snapshot_retry_interval(self) -> float:
-        """Seconds from a failed snapshot to the next try. Each further failure in a row doubles the
-        time, up to 64 times the interval.
+        """Seconds before a failed snapshot is retried. Doubles with each consecutive failure, up to
+        64 times this value.
         """
 
     def loop_blocked(self, group_id: GroupId, code: str, seconds: float) -> None:
-        """Report that code of the group's machine held up the event loop for so many seconds."""
+        """Report that the group's state machine blocked the event loop."""
 
     def set_log_memory(self, group_id: GroupId, size: int) -> None:
         """Report how many bytes of entries the group holds in memory."""
 
     def doubt(self, group_id: GroupId) -> None:
-        """Have the node look whether this group is in trouble: callers wait, and nothing moves."""
+        """Ask the health monitor to examine a group whose callers are waiting without progress."""
 
     def now(self) -> Millis: ...
 
@@ -158,80 +155,74 @@ class Host(Protocol):
         """Return the time on Trio's clock."""
 
     def next_sequence(self) -> int:
-        """Return the number of this group's next write."""
+        """Return the next write sequence number."""
 
     def set_deadline(self, group_id: GroupId, deadline: Millis) -> None:
-        """Have the group look at the clock at `deadline` (`Driver.look`). This replaces the
-        deadline that was set before.
-        """
+        """Call `Driver.look` at `deadline`, replacing the group's previous deadline."""
 
     def watch(self, group_id: GroupId, nodes: frozenset[NodeId]) -> None:
-        """Have the group's inbox told when one of `nodes` goes down or comes back. This replaces
-        the nodes that were watched before.
+        """Notify the group when one of `nodes` goes down or comes back. Replaces the previous set.
         """
 
     @property
     def due_at_pulse(self) -> set[GroupId]:
-        """The groups to call `tell_commits` of before the next pulse. A group puts itself in."""
+        """Groups add themselves here to get a `tell_commits` call before the next node heartbeat.
+        """
 
     def send(self, key: GroupKey, messages: Sequence[Message]) -> None:
-        """Hand messages to the senders of their targets, in order."""
+        """Send messages, in order."""
 
     @property
     def comparison_pace(self) -> ComparisonPace:
-        """The limits on when this node may compare the replicas of one of its groups."""
+        """The rate limit on this node's divergence checks."""
 
     def send_comparison(self, key: GroupKey, message: Comparison) -> None:
-        """Hand a message about the states of replicas to the sender of its target. The message may
-        be lost.
-        """
+        """Send a message of the divergence check. It may be lost."""
 
     def send_snapshot_reply(self, key: GroupKey, reply: SnapshotReply) -> None:
-        """Hand the answer to a snapshot's pieces to the sender of its target. The answer may be
-        lost.
-        """
+        """Send the response to a snapshot chunk. It may be lost."""
 
     def forward(
         self, peer: NodeId, key: GroupKey, kind: RequestKind, payload: bytes, token: Token
     ) -> None:
-        """Pass a request on to `peer`, once. The token gets the answer."""
+        """Forward a request to `peer`, without retries. `token` receives the result."""
 
     def reaches(self, node_id: NodeId) -> bool:
-        """Whether there is a connection to a peer on which requests can leave, even if it is full
-        now.
+        """Whether the connection that carries requests to a peer is open, even if its queue is
+        full.
         """
 
     def why_refused(self, node_ids: Iterable[NodeId]) -> str | None:
-        """Return why one of these nodes and this one refuse each other; None: none does."""
+        """Explain why the handshake with one of these nodes is rejected, or return None."""
 
     def level_of(self, node_id: NodeId) -> int | None:
-        """Return the feature level that a node announced last; None if it has not been met."""
+        """Return the feature level that a node last announced, or None if it never connected."""
 
     @property
     def older_nodes(self) -> Mapping[NodeId, int]:
         """The peers that announced a lower feature level than this node's, with that level."""
 
     def with_older_code(self, group_id: GroupId, nodes: Iterable[NodeId]) -> list[NodeId]:
-        """Return those of `nodes` whose code is known to lack the version that a group uses."""
+        """Return those `nodes` whose code is known to lack the class version that the group uses.
+        """
 
     async def code_versions(self, group_id: GroupId) -> dict[NodeId, int | None]:
-        """Return the newest version in the code of each member of a group; None if unknown."""
+        """Return the newest class version that each member's code supports, or None if unknown."""
 
     def knows_address(self, node_id: NodeId) -> bool:
-        """Whether messages can be sent to a node. The address of this node is always known."""
+        """Whether a node's address is known. Always true for this node."""
 
     async def set_address(self, node_id: NodeId, address: str) -> None:
         """See `MultiRaftManager.set_address`."""
 
     def group_stopped(self, key: GroupKey) -> None:
-        """Forget a group that has stopped: route nothing to it, do not wake it, and detach it from
-        its peers.
+        """Forget a stopped group: stop routing to it, cancel its deadline and detach it from peers.
         """
 
 
 @attrs.frozen
 class Shared:
-    """What most parts of one replica use. The driver makes it."""
+    """The objects that most components of a replica need. Created by the driver."""
 
     key: GroupKey
     machine: StateMachine
@@ -242,11 +233,11 @@ class Shared:
     inbox: Inbox
     host: Host
     tasks: Nursery
-    """Takes work that takes time, at any moment until the replica stops."""
+    """Accepts background tasks at any time until the replica stops."""
 
 
 async def pause(host: Host) -> None:
-    """Wait for a heartbeat interval before a refusal is raised. Without that, a program that asks
-    again at once would keep the event loop busy.
+    """Sleep for a heartbeat interval before raising a rejection, so that a caller's tight retry
+    loop cannot monopolize the event loop.
     """
     await trio.sleep(host.timing.heartbeat_interval / 1000)

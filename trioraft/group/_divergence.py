@@ -1,49 +1,41 @@
-"""Notices replicas whose states differ, and heals them.
+"""Detects replicas whose state has diverged, and repairs them.
 
-All replicas of a group apply the same commands in the same order, so their states are equal. They
-differ only if a body is not deterministic, a query writes, or the application sets an attribute on
-one node. The protocol does not see this, because the logs are equal all the same. So the states are
-compared now and then, by digests (`StateMachine.digest`).
+Replicas diverge if a command is nondeterministic, a query mutates the state, or the application
+modifies the state on one node. Raft cannot see this, because the logs stay equal, so replicas
+periodically compare digests of their state (`StateMachine.digest`).
 
-**One comparison is a round**, which the leader begins (`Agreement`):
+The leader runs each comparison *round* (`DivergenceDetector`):
 
-1. The leader names the last entry of its log. No member can have gone beyond that entry when the
-   message arrives: a later entry takes a round trip of its own to be committed. Nothing is written
-   for a round.
-2. Each member, the leader included, digests its state when exactly that entry is applied, between
-   two commands. The part that takes long, the hashing, is done in a worker thread.
-3. The digests go to the leader. `judge` compares them name by name, where both sides have the name:
-   an attribute that only the upgraded replicas have is no difference.
-4. A replica is *astray* if it differs from a majority of the voters that agrees. It is told,
-   announces it, and takes the majority's state (`Healing`). If no majority agrees, the machine is
-   not deterministic. This is announced, and nothing is stopped.
+1. It announces the last entry of its log. No member can be past that entry when the message
+   arrives, because committing a later one takes a round trip. A round writes nothing to the log.
+2. Each member, including the leader, takes a digest when exactly that entry is applied. The hashing
+   runs in a worker thread.
+3. The leader compares the digests by name (`judge`). A name that only some replicas have, such as
+   an attribute added by an upgrade, is not a difference.
+4. A replica that differs from an agreeing majority of voters has diverged ("astray" in
+   identifiers). It is notified, emits an event and repairs itself. If no majority agrees, the state
+   machine is nondeterministic: an event is emitted and nothing stops.
 
-**How a replica that is astray is healed** (`Healing`):
+Repair (`ReplicaRepair`):
 
-1. The replica *halts*: its machine applies and answers nothing, so that no caller sees its state,
-   and `applied_index` stands still. As a member the replica goes on: it votes, and stores the log.
-   If it leads, it hands over to a member that agrees. It campaigns only if no other voter does for
-   a long time, since it may be the only one that has all of the log.
-2. The replica asks the leader for a snapshot that holds all that the replica has applied. So
-   nothing that was applied is taken back: the machine goes on from that snapshot, like the machine
-   of a replica that has fallen too far behind, and callers, waiters and readers of the log are
-   served as in that case.
-3. The snapshot is installed in the log on the disk as well. So a restart begins with it, and not
-   with a snapshot of this replica's own, which may have been taken while the replica was astray.
+1. The replica *halts* its state machine, which then serves no commands or queries. It still votes
+   and stores the log. If it is the leader, it transfers leadership to an agreeing voter. It
+   campaigns only if no other voter does for a long time, since it may have the only complete log.
+2. It requests a snapshot from the leader that covers its applied index, so that index never moves
+   back. It then restores the snapshot like any follower that has fallen behind.
+3. The snapshot is also installed in the log on disk, so a restart does not use an older local
+   snapshot of the diverged state.
 
 Rules:
 
-- Messages may be lost. While a round is open, the leader asks again for the digests that it lacks.
-  A member that has gone beyond the entry says so, and is compared next time. A request for a
-  snapshot, or its stream, that is lost is repeated, to the leader of that time.
-- A group whose machine was not used since its last round costs nothing, and has no timer, unless a
-  replica that is astray is on a live node.
-- All groups that a node leads spend about a hundredth of the node's time on comparisons together
-  (`ComparisonPace`), and hold up the event loop for a thousandth. A group begins a round one second
-  after its machine was used, at the earliest, and later after rounds that found something.
-
-The file has `Healing` first, then `ComparisonPace` and `Agreement`, which hands a difference to
-`Healing`.
+- Messages may be lost. The leader repeats its request for missing digests while a round is open. A
+  member that is already past the entry reports that and takes part in the next round. A lost
+  snapshot request or transfer is retried with the current leader.
+- A group whose state machine is unused since the last round has no timer and costs nothing, unless
+  a diverged replica is on a live node.
+- All groups that a node leads together spend about 1 % of its time on comparisons
+  (`ComparisonPace`), and block the event loop for about 0.1 %. A round starts at least one second
+  after a use, and later if recent rounds found differences.
 """
 
 from __future__ import annotations
@@ -69,14 +61,14 @@ from ._views import IndexPassedError, ViewRequest
 from .snapshots._restoring import MadeDigest, defines, is_compared, run_in_thread
 from .snapshots._taking import HANGING_SECONDS, Place, SnapshotTaker, condense, judge
 
-# Election timeouts from one request for a snapshot to the next: the first pause, and the longest.
+# The first and the longest interval between snapshot requests, in election timeouts.
 _AGAIN: Final = 2
 _AGAIN_MAX: Final = 64
 
 
 class Healing:
-    """Gives a replica that is astray the state of the majority. It has both sides: that of the
-    replica, and that of the leader which serves it.
+    """Replaces a diverged replica's state with the majority's. Implements both the diverged
+    replica's side and the leader's.
     """
 
     def __init__(self, shared: Shared, taker: SnapshotTaker) -> None:
@@ -85,24 +77,24 @@ class Healing:
         self._taker, self._tasks = taker, shared.tasks
         self._is_able = defines(shared.machine, "snapshot") and defines(shared.machine, "restore")
         self.difference: ReplicaDiffers | None = None
-        """How this replica differs from a majority; None: no difference is known."""
-        self._digests: dict[str, bytes]  # since `begin`, as well as the next one
+        """How this replica differs from the majority, or None."""
+        self._digests: dict[str, bytes]  # this and the next one are set by `begin`
         self._agreeing: list[NodeId]
         self.deadline: Millis = NEVER
-        """When `work` has something to do that no event announces."""
+        """When `work` must next be called, even without an event."""
         self._interval = _AGAIN
         self._served: tuple[Member, ...] = ()
 
-    # --- the replica that went astray -------------------------------------------------------------
+    # --- the diverged replica ---------------------------------------------------------------------
 
     def begin(
         self, difference: ReplicaDiffers, digests: Mapping[str, bytes], agreeing: Collection[NodeId]
     ) -> None:
-        """Halt this replica, which differs from a majority.
+        """Halt this replica, which has diverged.
 
         Args:
-            digests: the majority's, of the parts that differ.
-            agreeing: voters that belong to the majority, as far as they are known here.
+            digests: the majority's digests of the differing parts.
+            agreeing: the voters known to belong to the majority.
         """
         self.difference, self._digests = difference, dict(digests)
         self._agreeing = sorted(set(agreeing) - {self._core.me.node_id})
@@ -119,7 +111,7 @@ class Healing:
         self._applier.halt(ReplicaDiffersError(f"{text} {ending}"))
 
     def work(self, now: Millis) -> None:
-        """Go on with the healing of this replica."""
+        """Advance the repair of this replica."""
         if self.difference is None:
             return
         core = self._core
@@ -137,12 +129,12 @@ class Healing:
             self._ask(now)
 
     def _ask(self, now: Millis) -> None:
-        """Take the next step: hand over the leadership, or ask the leader for a snapshot."""
+        """Transfer leadership if this is the leader, or else request a snapshot from the leader."""
         core = self._core
         self.deadline = now + self._interval * self._host.timing.election_timeout
         if core.role is Role.LEADER:
             target = self._host.random.choice(self._agreeing) if self._agreeing else None
-            # The answer is not awaited: the next try does not need it.
+            # The result is not awaited, since the next attempt does not depend on it.
             self._inbox.put_request(TransferLeadership(Waiter(), target))
         elif core.leader is not None and self._applier.is_idle and not self._taker.is_writing:
             self._interval = min(2 * self._interval, _AGAIN_MAX)
@@ -162,7 +154,7 @@ class Healing:
     # --- the leader -------------------------------------------------------------------------------
 
     def wanted(self, message: Comparison) -> None:
-        """Serve a member that is astray: it needs a state that holds at least `message.at`."""
+        """Handle a diverged member's request for a snapshot that covers `message.at`."""
         if message.source not in self._served:
             self._served += (message.source,)
             self._tasks.start_soon(
@@ -170,73 +162,66 @@ class Healing:
             )
 
     async def _serve(self, member: Member, index: Index) -> None:
-        """Take a snapshot that holds everything up to `index`, and have the core send it to the
-        member.
-        """
+        """Take a snapshot that covers `index`, and have the core send it to `member`."""
         try:
             await self._applier.wait_applied(index)
             await self._taker.take()
         except RaftError:
-            return  # the member asks again
+            return  # the member will retry
         finally:
             self._served = tuple(each for each in self._served if each != member)
         self._inbox.put_completion(StateWanted(member))
 
 
 _SHARE: Final = 100
-"""A node pauses for this many times the duration of its last comparison."""
+"""After a comparison, a node pauses for this multiple of its cost."""
 
 _TURNS_SECONDS: Final = 0.002
-"""Seconds that a comparison costs beside the digest, for messages, turns and a thread. Measured,
-roughly.
-"""
+"""The approximate fixed cost of a comparison, for messages, steps and a thread."""
 
 _LOOP_WEIGHT: Final = 10
-"""Time that holds up commands and the event loop counts for this many times the time in a
-thread.
-"""
+"""Time that blocks commands or the event loop weighs this much more than time in a thread."""
 
 _PAUSE_MIN: Final = 1_000
 _PAUSE_MAX: Final = 60_000
-"""Milliseconds from a use of the machine to the next round, at least and at most. The pause is
-longer, the more often recent rounds found something.
+"""The shortest and longest delay from a use of the state machine to the next round, in
+milliseconds. The delay grows when rounds find differences.
 """
 
 _REPEAT: Final = 60_000
-"""Milliseconds in which the same dispute is announced and noted once."""
+"""A disagreement is reported at most once in this many milliseconds."""
 
 # In election timeouts.
 _ASK_AGAIN: Final = 2
-"""After this time the leader repeats its question to members that have not answered."""
+"""When the leader repeats its request to members that have not responded."""
 _PATIENCE: Final = 60
-"""After this time a round ends without the answers of live members that lag behind."""
+"""When a round ends without the digests of live but lagging members."""
 
 
 class ComparisonPace:
-    """Spreads the comparisons of all groups that a node leads, so that they take about a hundredth
-    of the node's time.
-    """
+    """Limits the comparisons of all groups that a node leads to about 1 % of its time."""
 
     def __init__(self) -> None:
         self.places: Final = trio.CapacityLimiter(1)
-        """One state at a time is digested on this node."""
+        """A node computes one digest at a time."""
         self._next: Millis = 0
 
     def book(self, now: Millis, earliest: Millis, seconds: float) -> Millis:
-        """Return when a comparison that takes about `seconds` may begin."""
-        # NB: the turn of this comparison is now, or when those booked before it are over. If this
-        # group has to wait until `earliest`, the other groups still need not wait for that.
+        """Reserve time for a comparison that costs about `seconds`, and return when it may start.
+        """
+        # The reservation follows the previous one, regardless of `earliest`, so that one group's
+        # delay does not postpone the others.
         turn = max(now, self._next)
         self._next = turn + round(_SHARE * 1000 * seconds)
         return max(turn, earliest)
 
 
-# --- one replica's part ---------------------------------------------------------------------------
+# --- detection ------------------------------------------------------------------------------------
 
 
 @attrs.define(eq=False)
 class _Question:
-    """A request for the digests of this replica's state."""
+    """A pending request for this replica's digests."""
 
     asked: Comparison
     view: ViewRequest
@@ -245,7 +230,7 @@ class _Question:
 
 @attrs.define(eq=False)
 class _Round:
-    """A comparison that this replica leads."""
+    """A comparison that this replica runs as the leader."""
 
     at: EntryId
     until: Millis
@@ -256,7 +241,8 @@ class _Round:
 
 
 class Agreement:
-    """Whether the replicas of one group agree, as far as this replica knows."""
+    """Compares the state of a group's replicas, and passes a local divergence to `ReplicaRepair`.
+    """
 
     def __init__(self, shared: Shared, healing: Healing) -> None:
         self._key, self._machine, self._core = shared.key, shared.machine, shared.core
@@ -265,41 +251,37 @@ class Agreement:
         self._healing = healing
         self._is_able = is_compared(shared.machine)
         self._question: _Question | None = None
-        # The entry of the last answer that this replica gave about the state that it has now.
+        # The entry of the last digest that this replica sent for its current state.
         self._answered: EntryId | None = None
         self._agreed: dict[Member, Index] = {}
-        self._seconds = _TURNS_SECONDS  # what the last comparison cost here
-        self._compared_uses = 0  # uses of the machine up to the last digest
-        # For the time while this replica leads.
+        self._seconds = _TURNS_SECONDS  # the local cost of the last comparison
+        self._compared_uses = 0  # `Applier.uses` at the last digest
+        # Leader state.
         self._round: _Round | None = None
         self._pause = _PAUSE_MIN
         self._due = NEVER
         self._dispute_told_at: Millis = -_REPEAT
         self._astray: dict[NodeId, ReplicaDiffers] = {}
         self.has_work = True
-        """`work` has to be called in the next turn."""
+        """Whether the next step must call `work`."""
         self.due_uses = 0
-        """`work` has to be called once the machine has been used so often."""
+        """`work` must be called when `Applier.uses` reaches this."""
         self.deadline: Millis = NEVER
-        """When `work` has something to do that no event announces; NEVER while there is no
-        comparison to make.
-        """
+        """When `work` must next be called even without an event, or NEVER."""
         self.disagreement: ReplicasDisagree | None = None
-        """How replicas differ without a majority that agrees; None: no such difference is known."""
+        """How the replicas differ if no majority agrees, or None."""
 
     @property
     def astray(self) -> dict[NodeId, ReplicaDiffers]:
-        """The replicas that differ from a majority: at the leader all of them, elsewhere only this
-        replica.
-        """
+        """The diverged replicas. The leader knows all of them, and a follower only itself."""
         own = self._healing.difference
         return self._astray if own is None else {**self._astray, own.node_id: own}
 
     def work(self, now: Millis) -> None:
-        """Begin a round that is due, and judge the answers. Called after the machine has applied,
-        if `has_work`, the `deadline` has come, or the machine was used.
+        """Start a round if one is due, and evaluate responses. Called after applying entries, as
+        requested by `has_work`, `deadline` and `due_uses`.
         """
-        # NB: a replica that is astray is compared again once its node is live, which nothing tells.
+        # Poll, because no event signals that a diverged replica's node is live again.
         self.has_work = bool(self._astray)
         self._healing.work(now)
         if self._is_able:
@@ -307,8 +289,8 @@ class Agreement:
         is_open = self._round is not None and not self._round.is_judged
         next_look = self._round.ask_again_at if self._round is not None and is_open else self._due
         self.deadline = min(next_look, self._healing.deadline)
-        # A leader begins the next round some time after a use. A replica that is halted is healed
-        # once its machine has restored a snapshot, which counts as a use.
+        # A leader schedules the next round after a use. A halted replica is repaired once it has
+        # restored a snapshot, which also counts as a use.
         is_idle = self._due == NEVER and not is_open
         awaits_use = is_idle and self._is_able and self._core.role is Role.LEADER
         is_halted = self._healing.difference is not None
@@ -326,8 +308,7 @@ class Agreement:
             self._astray.clear()
 
     def hear(self, message: Comparison) -> None:
-        """Take a message of another member, or of this one. A message that is not for this replica
-        is dropped.
+        """Handle a message from a member, possibly this one. Drop it if it is for another replica.
         """
         core = self._core
         if message.target != core.me or not core.is_counted(message.source):
@@ -339,9 +320,8 @@ class Agreement:
                 self._round.answers[message.source] = message
                 self._round.has_news = True
                 self._work_again()
-            # NB: this counts only if it is about the state that this replica has now. A digest made
-            # by a former process of this node, or by this replica before it was healed, does not
-            # count.
+            # Accept this only if it refers to the current state, not to a digest from before a
+            # restart or a repair.
             case ComparisonStep.ASTRAY if (
                 self._answered == message.at and self._applier.halted is None
             ):
@@ -356,7 +336,7 @@ class Agreement:
                 )
                 if difference.node_id not in self._astray:
                     self._astray[difference.node_id] = difference
-                    self._tell(difference)  # the leader that found it leads no longer
+                    self._tell(difference)  # a former leader detected it
                 self._healing.wanted(message)
                 self._work_again()
             case ComparisonStep.HEALED:
@@ -377,28 +357,26 @@ class Agreement:
             self._host.send_comparison(self._key, message)
 
     def _tell(self, found: ReplicaDiffers | ReplicasDisagree) -> None:
-        """Announce a difference, and have it noted on the disk."""
+        """Emit the event for a difference, and record it on disk."""
         self._host.announcer.announce(found)
         self._tasks.start_soon(self._note, found, name="record divergence")
 
     async def _note(self, found: ReplicaDiffers | ReplicasDisagree) -> None:
-        """Note a difference in the group's directory, for people who look there later."""
-        with contextlib.suppress(StorageError):  # it was announced, and will be found again
+        """Record a difference in the group's directory, for later diagnosis."""
+        with contextlib.suppress(StorageError):  # already reported, and will be detected again
             await self._log.snapshots.note_difference(str(found))
 
     # --- as a member ------------------------------------------------------------------------------
 
     def _asked(self, message: Comparison) -> None:
-        """Begin to answer the leader's question: digest the state when the named entry is
-        applied.
-        """
+        """Handle the leader's request: take a digest when the requested entry is applied."""
         self._know_agreed(message.agreed)
         question = self._question
         if not self._is_able or self._applier.halted is not None:
             self._say(ComparisonStep.DIGEST, message.source, message.at, 0)
         elif question is None or question.asked.at != message.at:
             if question is not None:
-                # An older leader asked that question, and its entry may never come.
+                # That request came from an earlier leader, and its entry may never commit.
                 question.scope.cancel()
                 self._applier.views.forget(question.view)
             view = self._applier.views.request(
@@ -408,32 +386,32 @@ class Agreement:
             self._tasks.start_soon(self._digest, self._question, name="compute digest")
 
     def _know_agreed(self, index: Index) -> None:
-        """Note that this replica agreed with a majority at `index`."""
+        """Record that this replica agreed with the majority at `index`."""
         me = self._core.me
         self._agreed[me] = max(self._agreed.get(me, 0), index)
         if self.disagreement is not None and index >= self.disagreement.differed:
             self.disagreement = None
 
     def _reached(self, at: EntryId, index: Index) -> None:
-        """Check that the entry which was applied is the one that the leader named.
+        """Check that the applied entry is the one that the leader requested.
 
         Raises:
-            IndexPassedError: it is another entry.
+            IndexPassedError: it is a different entry.
         """
         if self._core.term_at(index) != at.term:
-            # Another leader's entry is in the place of the named one.
+            # Another leader has overwritten the requested entry.
             raise IndexPassedError
         self._compared_uses = self._applier.uses
 
     def _begin_digest(self) -> tuple[MadeDigest, float]:
-        """Have the machine digest its state; return the digest and the seconds that it took. Called
-        where commands are applied, between two of them.
+        """Call the state machine's `digest`, and return its result and the CPU seconds that it
+        took. Runs between two commands, in their thread.
         """
         began = time.thread_time()
         return type(self._machine).digest(self._machine), time.thread_time() - began
 
     async def _digest(self, question: _Question) -> None:
-        """Wait for the digest that the question asks for, and send the answer."""
+        """Wait for the requested digest and send it."""
         digests: dict[str, bytes] = {}
         with question.scope:
             try:
@@ -443,8 +421,8 @@ class Agreement:
                 else:
                     digests = await self._finish_digest(digest, seconds, question.asked.at.index)
             except (IndexPassedError, GroupStoppedError):
-                pass  # there is no state at that index to digest
-            except Exception as error:  # noqa: BLE001  # users' code: it stops nothing
+                pass  # the state at that index is not available
+            except Exception as error:  # noqa: BLE001  # user code must not stop the group
                 self._failed(error)
             finally:
                 self._applier.views.forget(question.view)
@@ -462,7 +440,7 @@ class Agreement:
     async def _finish_digest(
         self, digest: Digest | Callable[[], Digest], seconds: float, at: Index
     ) -> dict[str, bytes]:
-        """Do the part of a digest that takes long, in a worker thread."""
+        """Do the expensive part of a digest in a worker thread."""
 
         def finish() -> tuple[dict[str, bytes], float]:
             began = time.thread_time()
@@ -498,7 +476,7 @@ class Agreement:
     # --- as the leader ----------------------------------------------------------------------------
 
     def _lead(self, now: Millis) -> None:
-        """Begin a round when one is due, and go on with the one that is open."""
+        """Start a round if one is due, or advance the open one."""
         current = self._round
         if current is not None and (current.has_news or not current.is_judged):
             if current.has_news or now >= current.ask_again_at:
@@ -524,8 +502,8 @@ class Agreement:
             self._say(ComparisonStep.ASK, member, current.at, self._agreed.get(member, 0))
 
     def _look_at_answers(self, current: _Round, now: Millis) -> None:
-        """Judge the round if all live members have answered or the time is over; else ask again
-        when it is time.
+        """Evaluate the round once all live members have responded or it has timed out. Until then,
+        repeat the request periodically.
         """
         current.has_news = False
         owing = [
@@ -536,9 +514,9 @@ class Agreement:
         if not owing or current.is_judged or now >= current.until:
             current.is_judged = True
             self._judge(current, now)
-            self._work_again()  # the machine may have been used since the digests were made
+            self._work_again()  # the state may have changed since the digests were taken
             if not owing:
-                self._round = None  # nothing more is to come
+                self._round = None  # no more responses are expected
         elif now >= current.ask_again_at:
             self._ask(current, owing, now)
 
@@ -546,13 +524,13 @@ class Agreement:
         return member == self._core.me or now < self._host.liveness.get(member.node_id, 0)
 
     def _is_any_astray_live(self, now: Millis) -> bool:
-        """Whether a replica that was astray is on a live node: it may be healed by now, or have
-        started again as it was. A replica whose node is down can wait.
+        """Whether a diverged replica is on a live node, where it may have been repaired or
+        restarted. One on a node that is down needs no comparison yet.
         """
         return any(now < self._host.liveness.get(node_id, 0) for node_id in self._astray)
 
     def _judge(self, current: _Round, now: Millis) -> None:
-        """Compare the answers of a round, and tell the members that are astray."""
+        """Compare the digests of a round, and notify the diverged members."""
         members = {member.node_id: member for member in current.answers}
         agreed = {
             member: max(self._agreed.get(member, 0), answer.agreed)

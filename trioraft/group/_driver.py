@@ -1,18 +1,15 @@
-"""The driver: what runs a replica.
+"""The driver, which runs one replica.
 
-It carries events from the inbox into the core, and what comes out of the core to the disk, to
-peers, to the machine and to callers. The engine of the node calls it for each turn (`_scheduler`).
+It feeds events from the inbox to the core, and routes the core's output to the log, the peers, the
+state machine and callers. The node's scheduler calls it for each step.
 
-Rules:
-
-- A turn is one synchronous stretch, so it needs no lock. It drains the inbox, steps all events,
-  takes *one* `Ready`, and hands one write to the log and one batch of messages to each sender.
-- The driver never waits for the disk. The log answers with a completion, which is an event like any
-  other.
-- A message that promises durability is held back until that promise is true (`_scheduler`).
-- A leader takes no more commands into its log than its machine can keep up with (`Backlog`).
-- A failure of a snapshot does not stop the group: it is announced, and the snapshot is tried
-  again. Any other failure stops this group and no other.
+- A step is synchronous, so it needs no lock. It drains the inbox, takes *one* `Ready`, and issues
+  one log write and one batch of messages.
+- The driver never waits for the disk. A completed write is an event like any other.
+- A message that promises durability is held until the write is durable (`WriteGate`).
+- A leader logs no more commands than its state machine can keep up with (`Backlog`).
+- A failed snapshot is reported and retried. Any other failure stops this group, and only this
+  group.
 """
 
 from __future__ import annotations
@@ -82,39 +79,33 @@ from .snapshots._sending import SnapshotSender
 from .snapshots._taking import SnapshotTaker
 
 MEMORY_STEP: Final = 4096
-"""Bytes. The node is told of the memory that a log takes when it has changed by so much, and by an
-eighth.
-"""
+"""The log's memory use is reported to the node when it changes by this many bytes and by 1/8."""
 
 KEPT_SECONDS: Final = 5.0
-"""The nursery of a replica is kept for so long after its last task. A busy replica needs it again
-at once.
-"""
+"""How long an empty group nursery may stay open. A busy replica soon needs it again."""
 
 
 def _guarded(method: Callable[[Driver, int], None]) -> Callable[[Driver, int], None]:
-    """Have a method do nothing once the replica has stopped. If the method fails, because safety,
-    the disk or the machine forbids the replica to go on, then this group stops and no other.
-    """
+    """Make a method a no-op once the replica has stopped, and stop the group if it raises."""
 
     @wraps(method)
     def guarded(driver: Driver, argument: int) -> None:
         if driver._is_running:
             try:
                 method(driver, argument)
-            except Exception as error:  # noqa: BLE001  # any error stops this group and no other
+            except Exception as error:  # noqa: BLE001  # any error stops only this group
                 driver._stop(error)
 
     return guarded
 
 
 class Driver:
-    """One running replica: all its parts, and the turns in which they do their work.
+    """A running replica, as its node sees it. Users get a `RaftGroup` instead.
 
-    The parts are attributes, for `RaftGroup`. The driver is also the `Ports` of its own turns.
+    It owns the replica's components, and implements `Ports` for its `Stepper`.
     """
 
-    # NB: a node holds very many of these. With so many attributes, a dict takes 1.2 KiB more.
+    # A node may hold many thousands of drivers, and a dict would add 1.2 KiB to each.
     __slots__ = (
         *("_agreement", "_configuration", "_deadline", "_due_at", "_due_bytes"),
         *("_due_index", "_groups", "host", "id", "_is_holding", "_is_running", "log"),
@@ -139,7 +130,7 @@ class Driver:
         self.id: Final = key.group_id
         self.machine: Final = machine
         self.failure: Exception | None = None
-        """Why this replica stopped by itself; None while it runs, and after an orderly stop."""
+        """The error that stopped this replica. None while it runs and after a clean stop."""
         self.log, self.host = log, host
         self.inbox: Final = Inbox(config.inbox_events_max, config.inbox_bytes_max, self._wake)
         self.codec: Final = codec_of(machine)
@@ -172,32 +163,32 @@ class Driver:
         self.patience: Final = Patience(shared, self.proposals, self.leadership)
         self.requests: Final = self._make_requests(shared)
         self.state_check: StateCheck | None = None
-        """Set by the node, for state machines that it checks in the background."""
+        """Set by the node if it checks this state machine in the background."""
         self.stopped_members: tuple[tuple[NodeId, str], ...] = ()
-        """Other nodes whose replicas have stopped, and why. Known while the group is in trouble."""
-        # Made when they are first needed, which is never in most groups.
+        """Peers whose replicas have stopped, with the reason. Collected only during a problem."""
+        # Created on demand, since most groups never need them.
         self._agreement: Agreement | None = None
         self._retries: Retries | None = None
         self._sender: SnapshotSender | None = None
         self._receiver: SnapshotReceiver | None = None
-        # What a turn carries out by one call of a part; the rest are methods (`Ports`).
+        # The `Ports` methods that map directly to a method of a component.
         self.next_sequence: Final = host.next_sequence
         self.accepted, self.apply = self.proposals.add, self.applier.apply
         if host.tracing is not None:
             stages = host.tracing.stages(self.accepted, self.apply)
             self.accepted, self.apply = stages.accepted, stages.apply
-        self._groups: trio.Nursery  # since `start`
+        self._groups: trio.Nursery  # set by `start`
         self._nursery: GroupNursery | None = None
         self._is_running = self._is_holding = False
         self._stepper = Stepper(core, self)
         self._taken: Sequence[Event] = ()
-        self._deadline = NEVER  # as the node was told last
-        # The node is told of the memory that the log takes when it leaves this range.
+        self._deadline = NEVER  # as last reported to the node
+        # The log's memory use is reported when it leaves this range.
         self._memory_low, self._memory_high = -MEMORY_STEP, MEMORY_STEP
-        # When `_work` is due: by what the applier has done, and by the clock.
+        # When `_work` is next due, by applied index, applied bytes and time.
         self._due_index = self._due_bytes = self._due_at = 0
-        # Milliseconds from a short turn to `look`, which finds out the exact deadline. None that
-        # comes up in such a turn is nearer than that. A steady follower has no deadline.
+        # Milliseconds from a fast-path step to `look`, which computes the exact deadline. Such a
+        # step never creates an earlier deadline. A follower on the fast path has none.
         self._next_look = NEVER
         self._configuration = core.configuration
         log.attach(self)
@@ -208,7 +199,7 @@ class Driver:
 
     @property
     def _shared(self) -> Shared:
-        # NB: not kept, because each part takes what it needs of it.
+        # Not cached, because each component copies the fields that it needs.
         core, applier, host = self.core, self.applier, self.host
         return Shared(
             self.key, self.machine, core.config, core, applier, self.log, self.inbox, host, self
@@ -356,7 +347,7 @@ class Driver:
         self.sender.replied(reply)
 
     def receive_comparison(self, message: Comparison) -> None:
-        """Handle a message of the divergence check (`Agreement`)."""
+        """Handle a message of the divergence check (`DivergenceDetector`)."""
         self.agreement.hear(message)
 
     def peer_connected(self) -> None:
@@ -374,12 +365,10 @@ class Driver:
         if self.core.is_concerned(event):
             self.inbox.put_peer(event)
 
-    # --- the tasks --------------------------------------------------------------------------------
+    # --- tasks ------------------------------------------------------------------------------------
 
     def start(self, groups: trio.Nursery) -> None:
-        """Run the replica until `close`. The turns run in the task of the engine, and work that
-        takes time in tasks under the nursery `groups`.
-        """
+        """Run the replica until `close`. Its nursery, when it needs one, is a child of `groups`."""
         self._groups, self._is_running = groups, True
         self.host.watch(self.id, self.core.watched())
         self.inbox.wake()
@@ -408,7 +397,7 @@ class Driver:
         self._nursery = None
 
     async def stop(self) -> None:
-        """Stop the replica, and wait until its tasks have ended."""
+        """Stop the replica and wait for its tasks to exit."""
         self.close()
         if self._nursery is not None:
             await self._nursery.wait_closed()
@@ -416,7 +405,7 @@ class Driver:
     def _wake(self) -> None:
         self.host.engine.wake(self.turn)
 
-    # --- what the log tells (`WriteListener`) -----------------------------------------------------
+    # --- `WriteListener` --------------------------------------------------------------------------
 
     def space_changed(self, available: bool) -> None:
         self.inbox.space_changed(available)
@@ -425,8 +414,8 @@ class Driver:
         self.inbox.storage_failed(error)
 
     def persisted(self, sequence: int) -> None:
-        """Note that all writes up to `sequence` are durable (`WriteListener`). That needs no turn
-        if nothing follows from it but messages, or if the replica is steady.
+        """Record that all writes up to `sequence` are durable. This is handled inline, without a
+        step, if it only releases messages or the replica is on the fast path.
         """
         core, engine = self.core, self.host.engine
         has_time = core.is_steady or perf_counter() < engine.end
@@ -440,28 +429,25 @@ class Driver:
                     self._end_without_turn(engine.now)
                 else:
                     self.inbox.go_on()
-        except Exception as error:  # noqa: BLE001  # any error stops this group and no other
+        except Exception as error:  # noqa: BLE001  # any error stops only this group
             self._stop(error)
 
-    # --- the turns --------------------------------------------------------------------------------
+    # --- steps ------------------------------------------------------------------------------------
 
     @_guarded
     def tell_commits(self, now: Millis) -> None:
-        """Put on the next pulse what members have to be told. The node calls this before the pulse
-        (`Host.due_at_pulse`).
-        """
+        """Add pending commit indexes to the next node heartbeat (see `Host.due_at_pulse`)."""
         if messages := self.core.tell_commits(now):
             self.send(messages)
 
     @_guarded
     def look(self, now: Millis) -> None:
-        """Do what is due now, or have a turn do it. The node calls this at the time that was set
-        last.
+        """Handle the group's deadline. The node calls this when it expires.
 
-        A busy leader has deadlines all the time, and seldom anything to do when one of them comes.
-        So that is found out here, and a turn follows only if there is something to do.
+        A busy leader's deadlines expire constantly and rarely require anything, so this schedules a
+        step only if there is work.
         """
-        # What others have said comes before the clock. If any of that waits, a turn comes first.
+        # Queued messages take precedence over the timer, so they get a step first.
         has_turn = self.inbox.is_filled
         if self.core.is_steady and not has_turn:
             take(self.core, (), now)
@@ -473,7 +459,7 @@ class Driver:
         if deadline > now:
             self._set_deadline(deadline)
         elif has_turn and self.core.is_steady and self.core.role is Role.LEADER:
-            self._due_at = 0  # the turn does it
+            self._due_at = 0  # the scheduled step handles it
             self._set_deadline(now + self.host.timing.heartbeat_interval)
         else:
             self._deadline = NEVER
@@ -493,9 +479,10 @@ class Driver:
         )
 
     def take_at_once(self, message: Message, now: Millis) -> bool:
-        """Take a message of a peer without a turn, if it takes the short way through the core, or
-        changes nothing. Nearly all messages of a busy group take the short way. False: it has to go
-        into the inbox. So has what comes behind it.
+        """Handle a peer's message inline, if it takes the core's fast path or has no effect.
+
+        Almost all messages of a busy group do. Return False if the message, and therefore all later
+        ones, must go through the inbox.
         """
         core = self.core
         if self.inbox.is_filled:
@@ -504,31 +491,31 @@ class Driver:
             if not core.is_steady:
                 return core.ignores(message)
             if not self._stepper.take(message, now):
-                # NB: a leader has looked at the clock. If it leads no longer, a turn must tell.
+                # The leader has checked the clock. If it stepped down, a step must report that.
                 return False
             self._end_without_turn(now)
-        except Exception as error:  # noqa: BLE001  # any error stops this group and no other
+        except Exception as error:  # noqa: BLE001  # any error stops only this group
             self._stop(error)
         return True
 
     def _end_without_turn(self, now: Millis) -> None:
-        """Do what follows from news that was taken without a turn."""
+        """Finish up after an event that was handled inline."""
         if self.applier.queue:
             self.inbox.go_on()
         self._end_turn(now)
 
     def turn(self, now: Millis) -> None:
-        """Take all events of the inbox, and carry out what follows from them. The engine calls
-        this. It must not raise, so it is guarded (without another call, for speed).
+        """Run one step. Called by the scheduler, so it must not raise. `_guarded` is inlined here
+        for speed.
         """
         if self._is_running:
             try:
                 self._take_turn(now)
-            except Exception as error:  # noqa: BLE001  # any error stops this group and no other
+            except Exception as error:  # noqa: BLE001  # any error stops only this group
                 self._stop(error)
 
     def _take_turn(self, now: Millis) -> None:
-        """Take a turn, which may fail."""
+        """Run one step, which may raise."""
         core, applier = self.core, self.applier
         self.host.counters.turns += 1
         wakes_parts = self.inbox.wakes_parts
@@ -539,8 +526,8 @@ class Driver:
             self._is_holding = self.backlog.held > 0
         self._taken = events
         self._stepper.step(events, now)
-        self._taken = ()  # the core has the tokens of all requests now
-        if wakes_parts or not core.is_steady:  # NB: the long way may have brought a deadline nearer
+        self._taken = ()  # the core now owns the tokens of all requests
+        if wakes_parts or not core.is_steady:  # the slow path may have advanced a deadline
             self._due_at = 0
         self._stepper.finish()
         if applier.queue or not self._due_at:
@@ -548,10 +535,10 @@ class Driver:
         self._end_turn(now)
 
     def _end_turn(self, now: Millis) -> None:
-        """Do what follows from a turn.
+        """Finish a step.
 
-        After nearly all turns of a busy group, no part has anything to do. NB: so this touches as
-        few objects as possible. With hundreds of groups, each of them has to come from memory.
+        After most steps of a busy group there is nothing to do, so this touches as few objects as
+        possible. With hundreds of groups, each one is a cache miss.
         """
         core, applier = self.core, self.applier
         applying, log, applied = core.applying, core.log, applier.applied_index
@@ -579,14 +566,14 @@ class Driver:
             self.inbox.go_on()
 
     def _tell_memory(self) -> None:
-        """Tell the node how much memory the log takes now."""
+        """Report the log's memory use to the node."""
         memory = self.core.log.memory_bytes
         step = max(MEMORY_STEP, memory // 8)
         self._memory_low, self._memory_high = memory - step, memory + step
         self.host.set_log_memory(self.id, memory)
 
     def _work(self, now: Millis) -> None:
-        """Give each part its share of a turn."""
+        """Poll each component for work that is due."""
         host, core, applier, taker = self.host, self.core, self.applier, self.taker
         if (
             taker.has_work
@@ -614,7 +601,7 @@ class Driver:
         if self.state_check is not None and self.state_check.is_armed:
             self.state_check.work()
         if not core.has_place and core.is_removed and (self.proposals or applier.waiting):
-            # No leader sends its log to this replica now. An entry that is not committed here may
+            # No leader replicates to this replica any more, but its uncommitted entries may still
             # be committed elsewhere.
             reason = f"node {host.node_id} was removed from group {self.id} meanwhile"
             self.proposals.abandon_from(core.commit_index + 1, reason)
@@ -636,28 +623,28 @@ class Driver:
             self._due_at = min(self._due_at, self.patience.next_look)
 
     def work_at_next_entry(self) -> None:
-        """Have the parts do their work when the next entry is applied, even on the fast path."""
+        """Poll the components when the next entry is applied, even on the fast path."""
         self._due_index = min(self._due_index, self.applier.applied_index + 1)
 
     def can_be_asked(self, leader: NodeId) -> bool:
-        """Whether a request can be sent to the leader: it was heard lately and is connected."""
+        """Whether the leader is this node, or was heard from recently and is connected."""
         host = self.host
         return leader == host.node_id or (
             self.core.hears_leader(host.now()) and host.reaches(leader)
         )
 
     async def open_snapshot(self, at: EntryId) -> SnapshotReader:
-        """Open the file of a snapshot for a backup.
+        """Open a snapshot file for a backup.
 
         Raises:
-            StorageError: ``missing``: a newer one has taken its place; ``io``.
+            StorageError: ``missing`` if a newer snapshot has replaced it, or ``io``.
         """
         return await self.log.snapshots.open(at)
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- stopping ---------------------------------------------------------------------------------
 
     def _stop(self, error: Exception) -> None:
-        """Stop this group, because of an error in one of its turns."""
+        """Stop this group because a step raised `error`."""
         self._fail(error)
         self.close()
 
@@ -667,7 +654,7 @@ class Driver:
         self.host.announcer.announce(GroupFailed(self.id, error))
 
     def why_members_stopped(self) -> str | None:
-        """Return why replicas on other nodes have stopped; None if none is known to have."""
+        """Describe the replicas that are known to have stopped on other nodes, or return None."""
         if not self.stopped_members:
             return None
         first, reason = min(self.stopped_members)
@@ -681,8 +668,8 @@ class Driver:
         return GroupStoppedError(self.id, self.failure)
 
     def close(self) -> None:
-        """Stop the replica: answer all callers, refuse later ones, and cancel the tasks. From here
-        on no peer counts on this replica. Later calls do nothing.
+        """Stop the replica: fail all current and future calls, and cancel its tasks. Peers stop
+        relying on it immediately. Idempotent.
         """
         if not self._is_running:
             return
@@ -708,21 +695,21 @@ class Driver:
         self.proposals.abandon_from(0, reason)
 
     def _fail_requests(self, error: Exception) -> None:
-        """Fail the requests that the core or the last turn still has.
+        """Fail the requests held by the core or by the last step.
 
-        After a turn that failed half-way it is not known how far its requests came.
+        If a step failed midway, it is unknown how far its requests got.
         """
         asked = [event.token for event in self._taken if isinstance(event, Request)]
         readers = [
             token for event in self._taken if isinstance(event, Read) for token in event.tokens
         ]
-        # NB: a token may be both in the last turn and in the core, and must be answered once.
+        # A token may be in both places, and must be failed only once.
         for token in {
             id(token): token for token in [*asked, *readers, *self.core.waiting()]
         }.values():
             token.fail(error)
 
-    # --- what a turn carries out (`Ports`) --------------------------------------------------------
+    # --- `Ports` ----------------------------------------------------------------------------------
 
     def answered(self, token: Token, value: Any) -> None:
         token.succeed(value)
@@ -765,7 +752,7 @@ class Driver:
     async def _load(self, load: LoadEntries) -> None:
         try:
             entries = await self.log.read(load)
-        except Exception as error:  # noqa: BLE001  # the log, or no thread could be started
+        except Exception as error:  # noqa: BLE001  # a log error, or no thread could start
             self.inbox.storage_failed(error)
         else:
             self.host.counters.entries_loaded += len(entries)

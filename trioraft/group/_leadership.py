@@ -1,19 +1,12 @@
-"""Who leads, as one replica knows it: for callers that ask the leader, that wait for a leader, or
-that follow the changes.
+"""One replica's knowledge of the leader, and the timeouts of callers that depend on it.
 
-The core names a leader until an election begins. So it still names a leader whose process was
-killed, for an election timeout or two. A caller that wants to ask the leader needs more than a
-name. Therefore a leader is *believed* only while it can be asked. That is the case for this node
-itself, and for another node if all of these hold:
+The core reports a leader until an election starts, so it keeps reporting a killed one for an
+election timeout or two. Callers need a leader that they can reach. The *believed* leader is
+therefore either this node, or a node that
 
-- it was heard lately;
-- there is a connection to it;
-- it has not said that it leads no longer.
-
-The parts stand in this order: `Changes`, the stream of changes for users; `Leadership`;
-`OutcomeResolver`,
-which finds out what became of an entry whose answer was lost; and `Patience`, which ends waits that
-have taken too long and says why.
+- was heard from recently,
+- is connected, and
+- has not rejected a request with `NotLeaderError` in this term.
 """
 
 from __future__ import annotations
@@ -44,18 +37,18 @@ if TYPE_CHECKING:
     from ._driver import Driver
 
 KEPT_MAX: Final = 256
-"""How many changes wait for one reader. A slower reader misses the oldest ones, and sees that by
-the gap in `LeaderChange.number`.
+"""The number of changes buffered per reader. A slower reader loses the oldest, which shows as a gap
+in `LeaderChange.number`.
 """
 
 
 @attrs.frozen
 class LeaderChange:
-    """This replica's role, its term and the leader that it knows, from now on."""
+    """A replica's new role, term and known leader."""
 
     number: int
-    """Counts the changes of this replica since it was opened; the state at the opening is 0. A gap
-    in the numbers is what a slow reader missed: at most 256 changes wait for it.
+    """Counts this replica's changes, starting at 0 when it is opened. A gap means that a slow
+    reader missed changes: at most 256 are buffered.
     """
     role: Role
     term: Term
@@ -63,8 +56,8 @@ class LeaderChange:
 
 
 class Changes:
-    """An iterator over the changes of one replica, for one task. It begins with the present state,
-    and ends when the replica stops. It needs no closing.
+    """An async iterator over one replica's changes, for use by one task. It starts with the current
+    state, ends when the replica stops, and need not be closed.
     """
 
     def __init__(self, present: LeaderChange, *, has_stopped: bool) -> None:
@@ -85,9 +78,9 @@ class Changes:
         return self
 
     async def __anext__(self) -> LeaderChange:
-        """Return the next change, and wait for it if need be.
+        """Wait for the next change and return it.
 
-        *Cancellation:* nothing is skipped.
+        *Cancellation:* no change is lost.
         """
         self._home.check()
         if not self._kept and not self._has_stopped:
@@ -110,36 +103,31 @@ def _is_worth_waking(known: _Known) -> bool:
 
 
 class Leadership:
-    """What one replica knows about the leader, until the replica stops."""
+    """Tracks the leader for one replica, and wakes callers that wait for one."""
 
     def __init__(self, present: RoleChange, driver: Driver) -> None:
-        # NB: this and `_readers` are made when they are needed. They take 3 KiB, and an idle group
-        # needs neither.
-        self._known: Observable[_Known] | None = None  # while callers wait
+        # This and `_readers` take 3 KiB, so they are created on demand.
+        self._known: Observable[_Known] | None = None  # set while callers wait
         self.leader: NodeId | None = None
-        """The leader of the present term, as the core names it. None also after that node has said
-        that it leads no longer.
-        """
+        """The leader according to the core, or None once that node has denied being the leader."""
         self.waiting = 0
-        """How many callers wait for a leader."""
+        """The number of callers waiting for a leader."""
         self.next_retry: Millis = NEVER
-        """When the driver must have a turn for requests that are repeated (`Retries`); NEVER: there
-        are none.
-        """
+        """When `Retries` next needs a step, or NEVER."""
         self._driver = driver
         self.present = LeaderChange(0, present.role, present.term, present.leader)
-        """What the core said last; a new object each time."""
+        """The core's latest report. Each change creates a new object, so compare by identity."""
         self._readers: WeakSet[Changes] | tuple[()] = ()
         self.has_stopped = False
 
     @property
     def believed(self) -> NodeId | None:
-        """The leader, if it can be asked; otherwise None."""
+        """The leader if it is reachable, otherwise None."""
         leader = self.leader
         return leader if leader is not None and self._driver.can_be_asked(leader) else None
 
     def stopped_error(self) -> GroupStoppedError:
-        """Make the error for a caller that comes after the replica has stopped."""
+        """Return the error for a call made after the replica has stopped."""
         return self._driver.stopped_error()
 
     def why_members_stopped(self) -> str | None:
@@ -147,28 +135,25 @@ class Leadership:
         return self._driver.why_members_stopped()
 
     def refute(self, asked: LeaderChange) -> None:
-        """Forget the leader as of `asked`, because it says that it leads no longer. No other node
-        leads in that term, so the next leader comes as news from the core.
+        """Forget the leader of `asked`, which has denied being the leader. No other node can lead
+        in that term, so the core will report the next one.
         """
         if asked is self.present:
             self.leader = None
 
     def forget_refusal(self) -> None:
-        """Name the leader again that said it leads no longer: there was no news for a long time, so
-        the same node may be asked once more.
-        """
+        """Undo `refute` after a long time without a new leader, so that the node is tried again."""
         if not self.has_stopped:
             self.leader = self.present.leader
 
     def look(self) -> None:
-        """Wake the callers that wait if there is a believed leader now. To be called when that may
-        have changed.
+        """Wake waiting callers if there is a believed leader. Call this whenever that may change.
         """
         if self._known is not None:
             self._known.value = _Known(self.believed, self.has_stopped)
 
     async def wait(self, *, other_than: NodeId | None = None) -> NodeId:
-        """Wait until there is a believed leader other than `other_than`, and return its id. A
+        """Wait for a believed leader other than `other_than` and return its id. Always a
         checkpoint.
 
         Raises:
@@ -193,9 +178,7 @@ class Leadership:
         return known.believed
 
     def changes(self) -> Changes:
-        """Return a new reader, which gets every change from now on. A reader that is no longer
-        referenced is forgotten.
-        """
+        """Return a new stream of changes. It is unregistered when it is garbage-collected."""
         changes = Changes(self.present, has_stopped=self.has_stopped)
         self._readers = self._readers or WeakSet()
         self._readers.add(changes)
@@ -219,9 +202,7 @@ class Leadership:
 
 
 class OutcomeResolver:
-    """Finds out what became of entries whose answers were lost, as far as this replica's own log
-    can tell.
-    """
+    """Determines from the local log what happened to an entry whose result was lost."""
 
     def __init__(self, core: Raft, applier: Applier) -> None:
         self._core, self._applier = core, applier
@@ -234,8 +215,8 @@ class OutcomeResolver:
         *,
         request_id: tuple[int, int] | None = None,
     ) -> OutcomeUnknownError:
-        """Make the error for a request whose answer was lost. If the entry is known, the error can
-        find out what became of it.
+        """Return the error for a request whose result was lost. If `index` and `term` are given,
+        the error's `fate` method can determine the outcome.
         """
         if index is None or term is None:
             return OutcomeUnknownError(reason, index, term, request_id=request_id)
@@ -250,19 +231,19 @@ class OutcomeResolver:
     async def _find(self, at: EntryId) -> Fate:
         core, applier = self._core, self._applier
         try:
-            # NB: this waits entry by entry. The log may have gone on to a newer term before `at`,
-            # and may not grow to the index of `at` for a long time.
+            # Wait one entry at a time. A newer term may start before `at`, and the log may then not
+            # reach that index for a long time.
             while (applied := applier.applied_index) < at.index and core.term_at(
                 applied
             ) <= at.term:
                 if core.is_removed and applied >= core.commit_index:
-                    return "unknown"  # no leader sends the log here now
+                    return "unknown"  # no leader replicates to a removed member
                 await applier.wait_applied(applied + 1)
         except (GroupStoppedError, NotLeaderError):
             return "unknown"
         await trio.lowlevel.checkpoint()
         if at.index <= core.log.start.index:
-            return "unknown"  # the entry was cut off the log
+            return "unknown"  # the entry was compacted
         return (
             "applied"
             if at.index <= applier.applied_index and core.term_at(at.index) == at.term
@@ -271,7 +252,7 @@ class OutcomeResolver:
 
 
 def why_not_applied(core: Raft, applier: Applier) -> str:
-    """Say how far the state machine of this replica is, for callers that wait for it."""
+    """Describe how far this replica's state machine is behind."""
     return (
         f"the state machine of node {core.me.node_id} has come no further than entry"
         f" {applier.applied_index} of {core.commit_index}"
@@ -279,26 +260,26 @@ def why_not_applied(core: Raft, applier: Applier) -> str:
 
 
 _SHARE: Final = 0.9
-"""The part of `forward_timeout` for which a replica keeps a request."""
+"""The fraction of `forward_timeout` after which a replica times out a request."""
 
 _LOOKS: Final = 20
-"""How many times in one `forward_timeout` the replica looks at the callers that wait."""
+"""How many times per `forward_timeout` the waiting callers are checked."""
 
 _LOOK_INTERVAL_MAX: Final[Millis] = 1000
-"""The node hears within two looks that callers wait and nothing moves."""
+"""The health monitor learns within two checks that callers are waiting without progress."""
 
 
 class Patience:
-    """Ends the waits of callers that have waited long enough at one replica, and tells them why.
+    """Times out the callers of one replica, with an explanation.
 
-    `propose` and `read` are answered within `forward_timeout`, wherever the leader is. So the
-    replica that has a request gives up on it after nine tenths of that time: then its reason still
-    reaches a caller on another node in time. A request has no timer of its own. While there are any
-    requests, the group looks at all of them now and then, by the one deadline that it has anyway.
+    `propose` and `read` return within `forward_timeout`, wherever the leader is. The replica that
+    holds a request gives up after 90 % of that, so that its explanation still reaches a caller on
+    another node. Requests have no individual timers: while any are pending, the group's one
+    deadline triggers a periodic check of all of them.
 
-    Requests with time limits of their own are left alone: a transfer of leadership, a change of
-    members, whose learners may need long to catch up, and `wait_applied`. Only the last entry of a
-    change is waited for like any other entry, from when it is first seen in the log.
+    Leadership transfers, `wait_applied` and membership changes (where learners may need long to
+    catch up) are exempt. Only the final entry of a membership change is subject to the timeout,
+    counted from when it is first seen in the log.
     """
 
     def __init__(self, shared: Shared, proposals: Proposals, leadership: Leadership) -> None:
@@ -309,21 +290,21 @@ class Patience:
         interval = max(1, round(host.forward_timeout * 1000 / _LOOKS))
         self.interval: Final = min(interval, _LOOK_INTERVAL_MAX)
         self.next_look: Millis = NEVER
-        """When the driver must have a turn for this; NEVER while no caller waits."""
-        self._uses = 0  # of the machine, as of the last look
+        """When the next check is due, or NEVER if no caller is waiting."""
+        self._uses = 0  # `Applier.uses` at the last check
 
     @property
     def _seconds(self) -> float:
         return round(self._host.forward_timeout * _SHARE, 3)
 
     def expect(self) -> None:
-        """Note that a caller begins to wait."""
+        """Start the periodic check, because a caller begins to wait."""
         if self.next_look == NEVER:
             self.next_look = self._host.now() + self.interval
 
     def look(self, now: Millis) -> None:
-        """Wake the callers that wait for a leader, if there is one. Now and then, answer the
-        callers that have waited long enough. The driver calls this once a turn.
+        """Wake callers that wait for a leader if there is one, and time out overdue callers if a
+        check is due.
         """
         if self._leadership.waiting:
             self._leadership.look()
@@ -345,15 +326,15 @@ class Patience:
         for token in self._core.take_reads(lambda token: token.begun <= limit):
             token.fail(BusyError(self._reason(self._core.log.last_index, reasons)))
         for token in self._core.waiting():
-            if token.begun <= limit:  # from another node, which would get no answer
+            if token.begun <= limit:  # a forwarded request, which would otherwise get no response
                 cause = why_not_changed(self._core, self._host.now()) or "not through yet"
                 token.fail(OutcomeUnknownError(f"under way for {self._seconds:g} s: {cause}"))
 
     # --- reasons ----------------------------------------------------------------------------------
 
     def _reason(self, index: Index, known: dict[str, str]) -> str:
-        """Say why an answer that needs the entry at `index` has not come. Entries can be at a few
-        stages only, so each reason is worked out once and kept in `known`.
+        """Explain why a result that depends on the entry at `index` is late. `known` caches one
+        explanation per stage of an entry.
         """
         core, applied, me = self._core, self._applier.applied_index, self._host.node_id
         if index > core.commit_index:
@@ -377,9 +358,7 @@ class Patience:
         return reason
 
     def why_no_leader(self) -> str | None:
-        """Say why there is no leader that this node can ask. None: there is one, and only its own
-        answer can say why it did not take a request.
-        """
+        """Explain why this node has no reachable leader. Return None if it has one."""
         leader, now = self._core.leader, self._host.now()
         if leader is None or not self._core.hears_leader(now):
             reason = self._leadership.why_members_stopped() or why_no_leader(self._core, now)

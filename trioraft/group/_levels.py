@@ -1,16 +1,14 @@
-"""How a group reaches a feature level (`trioraft._features`), and keeps older nodes out afterwards.
+"""Raises a group's feature level (`trioraft._features`), and keeps older nodes out afterwards.
 
-Each node announces its level in the handshake. The level of a group is replicated state, which the
-session table holds, so snapshots and databases store it.
+Each node announces its level in the handshake. The group's level is replicated state in the session
+table, so snapshots and databases store it.
 
-Rules:
-
-- The leader proposes the lowest level of all members, learners and nodes that are being added. A
-  node that it has not met counts as level 0.
-- It does so before any other proposal, so a new group whose nodes are up never applies a command at
-  level 0. It also does so while idle, when the last member has connected.
-- A node that is known to be below the group's level is rejected as a new member. A node that the
-  leader meets only later gets no messages of the group, so it never catches up and never votes.
+- The leader proposes the lowest level among the members, including learners and nodes being added.
+  A node that it has never connected to counts as level 0.
+- It does so ahead of any other proposal, so a new group with all nodes up never applies a command
+  at level 0. An idle leader does so when the last member connects.
+- A node known to be below the group's level is rejected as a new member. If the leader learns this
+  only later, it sends the node no messages, so the node never catches up or votes.
 - A new leader does not know the level until it has applied an entry of its own term.
 """
 
@@ -28,7 +26,7 @@ from ._context import Shared
 
 
 class Levels:
-    """The leader's side of one group's feature level. It is also the token of its own proposal."""
+    """The leader's handling of a group's feature level. Also the `Token` of its own proposals."""
 
     __slots__ = (
         "_applier",
@@ -48,21 +46,22 @@ class Levels:
         self._proposed: tuple[Term, int] = (0, 0)
         self.begun = 0.0
         self._joining: tuple[frozenset[NodeId], ...] = ()
-        """The targets of membership changes that have no result yet."""
+        """The target members of each membership change in flight."""
 
     @property
     def may_rise(self) -> bool:
-        """Whether this replica leads, and its node supports more than the group uses."""
+        """Whether this replica is the leader and its node supports a higher level than the group's.
+        """
         return self._core.role is Role.LEADER and self._level < self._supported([])
 
     @property
     def is_known(self) -> bool:
-        """Whether this leader has applied every entry of earlier leaders."""
+        """Whether this leader has applied all entries of earlier terms."""
         return self._core.term_at(self._applier.applied_index) == self._core.term
 
     @property
     def _level(self) -> int:
-        """The level that an entry which is proposed now will be applied at, or a lower one."""
+        """A lower bound on the level at which an entry proposed now will be applied."""
         term, level = self._proposed
         return max(self._applier.level, level if term == self._core.term else 0)
 
@@ -71,7 +70,7 @@ class Levels:
         return min(host.level_of(node_id) or 0 for node_id in (host.node_id, *nodes))
 
     def propose(self) -> None:
-        """Propose the level that all members support, if the group is below it."""
+        """Propose the highest level that all members support, if the group is below it."""
         if not self.may_rise:
             return
         level = self._supported(chain(self._core.configuration.members(), *self._joining))
@@ -81,13 +80,14 @@ class Levels:
                 self._proposed = self._core.term, level
 
     def succeed(self, result: Any) -> None:
-        """Do nothing: the applier has the level now."""
+        """Do nothing: the applier has already recorded the level."""
 
     def fail(self, error: Exception) -> None:
-        self._proposed = (0, 0)  # the next proposal or event tries again
+        self._proposed = (0, 0)  # retried with the next proposal or event
 
     def fit(self, owned: bytes) -> bytes:
-        """Return a session entry that names its client in a form that all members can apply.
+        """Return a session entry with an owner unchanged, or without the owner if the group's level
+        is too low for that.
 
         Raises:
             BusyError: the level is not known yet.
@@ -103,7 +103,7 @@ class Levels:
         return self._host.older_nodes.get(node_id, self._level) < self._level
 
     def rejection(self, nodes: Iterable[NodeId]) -> ChangeRefusedError | None:
-        """Return why some of `nodes` cannot take part; None if none is barred."""
+        """Return the error for those `nodes` that are below the group's level, if there are any."""
         barred = sorted(filter(self.is_barred, nodes))
         if not barred:
             return None
@@ -114,11 +114,11 @@ class Levels:
         )
 
     def begin_change(self, target: frozenset[NodeId]) -> None:
-        """Count the nodes of a membership change as members until `end_change`.
+        """Count the target nodes of a membership change as members until `end_change`.
 
         Raises:
-            ChangeRefusedError: a node that would be added or promoted has too old a trioraft or
-                application code, or may have.
+            ChangeRefusedError: a node to be added or promoted runs, or may run, too old a version
+                of trioraft or of the application.
         """
         added = target - self._core.configuration.voters
         if (rejection := self.rejection(added)) is not None:

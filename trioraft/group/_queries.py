@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from ._applier import Applier
 
 QUERY_THREADS: Final = 4
-"""So many threads at most answer queries of one machine from what it has stored."""
+"""The maximum number of threads that run `query_stored` for one state machine."""
 
 SLOW_SECONDS: Final = 0.05
 """State machine code that blocks the event loop for longer than this is reported."""
@@ -48,7 +48,7 @@ _NO_QUESTIONS: Final = Questions()
 
 @runtime_checkable
 class Database(Protocol):
-    """What `ReplicatedDatabase` adds to the contract of a machine that stores its state."""
+    """What `ReplicatedDatabase` adds to the interface of a durable state machine."""
 
     def _trioraft_must_store(self, payload: bytes) -> bool:
         """Whether the transaction must end before the entry with this payload."""
@@ -56,7 +56,7 @@ class Database(Protocol):
     def _trioraft_query_stored(
         self, query: Any, on_leave: Callable[[Callable[[], None] | None], None]
     ) -> tuple[Any, Index]:
-        """As `query_stored`. It passes `on_leave` a function that interrupts the query."""
+        """Like `query_stored`, and passes `on_leave` a function that interrupts the query."""
 
 
 class QueryRunner:
@@ -82,7 +82,7 @@ class QueryRunner:
         self._threads_running = 0
 
     def ask(self, index: Index, question: Question) -> None:
-        """Ask the machine as soon as everything up to `index` is applied, and not before."""
+        """Run a query as soon as `index` is applied."""
         self._applier.uses += 1
         if self._applier.closed_error is not None:
             question.fail(self._applier.closed_error)
@@ -99,9 +99,7 @@ class QueryRunner:
             self._applier.wake()
 
     def may_answer(self, index: Index) -> bool:
-        """Whether the machine can be asked right here, by `answer`, and shows everything up to
-        `index`.
-        """
+        """Whether `index` is applied and `answer` may be called right now."""
         applier = self._applier
         return (
             applier.is_idle
@@ -112,12 +110,12 @@ class QueryRunner:
         )
 
     def answer(self, query: Any) -> Any:
-        """Return the machine's answer as of `applied_index`.
+        """Run a query inline and return its result, which reflects the applied index.
 
         Raises:
-            Exception: an error that the machine declares.
-            QueryFailedError: the machine raised any other error. This is the same on all nodes, so
-                a caller gets the same error when the answer comes from another node.
+            Exception: an error that the state machine declares.
+            QueryFailedError: it raised any other error. Wrapping it gives local and remote callers
+                the same exception.
         """
         self._applier.uses += 1
         return self._query(query)
@@ -129,7 +127,7 @@ class QueryRunner:
         except machine.declared_errors:
             raise
         except (KeyboardInterrupt, trio.Cancelled):
-            raise  # meant for the whole program
+            raise  # these concern the whole program
         except BaseException as error:
             raise QueryFailedError(
                 machine._trioraft_code("query", query), class_of(error), text_of(error)
@@ -142,7 +140,7 @@ class QueryRunner:
         return [self._answer(question) for question in questions]
 
     def start_threads(self, nursery: Nursery) -> None:
-        """Have other threads answer the questions that are due, while the machine goes on."""
+        """Start threads for the queued queries, which run concurrently with commands."""
         while self.questions.due and self._threads_running < QUERY_THREADS:
             share = -(-len(self.questions.due) // (QUERY_THREADS - self._threads_running))
             self._threads_running += 1
@@ -164,9 +162,9 @@ class QueryRunner:
             for question in asked:
                 if self._applier.is_closed():
                     return
-                # Each answer is told at once: the next one may take long.
+                # Deliver each result immediately, because the next query may be slow.
                 answers = [self._answer(question, partial(ask, question))]
-                if question.is_abandoned:  # not a failure of the query, which would be logged
+                if question.is_abandoned:  # not a query failure, which would be logged
                     answers = [(question, OutcomeUnknownError("the query was cancelled"))]
                 with contextlib.suppress(trio.RunFinishedError):
                     loop.run_sync_soon(tell, answers, shown)
@@ -188,8 +186,8 @@ class QueryRunner:
         return question, self._capture(question.query, ask)
 
     def _capture(self, query: Any, ask: Callable[[Any], Any] | None = None) -> Answer:
-        """Ask the machine, and return an error instead of raising it."""
+        """Run a query, and return an error instead of raising it."""
         try:
             return outcome.Value(self._query(query, ask))
-        except Exception as error:  # noqa: BLE001  # the caller of the query gets the error
+        except Exception as error:  # noqa: BLE001  # passed to the query's caller
             return error

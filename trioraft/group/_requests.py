@@ -1,19 +1,12 @@
-"""Requests on their way to the leader of the group, and reads.
+"""Routes requests to the group's leader, and implements the read levels.
 
-A request is a kind and bytes, also if it was made on this node. So the leader treats requests of
-other nodes like its own. If this replica leads, a request goes to its core; otherwise it goes to
-the leader's node.
+A request is a kind and a byte string even when it is local, so the leader treats local and
+forwarded requests alike.
 
-Rules:
-
-- A request is sent once. It may be sent again only if it was never sent, or is certainly in no log.
-- While there is no leader that can be asked, callers wait for one, as long as an ordinary election
-  takes.
-- A full queue, a refused change or transfer, and a stopped replica are reported after a heartbeat
-  interval at the earliest. So a program that asks again at once does not keep the event loop busy.
-
-`Requests` stands first, then the payloads of changes of membership and of transfers
-(`encode_change`, `encode_target`).
+- A request is sent once. It is resent only if it certainly was not logged.
+- While no leader is reachable, callers wait for the duration of a normal election.
+- A full queue, a rejected membership change or transfer, and a stopped replica are reported only
+  after a heartbeat interval, so that a caller's tight retry loop cannot monopolize the event loop.
 """
 
 from __future__ import annotations
@@ -63,7 +56,7 @@ from ._context import Shared, pause
 from ._leadership import Leadership, Patience
 from ._levels import Levels
 
-# NB: these are needed for each command, and a look-up in the enum takes longer.
+# Aliases for the per-command path: looking up an enum member is slow.
 COMMAND: Final = RequestKind.COMMAND
 _QUERY: Final = RequestKind.QUERY
 _ENTRY_KINDS: Final = {COMMAND: EntryKind.COMMAND, RequestKind.SESSION: EntryKind.SESSION}
@@ -72,7 +65,7 @@ ELECTION_PATIENCE: Final = 2
 """How long a request waits for a leader, in election timeouts."""
 
 WAITING_MAX: Final = 65536
-"""How many callers of one group on one node may wait for a leader."""
+"""The maximum number of callers that may wait for a leader, per replica."""
 
 
 ReadLevel: TypeAlias = Literal["linearizable", "lease", "follower", "stale"]
@@ -80,16 +73,16 @@ ReadLevel: TypeAlias = Literal["linearizable", "lease", "follower", "stale"]
 
 @attrs.frozen
 class StaleRead:
-    """The answer of one replica, and the index that it shows."""
+    """The result of a stale read, with the index that it reflects."""
 
     value: Any
     applied_index: Index
-    """`value` shows all entries up to this index, and none after it."""
+    """`value` reflects exactly the entries up to this index."""
 
 
 class Requests:
-    """Carries the requests of one replica to the leader, and reads for callers on this node: it
-    finds out which index an answer must show, and which machine gives the answer.
+    """Submits one replica's requests to the leader. For a read, it also determines which index the
+    result must reflect and which replica runs the query.
     """
 
     def __init__(self, shared: Shared, leadership: Leadership, patience: Patience) -> None:
@@ -100,22 +93,22 @@ class Requests:
         self.levels: Final = Levels(shared) if shared.machine._trioraft_has_levels else None
 
     async def ask(self, kind: RequestKind, payload: bytes, begun: float | None = None) -> Any:
-        """Pass a request of this node on to the leader, and wait for the answer.
+        """Submit a local request to the leader and return its result.
 
         Args:
-            begun: when the caller began to wait, if that was before this call. inf: the request has
-                time limits of its own.
+            begun: when the caller started waiting, if earlier than now. inf exempts the request
+                from `forward_timeout`.
 
         Raises:
-            NotLeaderError: there was no leader for as long as an election takes.
+            NotLeaderError: no leader appeared within the duration of an election.
 
-        *Cancellation:* the request may be carried out all the same; only the answer is lost.
+        *Cancellation:* the request may still be executed.
         """
         leadership = self._leadership
         if begun is None:
             begun = self._host.current_time()
         refusal: str | None = None
-        while True:  # noqa: ASYNC913  # each way through the loop has waited
+        while True:  # noqa: ASYNC913  # every iteration awaits
             if leadership.leader != self._host.node_id and leadership.believed is None:
                 await self.wait_for_leader(begun, refusal)
                 continue
@@ -136,16 +129,15 @@ class Requests:
                 raise
 
     async def wait_for_leader(self, begun: float, refusal: str | None = None) -> NodeId:
-        """Wait until there is a leader that can be asked, for as long as an election takes; return
-        its id.
+        """Wait for a reachable leader, at most for the duration of an election, and return its id.
 
         Args:
-            begun: when the caller began to wait.
-            refusal: what the node that was asked last has answered.
+            begun: when the caller started waiting.
+            refusal: the rejection from the node that was tried last.
 
         Raises:
-            NotLeaderError: there was no leader; the text says why.
-            BusyError: too many callers wait already.
+            NotLeaderError: there is no leader. The message explains why.
+            BusyError: too many callers are already waiting.
             GroupStoppedError: this replica has stopped.
         """
         host, leadership, group_id = self._host, self._leadership, self._key.group_id
@@ -167,20 +159,19 @@ class Requests:
         """See `RaftGroup.wait_leader`."""
         try:
             if self._leadership.believed is None:
-                self._inbox.wake()  # each turn looks for a leader from now on
+                self._inbox.wake()  # from now on, every step checks for a leader
             return await self._leadership.wait()
         except GroupStoppedError:
             await pause(self._host)
             raise
 
     def seek_leader(self) -> None:
-        """Have this replica ask the voters whether there is a leader, if it would not do so by
-        itself.
+        """Make this replica ask the voters for the leader, in case it would not do so on its own.
         """
         self._inbox.want_leader()
 
     def no_leader(self, refusal: str | None = None) -> NotLeaderError:
-        """Make the error that says why no leader can be asked."""
+        """Return the error that explains why no leader is reachable."""
         reason = self._patience.why_no_leader() or refusal or "an election is under way"
         return NotLeaderError(
             self._leadership.leader,
@@ -190,10 +181,10 @@ class Requests:
     def hand_over(
         self, kind: RequestKind, payload: bytes, token: Token, *, forwarded: bool = False
     ) -> None:
-        """Pass a request on to the leader. The token gets the answer, also if that is a refusal.
+        """Submit a request to the leader. `token` receives the result or the error.
 
         Args:
-            forwarded: the request came from another node, so it is not passed on again.
+            forwarded: the request came from another node and must not be forwarded again.
         """
         leader = self._leadership.leader
         if leader == self._host.node_id:
@@ -213,7 +204,7 @@ class Requests:
             self._host.forward(leader, self._key, kind, payload, token)
 
     def _put(self, kind: RequestKind, payload: bytes, token: Token) -> None:
-        """Hand a request to the core of this replica, which leads."""
+        """Queue a request for the local core, which is the leader."""
         if self._patience.next_look == NEVER:
             self._patience.expect()
         if kind not in _ENTRY_KINDS:
@@ -237,7 +228,7 @@ class Requests:
             token.fail(self._no_room())
 
     def _put_other(self, kind: RequestKind, payload: bytes, token: Token) -> None:
-        """Hand any request but a proposal to the core."""
+        """Queue a request other than a proposal."""
         match kind:
             case RequestKind.READ_INDEX:
                 self._put_read(token)
@@ -312,8 +303,7 @@ class Requests:
     async def wait_barrier(self) -> Index:
         """See `RaftGroup.read_barrier`."""
         begun = trio.current_time()
-        # The leader's answer: a state that has applied `index` shows everything acknowledged by
-        # now.
+        # The read index: a state that has applied it reflects every write acknowledged so far.
         index: Index = await self.ask(RequestKind.READ_INDEX, b"", begun)
         self._patience.expect()
         await self._applier.wait_applied(index, begun)
@@ -328,9 +318,9 @@ class Requests:
                 is_long = trio.current_time() >= begun + self._host.forward_timeout
                 if not (is_long and self._applier.is_patient):
                     raise
-            # The query may take longer than one node waits for another. It can take its time here.
+            # The query may need longer than `forward_timeout`, which does not limit a local one.
             return await self.read(query, "follower")
-        # The query stays as it is: only a query that travels to another node must be a CBOR value.
+        # The query is not encoded: only a forwarded one has to be serializable.
         value, _ = await self._read_here(
             await self.ask(RequestKind.READ_INDEX, b"", begun), query, begun
         )
@@ -344,8 +334,8 @@ class Requests:
         await trio.lowlevel.checkpoint()
         if self._holds_lease:
             value, _ = await self._read_here(self._core.commit_index, query, trio.current_time())
-            # NB: the lease is checked again after the answer. The process may have been suspended
-            # meanwhile, and another leader elected.
+            # Check the lease again. The process may have been suspended during the query, and
+            # another leader elected.
             if self._holds_lease:
                 return value
         return await self._read_at_leader(query)
@@ -355,9 +345,8 @@ class Requests:
         return self._host.now() < self._core.lease_until
 
     async def _read_here(self, index: Index, query: Any, begun: float) -> tuple[Any, Index]:
-        """Return the answer of this replica's machine once it has applied everything up to `index`,
-        and the index that the answer shows. If the machine can answer at once, this is no
-        checkpoint.
+        """Query the local state machine once `index` is applied. Return the result and the index
+        that it reflects. Not a checkpoint if the query can run immediately.
         """
         if self._applier.queries.may_answer(index):
             return self._applier.queries.answer(query), self._applier.applied_index
@@ -376,11 +365,11 @@ class Requests:
 
 
 class _ChangeToken:
-    """The token of a caller who changes the membership.
+    """The token of a membership change.
 
-    A dropped entry usually means that nothing was changed. A change of membership has several
-    steps: its last entry may be in no log although earlier steps, or all steps, were made. So the
-    caller is told that the outcome is unknown.
+    A dropped entry normally means that nothing happened. A membership change has several entries,
+    though, and earlier ones may have been committed, so the caller gets `OutcomeUnknownError`
+    instead.
     """
 
     __slots__ = ("_levels", "_nodes", "_token", "begun")
@@ -404,7 +393,7 @@ class _ChangeToken:
         if (levels := self._levels) is not None:
             levels.end_change(self._nodes)
             if isinstance(error, ChangeRefusedError) and error.kind == "learner_silent":
-                error = levels.rejection(self._nodes) or error  # it was sent nothing
+                error = levels.rejection(self._nodes) or error  # nothing was sent to it
         if isinstance(error, ProposalDroppedError):
             error = OutcomeUnknownError(
                 "leadership was lost while members were changing",
@@ -416,10 +405,10 @@ class _ChangeToken:
 def encode_change(
     voters: Iterable[NodeId], learners: Iterable[NodeId], expect: int | None
 ) -> bytes:
-    """Encode a change of membership as the payload that `RequestKind.CHANGE_MEMBERS` describes.
+    """Encode the payload of `RequestKind.CHANGE_MEMBERS`.
 
     Raises:
-        ConfigError: a node id or the index is impossible.
+        ConfigError: a node id or the index is invalid.
     """
     if expect is not None:
         _check_index(expect)
@@ -429,10 +418,10 @@ def encode_change(
 
 
 def encode_target(target: NodeId | None) -> bytes:
-    """Encode a transfer of leadership as the payload that `RequestKind.TRANSFER` describes.
+    """Encode the payload of `RequestKind.TRANSFER`.
 
     Raises:
-        ConfigError: the node id is impossible.
+        ConfigError: the node id is invalid.
     """
     return encode_value(_node_or_none(target))
 

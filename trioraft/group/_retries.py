@@ -1,4 +1,4 @@
-"""Retries the requests of a replica until they get a result."""
+"""Retries idempotent requests (reads and session commands) until they have a result."""
 
 from __future__ import annotations
 
@@ -28,21 +28,21 @@ from ._requests import Requests
 T = TypeVar("T")
 
 _TURNED_AWAY: Final = (NotLeaderError, BusyError, ProposalDroppedError, OutcomeUnknownError)
-"""Refusals: they are no answer, and the request is worth repeating."""
+"""Errors after which a request is retried."""
 
 
 _PAUSE_MIN: Final = 10
-"""Milliseconds of the first pause."""
+"""The first backoff, in milliseconds."""
 _PAUSES: Final = 4
-"""The longest pause is an election timeout divided by this."""
+"""The longest backoff is the election timeout divided by this."""
 
 _PATIENCE: Final = 3
-"""Election timeouts without any answer, after which an event tells that callers wait."""
+"""Election timeouts without any result after which `CallsDelayed` is emitted."""
 
 
 class _Read:
-    """A read that is under way. `fail` cancels it in each of its steps: while it waits for the
-    leader, and while it waits for the machine of this replica.
+    """A read in flight. `fail` cancels it, whether it is waiting for the leader or for the local
+    state machine.
     """
 
     __slots__ = ("reason", "scope")
@@ -57,25 +57,21 @@ class _Read:
 
 
 class Retries:
-    """The callers of one replica that need an answer even if the leader changes.
+    """Retries the requests of one replica across leader changes and overload.
 
-    A request that was refused, or whose answer was lost, joins a line. It leaves the line
+    A request that was rejected or lost joins a queue. Requests leave the queue
 
-    - together with all others, when there is another leader, or when the same leader can be asked
-      again;
-    - together with one more, when another request of the line was answered: there is room, and each
-      answer lets twice as many try;
-    - alone, after a pause that grows: while nothing happens, one request finds out for all of them
-      whether asking is worthwhile.
+    - all together, when there is a new leader or the old one is reachable again;
+    - two at a time, whenever a retried request succeeds, so the rate grows exponentially;
+    - one at a time, with exponential backoff, to probe on behalf of the others.
 
-    So thousands of requests cost next to nothing while they wait, and none of them waits for longer
-    than necessary.
+    Thousands of waiting requests therefore cost almost nothing, yet resume promptly.
 
-    If another node began to lead and a request has still had no answer a while later, the request
-    is sent to the new leader: the machine of the former leader may hang.
+    A request that is still in flight shortly after a leader change is resent to the new leader,
+    because the old leader's state machine may be hung.
 
-    The line has no clock of its own. While the line is not empty, the group's driver calls `look`
-    in each of its turns, and has a turn when the pause is over (`Leadership.next_retry`).
+    The queue has no timer. While it is not empty, the driver calls `look` in every step and
+    schedules one for `Leadership.next_retry`.
     """
 
     def __init__(self, shared: Shared, leadership: Leadership, requests: Requests) -> None:
@@ -83,33 +79,32 @@ class Retries:
         self._leadership, self._requests = leadership, requests
         self._calls_max = shared.config.calls_max
         self.calls = 0
-        """Callers that have no answer yet."""
+        """The number of calls in flight."""
         self.reason = ""
-        """Why the last refused request of those that still wait was refused; empty: none was."""
-        # Callers whose first request was refused, and that have no answer yet.
+        """The latest rejection among the waiting calls, or empty if there was none."""
+        # Calls in flight whose first attempt failed.
         self._turned_away = 0
-        # Entries of sessions, and reads, each with the leadership at the time when it was sent.
+        # Session entries and reads in flight, with the leadership at the time of sending.
         self._under_way: dict[Waiter | _Read, LeaderChange] = {}
-        # When the requests that were sent to a former leader are given up there.
+        # When requests that were sent to a former leader are abandoned.
         self._overdue_at: Millis = NEVER
         self._line: OrderedDict[Waiter, None] = OrderedDict()
-        # Both as of the last look.
+        # These two are as of the last `look`.
         self._asked = leadership.present
         self._can_be_asked = False
-        # A leader that said that it does not lead is asked again from then on.
+        # When to retry a node that denied being the leader.
         self._refusal_until: Millis = 0
         self._pause = _PAUSE_MIN
-        # No caller whose request was refused has been answered since.
+        # No retried call has succeeded since this time.
         self._quiet_since: Millis = 0
         self._is_delay_told = False
 
     async def ask(self, payload: bytes) -> Any:
-        """Have the leader replicate an entry of a session; send the request once.
+        """Send a session entry to the leader once, and return its result.
 
         Raises:
-            NotLeaderError: there is no leader that can be asked now.
-            OutcomeUnknownError: the node that was asked leads no longer, and has not answered
-                since.
+            NotLeaderError: no leader is reachable.
+            OutcomeUnknownError: the leader changed, and the old one has not responded.
         """
         await self._check_leader()
         leadership, waiter = self._leadership, Waiter()
@@ -124,7 +119,7 @@ class Retries:
             del self._under_way[waiter]
 
     async def _check_leader(self) -> None:
-        """Raise NotLeaderError if there is no leader to ask; a checkpoint only if it raises."""
+        """Raise NotLeaderError if no leader is reachable. A checkpoint only if it raises."""
         leadership = self._leadership
         if (
             leadership.leader != self._host.node_id
@@ -135,9 +130,7 @@ class Retries:
             raise self._requests.no_leader()
 
     async def read(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Carry out `attempt`, which reads, until there is an answer: like `insist`, but the
-        attempt also begins anew if another node leads meanwhile.
-        """
+        """Retry the read `attempt` like `insist`, and also restart it if the leader changes."""
         return await self.insist(partial(self._read_once, attempt))
 
     async def _read_once(self, attempt: Callable[[], Awaitable[T]]) -> T:
@@ -152,12 +145,12 @@ class Retries:
         raise OutcomeUnknownError(read.reason)
 
     async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Carry out `attempt`, which sends its request once, until there is an answer.
+        """Call `attempt`, which sends its request once, until it has a result.
 
         Raises:
-            BusyError: `calls_max` callers wait already.
+            BusyError: `calls_max` calls are already in flight.
             NotLeaderError, OutcomeUnknownError: this replica was removed from the group.
-            Exception: what `attempt` raises, if the request is not worth repeating.
+            Exception: an error of `attempt` that is not retryable.
         """
         if self.calls >= self._calls_max:
             await pause(self._host)
@@ -189,14 +182,13 @@ class Retries:
     async def _ask_again(
         self, attempt: Callable[[], Awaitable[T]], refusal: RaftError, asked: object
     ) -> T:
-        """Repeat an attempt that ended in `refusal`; `asked` is the leadership when that attempt
-        began.
+        """Retry an attempt that failed with `refusal`. `asked` is the leadership when it started.
         """
         if not self._turned_away:
             self._quiet_since = self._host.now()
         self._turned_away += 1
         try:
-            while True:  # noqa: ASYNC913  # each attempt waits for its answer
+            while True:  # noqa: ASYNC913  # each attempt awaits its result
                 self.reason = str(refusal)
                 if not self._has_news(asked):
                     await self._wait_in_line()
@@ -217,8 +209,8 @@ class Retries:
                 self._end_delay()
 
     def _has_news(self, asked: object) -> bool:
-        """Whether the request is worth repeating at once, after an attempt that began when the
-        leadership was `asked`.
+        """Whether to retry immediately, given that the last attempt started under leadership
+        `asked`.
         """
         leadership = self._leadership
         return leadership.has_stopped or (
@@ -233,7 +225,7 @@ class Retries:
         if not self._line:
             self._refusal_until = now + 2 * self._host.timing.election_timeout
             self._leadership.next_retry = min(self._leadership.next_retry, now + self._pause)
-            self._requests.seek_leader()  # this also gives the driver a turn
+            self._requests.seek_leader()  # also schedules a step
         self._line[waiter] = None
         try:
             await waiter.wait()
@@ -241,29 +233,25 @@ class Retries:
             self._line.pop(waiter, None)
 
     def _release(self, count: int) -> None:
-        """Let the first `count` callers of the line repeat their requests."""
+        """Let the first `count` queued callers retry."""
         for _ in range(min(count, len(self._line))):
             self._line.popitem(last=False)[0].succeed(None)
 
     def release_all(self) -> None:
-        """Let every caller of the line repeat its request: there is news for all of them."""
+        """Let all queued callers retry."""
         self._pause = _PAUSE_MIN
         self._release(len(self._line))
 
-    # --- what happens meanwhile -------------------------------------------------------------------
+    # --- calls from the driver --------------------------------------------------------------------
 
     def leader_changed(self) -> None:
-        """Another node leads: give up the requests to the former leader if they are not answered
-        soon.
-        """
+        """Set a short deadline for the requests that are in flight to the former leader."""
         if self._under_way:
             self._overdue_at = self._host.now() + self._host.timing.election_timeout // _PAUSES
             self._leadership.next_retry = min(self._leadership.next_retry, self._overdue_at)
 
     def look(self, now: Millis) -> None:
-        """Let the callers repeat their requests for which that is worthwhile now. The driver calls
-        this once a turn while callers wait.
-        """
+        """Release the callers that should retry now. Called in every step while callers wait."""
         leadership, timeout = self._leadership, self._host.timing.election_timeout
         could_be_asked, self._can_be_asked = self._can_be_asked, leadership.believed is not None
         asked, self._asked = self._asked, leadership.present

@@ -1,15 +1,13 @@
-"""The task that steps all groups of a node.
+"""The one task that steps all groups of a node.
 
-`GroupScheduler` is one task for all replicas of a node. It works in *rounds*. In a round, replicas
-that
-have something to do take their turns, one after the other, with one reading of the clock. Then the
-other tasks run: so what the replicas of a round say to a peer leaves in one frame, and what they
-write is one batch.
+The scheduler works in *passes*. A pass reads the clock once and steps each ready group in turn, and
+then yields to other tasks. The messages of a pass therefore leave as one frame per peer, and its
+log writes form one batch.
 
-Messages and finished writes come in *stretches* (``with engine:``): those of one frame, or of one
-batch of the log. Busy replicas take them at once, without a turn. When only a few others have
-something to do, each step of a task costs more than a turn. Then the task that has brought the news
-gives the turns itself. What the replicas say leaves at the end of the stretch (`Rounds`).
+Incoming frames and completed log batches are delivered inside ``with scheduler:``. Groups on the
+fast path handle such input inline, without a step. If only a few other groups become ready, the
+delivering task steps them itself, because a task switch would cost more than the steps. Outgoing
+messages are flushed when the block exits (`Outbox`).
 """
 
 from __future__ import annotations
@@ -29,56 +27,57 @@ from ._stepper import Stepper, WriteGate as WriteGate  # noqa: PLC0414
 Turn = Stepper
 
 ROUND_SECONDS: Final = 0.005
-"""A round ends after this time, even if more replicas wait. So pulses, votes and the application's
-own tasks are not held up when thousands of groups wake at once.
+"""A pass ends after this time even if groups are still ready, so that heartbeats, votes and the
+application's tasks are not delayed when thousands of groups wake at once.
 """
 
 FEW: Final = 4
-"""How many turns are few: together they take less time than a step of a task."""
+"""Up to this many steps together cost less than a task switch."""
 
 PILED_UP_SECONDS: Final = 1e-4
-"""Frames that have piled up follow each other more quickly than that. A replica takes all that they
-bring in one turn.
+"""Frames that arrive closer together than this are a burst. They are queued, so that a group
+handles all of them in one step.
 """
 
 
 class Rounds(Protocol):
-    """What sends the messages of replicas, and is told of each round and stretch."""
+    """Batches the outgoing messages of a pass or a delivery."""
 
     def begin_round(self) -> None:
-        """Note that many messages may follow. They may wait until `end_round`."""
+        """Start a batch. Messages may be buffered until `end_round`."""
 
     def end_round(self, *, at_once: bool) -> None:
-        """Send what waits. `at_once`: the messages are few, and should leave at once."""
+        """Flush the batch. `at_once` means that it is small and should be sent without delay."""
 
 
 class GroupScheduler:
-    """Gives the replicas of a node their turns, in the order in which they woke."""
+    """Steps the replicas of a node in the order in which they became ready."""
 
     def __init__(self, now: Callable[[], Millis], rounds: Rounds) -> None:
         self._now, self._rounds = now, rounds
         self._turns: deque[Callable[[Millis], None]] = deque()
         self._news = Wakeup()
         self._is_held = False
-        self._piled_up_until = 0.0  # what comes before that has piled up
+        self._piled_up_until = 0.0  # input before this time is part of a burst
         self.now: Millis = 0
-        """When the last stretch began."""
+        """When the last delivery started."""
         self.end = 0.0
-        """Until when replicas may take the news of that stretch without a turn; 0: it has ended."""
+        """The `perf_counter` time until which input may be handled inline; 0 outside a delivery."""
 
     def wake(self, turn: Callable[[Millis], None]) -> None:
-        """Call `turn` once, soon. It gets the time, and must not raise an `Exception`."""
+        """Schedule one call of `turn` with the current time. It must not raise an `Exception`."""
         self._turns.append(turn)
         if self._news.task is not None and not self._is_held:
             self._news.set()
 
     def __enter__(self) -> tuple[Millis, float]:
-        """Begin a stretch, which must not wait: it brings news for many replicas. They may take it
-        without a turn. What they say leaves at the end, and no turn is given before that.
+        """Start delivering input to many replicas. The block must not await.
+
+        Replicas may handle the input inline. No step runs and no message is sent until the block
+        exits.
 
         Returns:
-            The time; and how long replicas may take news without a turn, as `perf_counter` tells
-            it.
+            The current time, and the `perf_counter` time until which inline handling is allowed.
         """
         self._is_held = True
         self._rounds.begin_round()
@@ -91,10 +90,9 @@ class GroupScheduler:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """End the stretch, and give turns again. If only a few replicas wait for one, they get it
-        here, unless frames have piled up.
+        """End the delivery. Step the ready replicas here if they are few and this is not a burst.
         """
-        # NB: a storage that knows no stretches may bring news at any time. By then `now` is old.
+        # Clear `end`: a custom storage may report writes outside a delivery, when `now` is stale.
         self._is_held, self.end = False, 0.0
         if 0 < len(self._turns) <= FEW and perf_counter() > self._piled_up_until:
             self._take_turns()
@@ -106,11 +104,11 @@ class GroupScheduler:
 
     @property
     def waiting(self) -> int:
-        """How many replicas wait for their turns."""
+        """The number of replicas that are ready to be stepped."""
         return len(self._turns)
 
     async def run(self) -> None:
-        """Give turns until cancelled."""
+        """Step replicas until cancelled."""
         while True:
             if self._turns:
                 await trio.lowlevel.checkpoint()
@@ -120,7 +118,7 @@ class GroupScheduler:
 
     def _take_turns(self) -> None:
         turns, count = self._turns, len(self._turns)
-        # NB: everything that waits in the inboxes has come before this reading of the clock.
+        # Every event now in an inbox arrived before this clock reading.
         now, end = self._now(), perf_counter() + ROUND_SECONDS
         self._rounds.begin_round()
         try:

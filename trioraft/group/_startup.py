@@ -24,23 +24,19 @@ from ..wire import RECORD_HEADER_SIZE
 def find_start(
     key: GroupKey, machine: StateMachine, durable: Durable
 ) -> tuple[Index, EntryId | None]:
-    """Decide what the machine begins with when its group starts.
+    """Determine the initial state of a group's state machine.
 
-    - A machine in memory begins with the newest snapshot, or with nothing if the log goes back to
-      its beginning.
-    - A durable machine says itself which entries it has (`StateMachine.stored_index`), and that
-      must fit the log.
+    An in-memory state machine starts from the latest snapshot, or empty if the log is complete. A
+    durable one reports its own position (`StateMachine.stored_index`).
 
-    Two cases do not fit: the machine is ahead of its log, or the beginning of the log is neither in
-    the machine nor in a snapshot. Both mean that two directories of different days were put
-    together.
+    It is an error if the state machine is ahead of the log, or if neither it nor a snapshot covers
+    the compacted entries. Both mean that directories from different points in time were combined.
 
     Returns:
-        The index up to which the machine has all entries, and the snapshot to restore before that
-        is so; None: no snapshot is needed.
+        The initial applied index, and the snapshot to restore to reach it, or None.
 
     Raises:
-        StorageError: ``mismatch``: machine, snapshot and log do not fit together.
+        StorageError: ``mismatch``: the state machine, snapshot and log are inconsistent.
     """
     stored, terms, snapshot = machine.stored_index(), durable.outline, durable.snapshot
     if stored > terms.last_index:
@@ -72,19 +68,17 @@ def find_start(
 
 
 _PORTION: Final = 1 << 20
-"""Bytes of commands that are read from the log at once."""
+"""How many bytes of commands are read from the log at once."""
 
 
 async def check_limit(
     key: GroupKey, durable: Durable, log: LogStorage, config: GroupConfig
 ) -> None:
-    """Check that no command in the log is larger than the group allows. Other members may still
-    need it from this replica.
-
-    The log is read only if it may have such a command.
+    """Check that no logged command exceeds `entry_bytes_max`, since other members may still need it
+    from this replica. The log is read only if it could contain one.
 
     Raises:
-        ConfigError: there is one.
+        ConfigError: a command is too large.
         StorageError: the log cannot be read.
     """
     limit, outline = config.entry_bytes_max, durable.outline

@@ -1,13 +1,13 @@
-"""Checks the state of one replica in the background, for two mistakes in a replicated class.
+"""Checks one replica's state in the background for two mistakes in a replicated class.
 
-- **A command leaves a state that cannot be serialized.** The check encodes a view of the state as a
-  snapshot would, and writes nothing.
-- **A query changes the state.** The check hashes what it encodes. Some queries on a small state are
-  *sampled*: a view is taken before and after them, and the hashes are compared later. For all other
-  queries, a hash is compared with the previous one if no entry was applied in between.
+- **A command leaves the state unserializable.** The check encodes a view of the state as a snapshot
+  would, without writing it.
+- **A query mutates the state.** The check hashes what it encodes. If the state is small, some
+  queries are *sampled*: views from before and after them are compared later. Otherwise a hash is
+  compared with the previous one if no entry was applied in between.
 
-Commands do no extra work. The driver notifies the check of the first use after it was armed, and
-the node decides when the check runs (`manager.admin._checker`).
+Commands do no extra work. The driver reports the first use after the check was armed, and the node
+decides when the check runs (`manager.admin._checker`).
 """
 
 from __future__ import annotations
@@ -36,14 +36,12 @@ T = TypeVar("T")
 
 
 class SizeClass(NamedTuple):
-    """States of similar size. Each class has its own queue, so small states never wait for large
-    ones.
-    """
+    """A range of state sizes. Each has its own queue, so small states never wait for large ones."""
 
     bytes_max: float
     samples_per_query: int
     samples_max: int
-    """Both count between two checks."""
+    """Both sample limits apply per interval between two checks."""
 
 
 SIZE_CLASSES: Final = (
@@ -53,25 +51,25 @@ SIZE_CLASSES: Final = (
 )
 
 _VIEW_SECONDS_MAX: Final = 0.005
-"""CPU time. If a view takes longer, no further query is sampled before the next check."""
+"""If views have taken more CPU time than this, sampling stops until the next check."""
 
 _SAMPLE_BYTES_MAX: Final = 2 << 20
-"""One check encodes at most this much for all its samples, in case the state has just grown."""
+"""The limit for all samples of one check, in case the state has just grown."""
 
 _SUSPECTS_MAX: Final = 5
-"""Queries that one warning names."""
+"""The maximum number of queries that a warning lists."""
 
 _THREAD_SECONDS: Final = 0.0005
-"""Roughly what a check costs beside the encoding: a turn, a task and a thread."""
+"""The approximate fixed cost of a check, for a step, a task and a thread."""
 
 _LOOP_WEIGHT: Final = 10
-"""Time that holds up commands counts this many times as much as time in a worker thread."""
+"""Time that blocks commands weighs this much more than time in a worker thread."""
 
 _View: TypeAlias = Iterable[Any] | str
-"""A view of the state, or why none could be taken."""
+"""A view of the state, or the error message if taking it failed."""
 
 _Position: TypeAlias = tuple[Index, EntryId]
-"""The applied index and the newest snapshot. While both stay the same, so must the state."""
+"""The applied index and the latest snapshot. The state must not change while these do not."""
 
 
 class _Hash(NamedTuple):
@@ -102,7 +100,7 @@ class _Queries:
 
 
 class StateCheck:
-    """What the checks have found in one replica, and what the next one has to examine."""
+    """The findings for one replica, and the input of its next check."""
 
     __slots__ = (
         *("_baseline", "_checked", "_driver", "_names", "_on_use", "_permits", "_queries"),
@@ -116,9 +114,8 @@ class StateCheck:
         on_use: Callable[[Driver], None],
         permits: threading.Semaphore,
     ) -> None:
-        """
-        Args:
-            names: the queries to examine. None: the state is not checked, and only uses are noted.
+        """Args:
+            names: the queries to examine, or None to only report uses without checking the state.
             on_use: called at the first use of the state machine after `arm`.
             permits: limits the samples that all groups of the node keep in memory.
         """
@@ -132,7 +129,7 @@ class StateCheck:
         self.failure: str | None = None
         """Why the state cannot be serialized."""
         self.changed_by: str | None = None
-        """A query that changed the state. Only new code fixes that, so this is never reset."""
+        """A query that mutated the state. Never reset, because only a code change fixes that."""
         self.changed_near: str | None = None
         """Queries that ran while the state changed without a command. Reset by `healed`."""
 
@@ -160,25 +157,25 @@ class StateCheck:
 
     @property
     def is_due(self) -> bool:
-        """Whether a command or one of the queries has run since the last check."""
+        """Whether a command or an examined query has run since the last check."""
         applier, (uses, applied_bytes) = self._driver.applier, self._checked
-        # A snapshot that was restored applies no bytes, and may have removed the failure.
+        # Restoring a snapshot applies no bytes, but may have cleared the failure.
         has_changed = applier.applied_bytes != applied_bytes or self.failure is not None
         return self._names is not None and (
             self._queries is not None or (applier.uses != uses and has_changed)
         )
 
     def healed(self) -> None:
-        """Note that the replica has taken over the state of the majority."""
+        """Reset the comparison, because the replica was repaired from the majority's state."""
         self._baseline = self.changed_near = None
 
     def close(self) -> None:
         self._release(self._take_queries())
 
-    # --- where commands are applied ---------------------------------------------------------------
+    # --- in the thread that applies commands ------------------------------------------------------
 
     def query(self, query: Any) -> Any:
-        """Run a query in place of `StateMachine.query`, and sample it if it is its turn."""
+        """Call `StateMachine.query`, and sample the call if the limits allow."""
         machine = self._driver.machine
         name = query[0] if type(query) is list and query else None
         if type(name) is not str or self._names is None or name not in self._names:
@@ -186,7 +183,7 @@ class StateCheck:
         queries = self._queries
         if queries is None:
             queries = self._queries = _Queries()
-            # In a worker thread, the turn that follows the query reports the use.
+            # For a blocking state machine, the step after the query reports the use.
             if self.is_armed and not machine.blocking:
                 self._report_use()
         queries.counts[name] += 1
@@ -214,8 +211,8 @@ class StateCheck:
         try:
             return self._driver.machine.snapshot()
         except (KeyboardInterrupt, trio.Cancelled):
-            raise  # meant for the whole program
-        except BaseException as error:  # noqa: BLE001  # users' code: the error is the finding
+            raise  # these concern the whole program
+        except BaseException as error:  # noqa: BLE001  # user code: the error is the finding
             return explain(error)
         finally:
             queries.seconds += time.thread_time() - began
@@ -237,9 +234,9 @@ class StateCheck:
     # --- the check --------------------------------------------------------------------------------
 
     async def run(self) -> float:
-        """Check the state as it is now. Return the cost, in seconds of CPU time.
+        """Check the current state, and return the cost in CPU seconds.
 
-        If the state has outgrown its size class, it moves to the next one and stays due.
+        If the state has outgrown its size class, it moves to the next class and stays due.
         """
         encoder, queries = _Encoder(self._driver.host.apply_threads.patience), _Queries()
         try:
@@ -256,7 +253,7 @@ class StateCheck:
                 self.changed_by = self.changed_by or changed_by
                 self.changed_near = self.changed_near or changed_near
         except (GroupStoppedError, RuntimeError, MemoryError):
-            pass  # the group has stopped, or no thread could be started: the next use tries again
+            pass  # the group stopped or no thread could start; the next use retries
         finally:
             self._release(queries)
         return encoder.seconds + _LOOP_WEIGHT * queries.seconds
@@ -302,7 +299,7 @@ class StateCheck:
         return self._driver.machine._trioraft_code("query", [query, {}])
 
     async def _is_repeatable(self, encoder: _Encoder, queries: _Queries) -> bool:
-        """Whether two views of one state are equal. A custom `save` may add a time, for example."""
+        """Whether two views of the same state are equal. A custom `save` might add a timestamp."""
         views = await self._between_commands(lambda: [self._take_view(queries) for _ in range(2)])
         return not _differ(*await encoder.hash(views, math.inf))
 
@@ -312,14 +309,14 @@ def _differ(one: _Hash, other: _Hash) -> bool:
 
 
 class _Encoder:
-    """Encodes and hashes views in a worker thread, and adds up the CPU time of that."""
+    """Encodes and hashes views in a worker thread, and accumulates the CPU time."""
 
     def __init__(self, patience: float) -> None:
         self._patience, self._is_stopped = patience, False
         self.seconds = _THREAD_SECONDS
 
     async def hash(self, views: list[_View], bytes_max: float) -> list[_Hash]:
-        """Hash the views in order, up to `bytes_max` for all of them together, and close them."""
+        """Hash the views in order, up to a total of `bytes_max`, and close them."""
         return await run_in_thread(
             partial(self._hash_all, views, bytes_max), patience=self._patience, stop=self._stop
         )
@@ -332,9 +329,9 @@ class _Encoder:
         for view in views:
             try:
                 found = self._hash(view, bytes_max, breather)
-            except BaseException as error:  # noqa: BLE001, ASYNC103  # users' code, in a thread
+            except BaseException as error:  # noqa: BLE001, ASYNC103  # user code, in a thread
                 found = _Hash(failure=explain(error))
-            with contextlib.suppress(Exception):  # a string has no `close`; users' code may raise
+            with contextlib.suppress(Exception):  # a string has no `close`, and user code may raise
                 view.close()  # type: ignore[union-attr]  # as above
             bytes_max = -1 if found == _TOO_LARGE else bytes_max - found.size
             hashes.append(found)

@@ -1,17 +1,8 @@
-"""What a replica tells its users: the status of the group, and the entries that it has applied.
+"""What users can observe of a replica: its status, and the stream of applied entries.
 
-**Status.** `describe` makes a `GroupStatus` from what the parts of the replica say at one moment.
-
-**Tail.** A `Tail` is a stream of what the replica has applied, entry by entry. It never skips an
-entry in silence:
-
-- The group keeps nothing for a reader. The reader has a place in the log, and reads the next piece
-  from the log when it is asked for an entry. So a slow reader costs nothing.
-- A slow reader loses only the entries that the log has cut off meanwhile. The stream then yields a
-  `Reset`, and goes on after the snapshot that holds the lost entries.
-
-The parts, in this order: `GroupStatus`, `describe`, what a stream yields (`AppliedEntry`, `Reset`),
-and `Tail`.
+A `Tail` never skips entries silently. The group buffers nothing for it: the reader keeps a position
+and reads from the log on demand, so a slow reader costs nothing. If its next entries have been
+compacted, it yields a `Reset` and continues after the snapshot.
 """
 
 from __future__ import annotations
@@ -38,7 +29,7 @@ if TYPE_CHECKING:
 
 @attrs.frozen(kw_only=True)
 class GroupStatus:
-    """One replica at one moment, as it sees itself."""
+    """One replica's view of itself at one moment."""
 
     group_id: GroupId
     incarnation: int
@@ -47,107 +38,96 @@ class GroupStatus:
     vote: NodeId | None
     """The node voted for in `term`, or None."""
     leader: NodeId | None
-    """The node that leads, as far as this replica knows."""
+    """The leader, as far as this replica knows."""
     replica: EntryId
-    """This replica's number: the entry that added it. 0@0 for a replica that the group began with,
-    and while the replica waits to hear its number.
+    """The replica number: the id of the entry that added this replica. 0@0 for an initial voter,
+    and while a joining replica does not know its number yet.
     """
     voters: frozenset[NodeId]
-    """The voters. While a change is under way: those that shall vote when it is complete."""
+    """The voters. During a membership change, those of the new configuration."""
     learners: frozenset[NodeId]
-    """The learners, including voters that shall be learners when the change is complete."""
+    """The learners, including voters that the current change demotes to learners."""
     outgoing: frozenset[NodeId]
-    """The voters before a change that needs two quorums, while that change is under way. Empty
-    otherwise.
-    """
+    """The voters of the old configuration during joint consensus, otherwise empty."""
     replicas: dict[NodeId, EntryId]
     """The replica number of each member."""
     configuration_index: Index
-    """The index of the entry that put these members in force; 0 for the first members."""
+    """The index of the current configuration's entry, or 0 for the initial configuration."""
     is_removed: bool
-    """This replica is no longer a member of the group. `remove_group` deletes it. It takes part
-    again by itself if it is added again.
+    """Whether this replica was removed from the group. `remove_group` deletes its data. If it is
+    added again, it resumes automatically.
     """
     transfer_target: NodeId | None
-    """Leader only: the node that leadership is being handed over to."""
+    """Leader only: the target of the leadership transfer in progress."""
     first_index: Index
-    """The first index that is still in the log; one more than `last_index` if the whole log was cut
-    off.
-    """
+    """The first index still in the log, or `last_index` + 1 if the whole log was compacted."""
     last_index: Index
     persisted_index: Index
     """Entries up to this index are durable on this node."""
     commit_index: Index
     applied_index: Index
-    """The machine shows all entries up to this index. After a start, that takes until it is
-    restored from its snapshot.
+    """The state machine reflects all entries up to this index. After a restart, it advances only
+    once the snapshot is restored.
     """
     match: dict[NodeId, Index]
-    """Leader only: up to which index each member is known to hold the log durably."""
+    """Leader only: the match index of each member, up to which its log is known to be durable."""
     applied: dict[NodeId, Index]
-    """Leader only: the applied index of each other member, as the member last reported it. The
-    member is usually a few commands further by now.
+    """Leader only: the applied index that each other member last reported. It usually lags by a few
+    commands.
     """
     waiting: int
-    """Proposals in the log that have no answer yet."""
+    """The number of logged proposals that have no result yet."""
     held: int
-    """Leader only: commands that wait because the machine is too slow. They are not in the log yet,
-    and get `BusyError` after five seconds.
+    """Leader only: the number of commands held outside the log because the state machine is too
+    slow. They fail with `BusyError` after five seconds.
     """
     delay: float
-    """Seconds that the machine needs for the commands that this leader has taken or holds. If the
-    machine has had work for longer than that without getting on: for how many seconds. Then it
-    hangs, or one command takes that long.
+    """The estimated seconds to apply the commands that this leader has accepted or holds. If the
+    state machine has made no progress for longer than that, because it is hung or one command is
+    slow, it is that time instead.
     """
     calls: int
-    """Calls of the replicated object, and commands of sessions, that have no answer yet on this
-    node.
-    """
+    """The number of replicated object calls and session commands in flight on this node."""
     calls_wait_for: str
-    """Why some of these calls were turned away. They are repeated by themselves. Empty: none was
-    turned away.
-    """
+    """Why some of these calls were rejected and are being retried, or empty if none are."""
     memory_bytes: int
-    """Roughly how many bytes the entries in memory take up."""
+    """The approximate size of the log entries in memory."""
     snapshot: EntryId
-    """The newest snapshot on this node's disk; 0@0: there is none."""
+    """The latest snapshot on this node's disk, or 0@0 if there is none."""
     snapshot_running_since: float | None
-    """When the snapshot that is being taken was begun, on Trio's clock. If that is long ago, the
-    machine's code hangs, and the log grows.
+    """When the snapshot in progress started, on Trio's clock. An old value means that the snapshot
+    code is hung and the log is growing.
     """
     snapshot_failure: BaseException | None = attrs.field(repr=repr_of)
-    """Why the last snapshot could not be taken; None if it could."""
+    """Why the last snapshot failed, or None if it succeeded."""
     astray: dict[NodeId, ReplicaDiffers]
-    """Replicas whose state differs from a majority's. The leader lists all of them, another replica
-    only itself.
+    """The replicas that have diverged from the majority. The leader lists all of them, and a
+    follower only itself.
     """
     disagreement: ReplicasDisagree | None
-    """In what the replicas differ when no majority agrees: the machine is not deterministic. None:
-    no such difference is known.
+    """How the replicas differ if no majority agrees, which means that the state machine is
+    nondeterministic. Otherwise None.
     """
     mismatches: dict[NodeId, str]
-    """The nodes whose replicas and this one take nothing from each other, and why: they were begun
-    as two groups, or a term is damaged.
+    """The nodes whose replicas are incompatible with this one, with the reason: they were
+    bootstrapped as separate groups, or a term is corrupt.
     """
     failure: BaseException | None = attrs.field(repr=repr_of)
-    """Why the group stopped by itself on this node, or None."""
+    """The error that stopped this replica, or None."""
     explanation: str | None
-    """Why the group cannot commit or answer, with the next step (`RaftGroup.explain`). None: it
-    can.
-    """
+    """Why the group is unavailable and what to do about it (`RaftGroup.explain`), or None."""
     warnings: tuple[str, ...] = ()
-    """What should be fixed although the group works, such as a nearly full quota: one sentence
-    each, the worst first.
+    """Problems to fix although the group works, such as a nearly full quota. One sentence each,
+    most severe first.
     """
     feature_level: int = 0
-    """Which revision of the library's rules the group follows, as far as this replica has applied
-    the log. It rises when all members support more. Always 0 unless the state machine is a
-    `Replicated`.
+    """The version of the library's rules that the group uses, as of the applied index. It rises
+    when all members support a newer one. Always 0 unless the state machine is a `Replicated`.
     """
 
 
 def describe(driver: Driver, explanation: str | None) -> GroupStatus:
-    """Make the status of a replica from what its parts say."""
+    """Collect the status from the replica's components."""
     key, core, taker = driver.key, driver.core.status(), driver.taker
     backlog, agreement, retries = (
         driver.backlog,
@@ -197,42 +177,43 @@ def describe(driver: Driver, explanation: str | None) -> GroupStatus:
 
 
 _PIECE_ENTRIES: Final = 256
-"""The most entries that a tail reads from the log at once."""
+"""The maximum number of entries that a tail reads at once."""
 _PIECE_BYTES: Final = 256 << 10
-"""The most bytes of a piece. A larger entry is a piece by itself."""
+"""The maximum size of one read. A larger entry is read alone."""
 
 
 @attrs.frozen
 class AppliedEntry:
-    """One entry of the log that this replica has applied."""
+    """A log entry that this replica has applied."""
 
     index: Index
     term: Term
     has_command: bool
-    """False: the entry is the group's own: a new leader, a change of members, or a session that
-    begins or ends.
+    """False for an internal entry: a new leader's no-op, a membership change, or the opening or
+    closing of a session.
     """
     command: Any = None
-    """The command as it was proposed. A command of a client's session may be in the log twice, and
-    is applied once.
+    """The command as it was proposed. A retried session command may appear twice, although it is
+    applied only once.
     """
 
 
 @attrs.frozen
 class Reset:
-    """The log no longer has the next entries. Their effect is in the snapshot, and the stream goes
-    on after it.
+    """Marks a gap in a tail: the next entries were compacted into a snapshot, and the stream
+    continues after it.
     """
 
     snapshot: EntryId
-    """The last entry in the snapshot. The next entry in the stream is the one after it."""
+    """The snapshot's last entry. The stream continues with the following one."""
 
 
 Tailed: TypeAlias = AppliedEntry | Reset
 
 
 class Tail:
-    """An endless iterator over the applied entries, for one task. It needs no closing."""
+    """An endless async iterator over applied entries, for use by one task. It need not be closed.
+    """
 
     def __init__(
         self, first: Index, core: Raft, log: LogStorage, codec: Codec, applier: Applier
@@ -250,14 +231,14 @@ class Tail:
         return self
 
     async def __anext__(self) -> Tailed:
-        """Return the next entry, or a `Reset`. Waits until the entry is applied.
+        """Wait until the next entry is applied, and return it or a `Reset`.
 
         Raises:
             GroupStoppedError: this replica has stopped.
-            NotLeaderError: this replica was removed from the group, and gets no further entries.
+            NotLeaderError: this replica was removed from the group and receives no more entries.
             StorageError: the log cannot be read.
 
-        *Cancellation:* nothing is skipped.
+        *Cancellation:* no entry is lost.
         """
         self._home.check()
         if self._piece:
@@ -272,14 +253,14 @@ class Tail:
         return tailed
 
     def take_ready(self) -> list[Tailed]:
-        """Return what can be had without waiting, behind what `__anext__` has returned."""
+        """Return the buffered items that follow the last result of `__anext__`, without waiting."""
         ready = [*self._piece]
         self._piece.clear()
         return ready
 
     async def _read_piece(self) -> None:
         log = self._core.log
-        # NB: `applied_index` is the applier's, which may be ahead of what the core has been told.
+        # Use the applier's index, which may be ahead of the core's.
         last = min(self._applier.applied_index, self._next + _PIECE_ENTRIES - 1)
         entries: tuple[Entry, ...] = ()
         if self._next > log.evicted_index:
@@ -290,7 +271,7 @@ class Tail:
             self._piece.extend(map(self._describe, entries))
         elif self._next <= log.start.index:
             snapshot = self._core.snapshot
-            # A snapshot that was just received is on the disk before it is in the machine.
+            # A received snapshot is on disk before the state machine has restored it.
             await self._applier.wait_applied(snapshot.index)
             self._piece.append(Reset(snapshot))
 

@@ -1,19 +1,19 @@
 """Steps one Raft core and carries out its output.
 
-`Stepper` is a plain object: it has no task, clock or disk. Events and the time come in, and
-everything else leaves through `Ports`. The group's driver, the simulator and the test harnesses run
-their cores by it, so a simulated schedule shows what users run.
+`Stepper` has no task, clock or disk: events and the time come in as arguments, and all output goes
+through `Ports`. The driver, the simulator and the test harnesses all use it, so simulations run the
+production code.
 
-A `Ready` is carried out in one order, which is the order of the methods of `Ports`:
+A `Ready` is carried out in this order:
 
-1. Callers get their answers and refusals.
+1. Callers get their results and rejections.
 2. The log gets one write.
-3. Messages leave. Those that promise durability (`Ready.after_write`) leave when every write that
-   was handed to the log before them is on the disk.
-4. The machine gets a snapshot to restore, and then the committed entries.
-5. The log is cut; reads from the disk and streams of snapshots begin.
-6. Observers hear of a machine that hangs, of replicas that cannot belong together, and last of a
-   new role, term or leader.
+3. Messages are sent. Those that promise durability (`Ready.after_write`) wait until all earlier
+   writes are durable.
+4. The state machine gets a snapshot to restore, and then the committed entries.
+5. The log is compacted, and log reads and snapshot transfers start.
+6. Observers are notified of a hung state machine, of incompatible replicas, and finally of a new
+   role, term or leader.
 """
 
 from __future__ import annotations
@@ -58,21 +58,19 @@ from ..core import (
 
 
 class Ports(Protocol):
-    """What carries out the parts of a `Ready`. Each call returns at once."""
+    """Executes the parts of a `Ready`. No method blocks."""
 
     def next_sequence(self) -> int:
-        """Return the number of the next write. Numbers rise. Not each number is used."""
+        """Return the next write sequence number. Numbers increase, and some are never used."""
 
     def accepted(self, token: Any, at: EntryId) -> None:
-        """Note that the request of `token` is in the log at `at`. Its answer comes when the entry
-        is applied.
-        """
+        """Record that `token`'s request was appended at `at`. It completes when that is applied."""
 
     def answered(self, token: Any, value: Any) -> None:
-        """Tell a caller that its request has succeeded."""
+        """Complete a request with a result."""
 
     def refused(self, token: Any, error: Exception) -> None:
-        """Tell a caller that its request has failed."""
+        """Fail a request."""
 
     def write(
         self,
@@ -82,72 +80,68 @@ class Ports(Protocol):
         install: InstallSnapshot | None = None,
         me: Member | None = None,
     ) -> None:
-        """Hand the one write of this turn to the log, as `LogStorage.write` says. `Persisted`
-        follows when it is durable.
+        """Start this step's log write (`LogStorage.write`). `Persisted` follows once it is durable.
         """
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Hand messages to the senders of their targets, in order."""
+        """Send messages, in order."""
 
     def restore(self, at: EntryId) -> None:
-        """Replace the machine's state by the snapshot `at`."""
+        """Replace the state machine's state with the snapshot at `at`."""
 
     def apply(self, entries: Sequence[Entry]) -> None:
-        """Give committed entries to the machine, which follow those before."""
+        """Apply the next committed entries."""
 
     def compact(self, compaction: Compaction) -> None:
-        """Hand the cut of the log to the storage."""
+        """Compact the log on disk."""
 
     def load(self, load: LoadEntries) -> tuple[Entry, ...] | None:
-        """Read entries from the disk. None: that takes a while, and `EntriesLoaded` follows."""
+        """Read entries from disk. Return None if that would block; `EntriesLoaded` then follows."""
 
     def send_snapshot(self, request: SendSnapshot) -> None:
-        """Begin to stream a snapshot. `SnapshotSent` follows."""
+        """Start sending a snapshot. `SnapshotSent` follows."""
 
     def snapshot_decided(self, message: InstallSnapshot, *, installed: bool) -> None:
-        """Note whether the core has taken a snapshot that was received."""
+        """Record whether the core installed a received snapshot."""
 
     def machine_stuck(self, relief: Relief) -> None:
-        """Note that leadership is handed over because the machine of this replica hangs."""
+        """Report a leadership transfer caused by a hung local state machine."""
 
     def mismatched(self, mismatch: Mismatch) -> None:
-        """Note that this replica and that of another node take nothing from each other."""
+        """Report that another node's replica is incompatible with this one."""
 
     def role_changed(self, change: RoleChange) -> None:
-        """Note a new role, term or leader."""
+        """Report a new role, term or leader."""
 
 
 class WriteGate:
-    """Holds messages that promise durability (`Ready.after_write`) until every write that was
-    handed to the log before them is on the disk.
+    """Holds messages that promise durability (`Ready.after_write`) until all earlier log writes are
+    durable.
     """
 
     __slots__ = ("_durable", "_held", "handed")
 
     def __init__(self) -> None:
         self.handed = 0
-        """The last write that was handed to the log."""
+        """The sequence number of the last write that was started."""
         self._durable = 0
-        # NB: a tuple, because every idle group has this object.
+        # A tuple, to keep idle groups small.
         self._held: tuple[tuple[int, Sequence[Message]], ...] = ()
 
     def hold(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """Keep `messages` until all writes so far are durable. Return them at once if no write is
-        outstanding.
-        """
+        """Hold `messages` until all writes so far are durable, or return them if that is so now."""
         if self.handed <= self._durable:
             return messages
         self._held += ((self.handed, messages),)
         return ()
 
     def keep(self, sequence: int, message: Message) -> None:
-        """Keep a message until the write `sequence` is durable, which is handed to the log next."""
+        """Hold a message until the write `sequence`, which starts next, is durable."""
         self.handed = sequence
         self._held += ((sequence, (message,)),)
 
     def durable(self, sequence: int) -> Sequence[Message]:
-        """Note that all writes up to `sequence` are durable, and return the messages that may leave
-        now.
+        """Record that writes up to `sequence` are durable, and return the messages that this frees.
         """
         if sequence > self._durable:
             self._durable = sequence
@@ -165,7 +159,7 @@ class WriteGate:
 
 
 class Stepper:
-    """Runs one core. A turn is any number of `step`, and then one `finish`."""
+    """Runs one core. Call `step` any number of times, and then `finish` once."""
 
     __slots__ = ("_core", "_gate", "_has_loaded", "_ports", "_received")
 
@@ -173,13 +167,13 @@ class Stepper:
         self._core, self._ports = core, ports
         self._gate = WriteGate()
         self._received: tuple[InstallSnapshot, ...] = ()
-        self._has_loaded = False  # entries that were read at once: they are handed out, too
+        self._has_loaded = False  # a synchronous load may produce another `Ready`
 
     def step(self, events: Sequence[Event], now: Millis) -> None:
-        """Give events to the core, in order.
+        """Feed events to the core, in order.
 
         Raises:
-            InvariantError: safety forbids this replica to go on.
+            InvariantError: the replica cannot safely continue.
         """
         core = self._core
         for event in events:
@@ -193,15 +187,15 @@ class Stepper:
                 self._received += (event,)
 
     def finish(self) -> None:
-        """Take what the core hands out, if there is anything, and carry it out."""
+        """Take the core's output, if any, and carry it out."""
         core = self._core
         if core.is_steady:
             self._carry_out_steadily()
             return
         if core.has_ready or self._received:
             self._carry_out(core.take_ready(self._ports.next_sequence()))
-            # NB: the short way does not look for what was read meanwhile. The limits of what is
-            # applied and sent at once bound this loop.
+            # The fast path does not check for loaded entries. The limits on how much is applied and
+            # sent at once bound this loop.
             while self._has_loaded:
                 self._has_loaded = False
                 self._carry_out(core.take_ready(self._ports.next_sequence()))
@@ -210,7 +204,7 @@ class Stepper:
         core.is_steady = is_steady(core)
 
     def _carry_out_steadily(self) -> None:
-        """Do what `_carry_out` does, where there is nothing but entries."""
+        """The fast path of `_carry_out`, for output that concerns only entries."""
         core, ports, log = self._core, self._ports, self._core.log
         entries: tuple[Entry, ...] = ()
         if log.has_unwritten:
@@ -234,16 +228,15 @@ class Stepper:
             trim_memory(core)
 
     def applied(self, index: Index, now: Millis) -> None:
-        """Note that the machine has applied everything up to `index`."""
+        """Record that the state machine has applied everything up to `index`."""
         if self._core.is_steady:
             note_applied(self._core, index, now)
         else:
             self._core.step(Applied(index), now)
 
     def take(self, message: Message, now: Millis) -> bool:
-        """Take a message as `step` and `finish` do, if the short way is open and the message is of
-        a kind that a busy replica nearly always gets. False: it has to take the long way, and has
-        changed nothing.
+        """Handle a message on the fast path, with the same effect as `step` and `finish`. Return
+        False, with nothing changed, if it needs the slow path.
         """
         core, ports = self._core, self._ports
         applying, log = core.applying, core.log
@@ -262,7 +255,7 @@ class Stepper:
         if type(message) is AppendEntriesReply:
             if not is_open(core, now) or not acknowledge(core, message, now):
                 return False
-            has_output = core.state.wants_append or core.messages  # type: ignore[union-attr]  # it leads
+            has_output = core.state.wants_append or core.messages  # type: ignore[union-attr]  # leader
         elif type(message) is Committed:
             if not core.is_steady or not commit(core, message, now):
                 return False
@@ -274,8 +267,8 @@ class Stepper:
         return True
 
     def persisted(self, sequence: int, now: Millis) -> bool:
-        """Take the end of a write, as `step` takes `Persisted`. Return whether the rest of a turn
-        has to follow: there is something to carry out, or for the next pulse to tell.
+        """Handle a completed write, as `step` handles `Persisted`. Return whether the step must be
+        finished, because there is output or a commit index to announce.
         """
         core = self._core
         if not core.is_steady:
@@ -291,7 +284,7 @@ class Stepper:
 
     @property
     def has_more(self) -> bool:
-        """Whether `finish` has to be called again although no event has come."""
+        """Whether `finish` must be called again even without a new event."""
         core, config = self._core, self._core.config
         if core.is_steady:
             applying = core.applying

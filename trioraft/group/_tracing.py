@@ -1,13 +1,11 @@
-"""Spans of OpenTelemetry for the requests of groups.
+"""OpenTelemetry spans for a group's requests.
 
-A request has two spans. The first is on the node that was asked: from when it passes the request on
-to the leader, to the answer. Its child is on the leader's node. Events in the child say when the
-entry of the request was in the log, and when it was committed; it ends when the machine has applied
-the entry. If the two nodes are not the same, the context travels before the request, as a
-`TraceParent`. A request that is repeated has two spans for each attempt.
+Each attempt of a request has two spans. The parent is on the caller's node and lasts from
+submission to the result. The child is on the leader, has events for when the entry was appended and
+committed, and ends when it is applied. Between nodes, the context is sent ahead of the request as a
+`TraceParent`.
 
-Only `opentelemetry-api` is needed, and only if `open_manager` gets a tracer. Without a tracer none
-of this is imported or called.
+This module needs only `opentelemetry-api`, and is imported only if `open_manager` gets a tracer.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ _SPAN_BYTES: Final = 8
 
 
 class TracedToken:
-    """A caller whose request has a span at the leader, which ends with the answer."""
+    """Wraps a token and ends a span when the result arrives."""
 
     __slots__ = ("_token", "begun", "span")
 
@@ -59,28 +57,28 @@ class TracedToken:
 
 
 class Tracing:
-    """Makes the spans of a node."""
+    """Creates the spans of one node."""
 
     def __init__(self, tracer: trace.Tracer, node_id: NodeId) -> None:
         self._tracer, self._node_id = tracer, node_id
 
     def begin(self, name: str, group_id: GroupId) -> Span:
-        """Begin a span, as a child of the present one."""
+        """Start a child of the current span."""
         attributes = {"trioraft.group": group_id, "trioraft.node": self._node_id}
         return self._tracer.start_span(f"trioraft {name}", attributes=attributes)
 
     def requests(self, shared: Shared, leadership: Leadership, patience: Patience) -> Requests:
-        """Make what carries the requests of one replica to the leader."""
+        """Create the traced `Requests` of one replica."""
         return TracedRequests(shared, leadership, patience, self)
 
     def stages(
         self, accepted: Callable[[Any, EntryId], None], apply: Callable[[Sequence[Entry]], None]
     ) -> Stages:
-        """Make what notes the stages of one replica's requests."""
+        """Create the `Stages` of one replica."""
         return Stages(accepted, apply)
 
     def parent(self) -> bytes:
-        """Return the present span in the form in which it travels; b"" if it is not recorded."""
+        """Return the wire encoding of the current span, or b"" if it is not sampled."""
         present = trace.get_current_span().get_span_context()
         if not (present.is_valid and present.trace_flags.sampled):
             return b""
@@ -92,7 +90,7 @@ class Tracing:
 
     @contextmanager
     def continued(self, parent: bytes) -> Iterator[None]:
-        """Let the span of another node be the present one while the block runs."""
+        """Make a remote span the current one for the duration of the block."""
         if len(parent) != _TRACE_BYTES + _SPAN_BYTES + 1:
             yield
             return
@@ -110,7 +108,7 @@ class Tracing:
 
 
 class TracedRequests(Requests):
-    """Carries the requests of one replica to the leader, with their spans."""
+    """`Requests` that creates a span for each request."""
 
     def __init__(
         self, shared: Shared, leadership: Leadership, patience: Patience, tracing: Tracing
@@ -138,7 +136,7 @@ class TracedRequests(Requests):
 
 
 class Stages:
-    """Notes in their spans how far the requests of one replica have come."""
+    """Adds an event to a request's span when its entry is appended and when it is committed."""
 
     __slots__ = ("_accepted", "_apply", "_spans")
 
@@ -146,7 +144,7 @@ class Stages:
         self, accepted: Callable[[Any, EntryId], None], apply: Callable[[Sequence[Entry]], None]
     ) -> None:
         self._accepted, self._apply = accepted, apply
-        # By index. An entry that another leader's entry replaces leaves its span here until then.
+        # By index. If another leader overwrites an entry, its span stays until that index commits.
         self._spans: dict[Index, Span] = {}
 
     def accepted(self, token: Any, at: EntryId) -> None:
@@ -163,7 +161,7 @@ class Stages:
         if self._spans:
             for entry in entries:
                 span = self._spans.pop(entry.index, None)
-                # A request that took too long has got its answer, which ended the span.
+                # The span has already ended if the request timed out.
                 if span is not None and span.is_recording():
                     span.add_event("committed")
         self._apply(entries)

@@ -29,19 +29,19 @@ T = TypeVar("T")
 
 
 class IndexPassedError(Exception):
-    """A view of the state at an index was requested, and more than that is applied by now."""
+    """A view was requested at an index that the state machine has already passed."""
 
 
 @attrs.frozen(eq=False)
 class ViewRequest:
-    """A request to look at the machine between two commands."""
+    """A request to read the state machine between two commands."""
 
     describe: Callable[[Index], Any]
     look: Callable[[], Any]
     at: Index | None
-    """Look when exactly this index is applied. None: look now."""
+    """The exact applied index at which to call `look`, or None for as soon as possible."""
     waiter: Waiter = attrs.Factory(Waiter)
-    """Gets what `describe` and `look` returned, or the error that one of them raised."""
+    """Receives the results of `describe` and `look`, or the error that either raised."""
 
 
 class Views:
@@ -54,15 +54,13 @@ class Views:
         self.pending: tuple[ViewRequest, ...] = ()
 
     async def take(self, describe: Callable[[Index], T]) -> tuple[T, Iterable[Any]]:
-        """Return what `describe` said about the index of the view, and a view of the machine's
-        state (`StateMachine.snapshot`).
+        """Return the result of `describe` for the view's index, and a `StateMachine.snapshot` view.
 
-        `describe` is called in the synchronous stretch in which the view is taken, or in which the
-        machine's thread begins to take it.
+        `describe` is called on the event loop, and no entry is applied between it and the view.
 
         Raises:
-            Exception: the error that `describe` or the machine raised.
-            GroupStoppedError: nothing more will be applied.
+            Exception: whatever `describe` or the state machine raised.
+            GroupStoppedError: the replica has stopped.
         """
         request = self.request(describe, self._view)
         try:
@@ -74,11 +72,10 @@ class Views:
     def request(
         self, describe: Callable[[Index], Any], look: Callable[[], Any], *, at: Index | None = None
     ) -> ViewRequest:
-        """Have `look` called where commands are applied, between two of them: when exactly `at` is
-        applied, or now.
+        """Schedule `look` between two commands and in their thread, at applied index `at` if given.
 
-        The waiter of the request fails with `IndexPassedError` if more than `at` is applied. The
-        caller must call `forget` in the end.
+        The request fails with `IndexPassedError` if `at` has been passed. The caller must call
+        `forget` when done.
         """
         request = ViewRequest(describe, look, at)
         if self._applier.closed_error is not None:
@@ -89,12 +86,11 @@ class Views:
         return request
 
     def forget(self, request: ViewRequest) -> None:
-        """Remove a request whose caller no longer waits."""
+        """Remove a request."""
         self.pending = tuple(each for each in self.pending if each is not request)
 
     def next_index(self) -> Index:
-        """Return the next index after `applied_index` at which a view is to be taken; NEVER, which
-        is beyond any index, if there is none.
+        """Return the next index at which a view is requested, or NEVER, which exceeds every index.
         """
         wanted = [
             request.at
@@ -104,7 +100,7 @@ class Views:
         return min(wanted, default=NEVER)
 
     def serve(self, nursery: Nursery) -> None:
-        """Take the views that are to show the state as it is now, one after the other."""
+        """Take the views that are due at the current applied index."""
         for request in self.pending:
             if request.at is not None and request.at < self._applier.applied_index:
                 self.forget(request)
@@ -126,8 +122,8 @@ class Views:
                 perf_counter() - begun, "snapshot" if request.at is None else "digest", None
             )
         except (KeyboardInterrupt, trio.Cancelled):
-            raise  # meant for the whole program
-        except BaseException as error:  # noqa: BLE001  # the caller of the view gets any error
+            raise  # these concern the whole program
+        except BaseException as error:  # noqa: BLE001  # passed to the view's caller
             request.waiter.fail(as_exception(error))
         else:
             request.waiter.succeed((description, view))
@@ -142,7 +138,7 @@ class Views:
             return
         view = await self._applier.in_thread(lambda: outcome.capture(request.look))
         if self._applier.is_closed() or view is None:
-            return  # the caller is answered already
+            return  # `Applier.close` has already failed the request
         self.forget(request)
         if isinstance(view, outcome.Value):
             request.waiter.succeed((description, view.value))

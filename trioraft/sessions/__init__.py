@@ -1,4 +1,13 @@
-"""Client sessions, and callers that wait for a result. Both members and clients use them."""
+"""Exactly-once client sessions, and the primitives on which callers wait for results.
+
+This layer lies below `group` and `client`, because members and remote clients use the same session
+logic. It does no I/O.
+
+- `_session`: the caller's side. `Session` numbers commands, so that retrying them is safe.
+- `_session_table`: the replicated side, which deduplicates commands and caches their results.
+- `_waiter`: `Token` and `Waiter`, and collections of callers that wait for an entry, an applied
+  index or a query.
+"""
 
 from ._session import FINAL_ERRORS as FINAL_ERRORS, Session as Session, check_number as check_number
 from ._session_table import (

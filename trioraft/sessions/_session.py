@@ -1,23 +1,15 @@
-"""A client's session, and the requests that a replica repeats until they are answered.
+"""The caller's side of a session.
 
-A request to the leader can be refused, and its answer can be lost: the leader changes, or has no
-room. `Retries` repeats such a request until there is an answer. So it takes only requests that are
-harmless to repeat: queries, and entries of a session.
+A request may be rejected or lose its response, for example when the leader changes. Retrying a
+session command is safe, because the group identifies it by session id and sequence number and
+applies it only once (`SessionTable`).
 
-The commands of a `Session` are harmless to repeat because the group knows each of them by its
-session and its sequence number, and applies it once, however often it arrives (`SessionTable`).
-
-Rules of a session:
-
-- Commands are numbered in the order in which they are called.
-- Each request *acknowledges*: it names the sequence number up to which the client needs no answer
-  again, so that the group can forget those answers.
-- The commands under way lie in a *window* of sequence numbers. The memory that their answers take
-  up at the group bounds it. A session begins as if each answer had the largest size that the group
-  keeps, and then goes by the sizes of the answers that arrive. The size of a list or dict is not
-  known here, so it counts as the largest.
-
-The file has `Retries` first, then `Session`.
+- Commands are numbered in call order.
+- Each request *acknowledges* the sequence number up to which results are no longer needed, so that
+  the group can discard them.
+- Commands in flight lie within a *window* of sequence numbers, sized to bound the memory of their
+  cached results. A session first assumes the largest cacheable result, and then adapts to the sizes
+  that it sees. A list or dict counts as the largest, because its size is unknown here.
 """
 
 from __future__ import annotations
@@ -58,15 +50,13 @@ FINAL_ERRORS: Final = (
     NotAllowedError,
     VersionError,
 )
-"""Refusals after which a command is given up. They speak of the last attempt: if the answer to an
-earlier one was lost, the command may have been applied all the same.
+"""Errors that end the retries. They describe only the last attempt: if an earlier one lost its
+response, the command may still have been applied.
 """
 
 
 class Asking(Protocol):
-    """How a session's entries get to the leader: by the replica on this node (`Retries`), or over
-    the network from a program that is no member.
-    """
+    """How a session reaches the leader: through the local replica (`Retries`) or as a client."""
 
     async def ask(self, payload: bytes) -> Any: ...
 
@@ -74,20 +64,18 @@ class Asking(Protocol):
 
 
 CLAIMS: Final = 64
-"""The answer to a cancelled command is kept for so many further commands. This is less than the
-smallest window, so no command has to wait because of a cancelled one.
+"""The result of a cancelled command stays cached for this many further commands. That is less than
+the smallest window, so a cancelled command never blocks another.
 """
 
 WINDOW_MAX: Final = ANSWERS_MAX // 2
-"""The largest window: sequence numbers from the oldest command under way to the newest."""
+"""The largest window, from the oldest sequence number in flight to the newest."""
 
 _ROOM: Final = 32 << 20
-"""Bytes that the answers of one session should take up at the group."""
+"""The target size of one session's cached results, in bytes."""
 
 _SMALL: Final = _ROOM // WINDOW_MAX
-"""Bytes of an answer. Smaller answers count as this large, because the window is at its maximum
-then.
-"""
+"""The result size at which the window reaches its maximum. Smaller results count as this size."""
 
 _IN_NO_LOG: Final = "the command is in no log"
 
@@ -95,13 +83,12 @@ _SMALL_TYPES: Final = frozenset({type(None), bool, int, float})
 
 
 class Session:
-    """A client's commands, each of which is applied exactly once. Made by `RaftGroup.open_session`
-    or `RaftGroup.resume_session`.
+    """A sequence of commands, each of which is applied exactly once. Created by
+    `RaftGroup.open_session` or `RaftGroup.resume_session`.
 
-    A session belongs to one client: any number of the client's tasks may use it at once.
+    A session belongs to one client, whose tasks may use it concurrently.
 
-    The group remembers the `sessions_max` sessions that were used last. It forgets a session that
-    is closed, and one that is not used while too many others are opened. A command of a forgotten
+    The group keeps the `sessions_max` most recently used sessions. A command of a closed or evicted
     session raises `SessionExpiredError`.
     """
 
@@ -114,16 +101,15 @@ class Session:
         retries: Asking,
         opening: bytes = b"",
     ) -> None:
-        """
-        Args:
-            session_id: 0: the first command opens the session, by the entry `opening`.
+        """Args:
+            session_id: 0 if the first command should open the session, with the entry `opening`.
         """
         self.id = session_id
-        """Unique in the group, for ever. 0 until the session is open."""
+        """The session's id, which the group never reuses. 0 until the session is open."""
         self._encode, self._retries, self._opening = encode, retries, opening
         self._is_opening = False
         self._next = next_sequence
-        # All commands before this one are done with, except those in `_asked_anew`.
+        # All commands before this one are finished, except those in `_asked_anew`.
         self._oldest = next_sequence
         self._under_way: set[int] = set()
         self._asked_anew: set[int] = set()
@@ -132,46 +118,46 @@ class Session:
         self._maybe_logged: set[int] = set()
         self._answer_bytes = ANSWER_BYTES_MAX
         self._window = _ROOM // ANSWER_BYTES_MAX
-        # By sequence number: commands that wait for the session to be open, or for the window.
+        # Commands that wait for the session to open or the window to advance, by sequence number.
         self._waiting = IndexWaiters()
 
     @property
     def next_sequence(self) -> int:
-        """The number of the next command. With the id, `resume_session` needs it to go on with this
-        session in another process.
+        """The sequence number of the next command. Pass it and `id` to `resume_session` to continue
+        this session in another process.
         """
         return self._next
 
     async def propose(self, command: Any, *, sequence: int | None = None) -> Any:
-        """Replicate a command, and return what `StateMachine.apply` returned for it, applied
-        exactly once.
+        """Replicate a command, apply it exactly once, and return the result of
+        `StateMachine.apply`.
 
-        The call waits for a leader, and for room. It repeats its request with the same sequence
-        number until there is an answer: bound the wait by a timeout of your own.
+        The call waits for a leader and for capacity, and retries with the same sequence number
+        until it has a result. Use a Trio timeout to bound it. "Not logged" below means that the
+        command will never be applied.
 
         Args:
-            sequence: the number of a command that was proposed before, perhaps by a process that is
-                gone. The call returns the answer to that command; if the command was not applied,
-                it is applied now.
+            sequence: the number of an earlier command, possibly from a process that has exited. The
+                call returns that command's result, and applies it first if necessary.
 
         Raises:
-            SessionExpiredError: the group has forgotten the session, or this answer. This call has
-                applied nothing; an earlier one with the same `sequence` may have.
-            OutcomeUnknownError: the command may have been applied, and its answer cannot be had on
-                this node. `request_id` has the session's id and the `sequence`: `resume_session` on
-                another node goes on, unless the group has forgotten the session.
-            GroupStoppedError: this replica does not run. The command is in no log.
-            NotLeaderError: this replica was removed from the group. The command is in no log.
-            BusyError: `calls_max` calls wait on this node already. The command is in no log.
-            EntryTooLargeError, WireError, ConfigError: the command cannot be replicated. It is in
-                no log.
-            ResultError: the command was applied; its answer was lost on the way, and could not be
-                kept.
-            Exception: what the machine declared as a result, now or the first time.
+            SessionExpiredError: the group has discarded the session or this result. This call
+                applied nothing, but an earlier one with the same `sequence` may have.
+            OutcomeUnknownError: the command may have been applied, but this node cannot get its
+                result. `request_id` holds the session id and `sequence`, for `resume_session` on
+                another node.
+            GroupStoppedError: this replica is not running. Not logged.
+            NotLeaderError: this replica was removed from the group. Not logged.
+            BusyError: `calls_max` calls are already in flight on this node. Not logged.
+            EntryTooLargeError, WireError, ConfigError: the command cannot be replicated. Not
+                logged.
+            ResultError: the command was applied, but its response was lost and the result could not
+                be cached.
+            Exception: a declared error that the state machine raised, now or on the first attempt.
 
-        *Cancellation:* the command may be applied all the same, once. To learn what became of it,
-        propose it again with its `sequence`, which was `next_sequence` before the call; its answer
-        is kept for the next 64 commands.
+        *Cancellation:* the command may still be applied, once. To get its outcome, propose it again
+        with its `sequence`, which is the value of `next_sequence` before the call. Its result stays
+        cached for the next 64 commands.
         """
         self._home.check()
         payload = self._encode(command)
@@ -216,10 +202,10 @@ class Session:
             self._maybe_logged.add(sequence)
             raise
 
-    # --- whose turn it is -------------------------------------------------------------------------
+    # --- the window -------------------------------------------------------------------------------
 
     async def _wait_for_turn(self, sequence: int) -> None:
-        """Wait until the session is open, and the window has reached `sequence`."""
+        """Wait until the session is open and the window includes `sequence`."""
         if not self.id and not self._is_opening:
             await self._open()
         self._advance()
@@ -233,9 +219,7 @@ class Session:
                 raise
 
     async def _open(self) -> None:
-        """Have the group begin the session. If that fails, all commands that wait for the session
-        have to repeat their requests.
-        """
+        """Open the session. If that fails, all commands that wait for it must retry."""
         failure: Exception = ProposalDroppedError(
             "the call that was to open the session was cancelled"
         )
@@ -253,18 +237,17 @@ class Session:
                 self._waiting.abandon_from(0, failure)
 
     def _let_go(self) -> None:
-        """Wake the commands that the window has reached."""
+        """Wake the commands that are now within the window."""
         self._advance()
         self._waiting.reach(self._oldest + self._window - 1)
 
     def _fit_window(self, size: int) -> None:
-        """Adapt the window to an answer of `size` bytes: a larger answer counts at once, smaller
-        ones count gradually.
+        """Adapt the window to a result of `size` bytes. It shrinks immediately and grows gradually.
         """
         self._answer_bytes = max(min(size, ANSWER_BYTES_MAX), self._answer_bytes * 7 // 8, _SMALL)
         self._window = _ROOM // self._answer_bytes
 
-    # --- what is done with ------------------------------------------------------------------------
+    # --- finished commands ------------------------------------------------------------------------
 
     def _end(self, sequence: int) -> None:
         self._under_way.discard(sequence)
@@ -274,14 +257,14 @@ class Session:
             self._let_go()
 
     def _give_up(self, sequence: int) -> None:
-        """Note a cancelled command: its answer is kept for the next `CLAIMS` commands."""
+        """Record a cancelled command, whose result stays cached for the next `CLAIMS` commands."""
         self._given_up.add(sequence)
         if len(self._given_up) > 2 * CLAIMS:
             self._given_up = {one for one in self._given_up if one + CLAIMS >= self._next - 1}
 
     def _advance(self) -> None:
-        """Move `_oldest` to the oldest command whose answer is still needed. Over the life of the
-        session, this takes one step for each command.
+        """Advance `_oldest` to the oldest command whose result is still needed, in amortized
+        constant time.
         """
         oldest = self._oldest
         while oldest < self._next and oldest not in self._under_way:
@@ -294,17 +277,16 @@ class Session:
 
     @property
     def _acknowledged(self) -> int:
-        """The sequence number up to which no command will be proposed again."""
+        """The sequence number up to which no command will be retried."""
         self._advance()
         return (min(self._asked_anew) if self._asked_anew else self._oldest) - 1
 
-    # --- the end ----------------------------------------------------------------------------------
+    # --- closing ----------------------------------------------------------------------------------
 
     async def aclose(self) -> None:
-        """Have the group forget the session. If the group cannot be told now, it forgets the
-        session once the session has been unused for long enough.
+        """Close the session. If the group is unreachable, the session is left to be evicted later.
 
-        *Cancellation:* as if the group could not be told.
+        *Cancellation:* the same as if the group were unreachable.
         """
         self._home.check()
         try:
@@ -325,17 +307,17 @@ class Session:
 
 
 def _size(answer: Any) -> int:
-    """Bytes of an answer, as far as they are known here."""
+    """Estimate the size of a result in bytes."""
     kind = type(answer)
     return len(answer) if kind is str else 0 if kind in _SMALL_TYPES else ANSWER_BYTES_MAX
 
 
 def check_number(name: str, value: Any) -> None:
-    """Check a session id or a sequence number.
+    """Validate a session id or sequence number.
 
     Raises:
-        ConfigError: no session can have such an id or sequence number.
+        ConfigError: the value is out of range or not an integer.
     """
-    # NB: the session would count on from an impossible number, and could send no other command.
+    # A session would continue counting from an invalid number, and could send no further command.
     if type(value) is not int or not 1 <= value < 1 << 63:
         raise ConfigError(f"{name} is a whole number from 1 to 2**63 - 1, not {repr_of(value)}")

@@ -1,38 +1,31 @@
-"""What a group remembers of its clients' sessions, so that a command that arrives twice is applied
-once (dissertation 6.3).
+"""The replicated session table, which makes a retried command apply only once (dissertation 6.3).
 
-The table is state like the machine's own: only entries of the log change it, and snapshots carry
-it. An entry of a session is one of these, its numbers little-endian:
+Like the state machine's state, the table changes only through log entries and is part of snapshots.
+Its entries have these layouts, with little-endian integers:
 
-    open   1 byte 0, 8 bytes: how many sessions there may be
+    open   1 byte 0, 8 bytes: the maximum number of sessions
     call   1 byte 1, 8 bytes session, 8 bytes sequence, 8 bytes acknowledged, then the command
     close  1 byte 2, 8 bytes session
-    level  1 byte 3, 8 bytes: the group's feature level from here on
+    level  1 byte 3, 8 bytes: the group's new feature level
     owned  1 byte 4, 2 bytes: length of a client's name, the name, then an open, call or close
 
-The table also holds the feature level (`_levels`), because it is the part of the replicated state
-that belongs to the library. Code of level 0 stops at a level entry, and at a table with a level.
+The table also holds the feature level (`group._levels`), because it is the library's part of the
+replicated state. Code that supports only level 0 stops at a level entry or a table with a level.
 
 Rules:
 
-- From `OWNERS_LEVEL` on, a session belongs to the name in the entry that opened it. Members and
-  clients without a certificate share the empty name. For any other name the session does not exist.
-- The id of a session is the index of the entry that opened it.
-- A call never begins a session: a late copy of a call of a forgotten session would be applied a
-  second time.
-- No clock ends a session. The table forgets a session when there are more sessions than the newest
-  opening entry allows, or more answers than `ANSWERS_MAX_OF_GROUP`. It forgets the session first
-  that has not been used for the longest stretch of the log.
-- **Whether a command is applied depends on the log alone**, and never on an answer. Users' code
-  makes the answers, so they may differ between replicas, in a float or in the text of an error, and
-  so may their sizes. The table therefore counts which commands have an answer, and this count is
-  equal on all replicas.
-- The memory that the answers take up is bounded separately: beyond `ANSWER_BYTES_MAX_OF_GROUP` the
-  table gives up the oldest answers. It still knows that their commands were applied.
-
-The file has four parts: the errors that a machine declares as results, as plain values
-(`describe_error`); the entries of a session as bytes (`encode_call`); the table (`SessionTable`);
-the table in a machine that stores its state by itself (`StoredSessions`).
+- From `OWNERS_LEVEL` on, a session belongs to the client name that opened it, and does not exist
+  for any other. Members and clients without a certificate share the empty name.
+- A session's id is the index of the entry that opened it.
+- A call never opens a session, or a delayed duplicate from an expired session would be applied
+  again.
+- Sessions do not expire by time. The least recently used one is evicted when there are more than
+  the latest open entry allows, or more than `ANSWERS_MAX_OF_GROUP` cached results.
+- **Whether a command is applied depends only on the log**, never on a result. Results come from
+  user code, so their values and sizes may differ between replicas, for example in a float or an
+  error message. Eviction therefore goes by the number of results, which is the same everywhere.
+- Memory is bounded separately. Beyond `ANSWER_BYTES_MAX_OF_GROUP` the oldest results are discarded,
+  but the table still records that their commands were applied.
 """
 
 from __future__ import annotations
@@ -62,13 +55,10 @@ from ..wire import decode_value, encode_value
 
 
 def describe_error(declared: tuple[type[Exception], ...], error: Exception) -> list[Any] | None:
-    """Describe an error that the machine declares as a result by plain values, which can travel to
-    another node, or be kept.
+    """Convert a declared error to serializable values: ``[index of its class, arguments...]``.
 
-    Returns ``[number of its class, arguments...]``; None if the machine does not declare the error.
-
-    If a machine declares a base class of the library's own errors, a refusal by the library still
-    does not become a result.
+    Return None if the state machine does not declare the error. Declaring a base class of the
+    library's errors does not turn the library's rejections into results.
     """
     number = _number(declared, error)
     if number is None or (isinstance(error, RaftError) and type(error) not in declared):
@@ -77,10 +67,10 @@ def describe_error(declared: tuple[type[Exception], ...], error: Exception) -> l
 
 
 def rebuild_error(declared: tuple[type[Exception], ...], description: Any) -> Exception:
-    """Make the error that `describe_error` described.
+    """Reverse `describe_error`.
 
     Raises:
-        WireError: no such error is declared here.
+        WireError: the error is not declared here.
     """
     if (
         type(description) is not list
@@ -93,53 +83,49 @@ def rebuild_error(declared: tuple[type[Exception], ...], description: Any) -> Ex
 
 
 def make_error(kind: type[Exception], args: list[Any]) -> Exception:
-    """Make an error as it was raised, without running its constructor: the constructor may want
-    other arguments than those that the error kept.
-    """
+    """Recreate an exception without calling `__init__`, whose parameters may differ from `args`."""
     error = kind.__new__(kind, *args)
     error.args = tuple(args)
     return error
 
 
 def _number(declared: tuple[type[Exception], ...], error: Exception) -> int | None:
-    """The number of the machine's declared error that this is: of the class itself, or else of a
-    base class.
-    """
+    """Return the index in `declared` of the error's class, or else of a base class."""
     if type(error) in declared:
         return declared.index(type(error))
     return next((number for number, base in enumerate(declared) if isinstance(error, base)), None)
 
 
 def _plain(argument: Any) -> Any:
-    """An exception's argument as a value that can travel."""
+    """Return an exception argument as a serializable value."""
     try:
         if isinstance(argument, int | str | bytes | float | None):
             encode_value(argument)
             return argument
     except WireError:
-        pass  # an enum, a very large number, or a character that has no encoding
+        pass  # an enum, a huge integer or an unencodable character
     return text_of(argument)
 
 
 Result: TypeAlias = "tuple[Any, Exception | None]"
-"""What a command returned, or the declared error that it raised."""
+"""A command's return value, or the declared error that it raised."""
 
 ANSWERS_MAX: Final = 1 << 16
-"""How far a session's oldest command that has an answer may be behind its newest one."""
+"""How far a session's oldest cached result may lag behind its newest sequence number."""
 
 ANSWERS_MAX_OF_GROUP: Final = 1 << 18
-"""Answers of all sessions together. This is more than one session can have, so the newest session
-always stays.
+"""The maximum number of cached results in all sessions. It exceeds `ANSWERS_MAX`, so the most
+recently used session is never evicted.
 """
 
 ANSWER_BYTES_MAX: Final = 256 << 10
-"""A larger answer is not kept: it reaches the first caller that asks for it, or no caller."""
+"""A larger result is not cached, so only the first attempt can receive it."""
 
 ANSWER_BYTES_MAX_OF_GROUP: Final = 64 << 20
-"""Bytes that the answers of all sessions may take up together."""
+"""The maximum total size of cached results."""
 
 _RECORD_BYTES: Final = 64 << 10
-"""Bytes of answers after which a record of a snapshot ends. A record is encoded in one piece."""
+"""A snapshot record ends after this many bytes of results, since it is encoded in one piece."""
 
 _OPEN: Final = struct.Struct("<BQ")
 _CALL: Final = struct.Struct("<BQQQ")
@@ -152,12 +138,12 @@ OWNERS_LEVEL: Final = 1
 """The feature level from which sessions have owners."""
 
 _FORMAT: Final = 2
-"""Of a table with a feature level, in snapshots. Format 1 has no number."""
+"""The snapshot format of a table with a feature level. Format 1 carries no number."""
 
 _Answer: TypeAlias = "bytes | list[bytes]"
-"""An answer as it is kept. Bytes are kept as they were returned. Anything else is one CBOR value in
-a list: ``[None, result]`` or ``[[number of the error's class, arguments...]]``. An empty list: the
-command was applied, and its answer is not kept.
+"""A cached result. A `bytes` result is stored as it is. Any other is a list with one encoded CBOR
+value: ``[None, result]`` or ``[[index of the error's class, arguments...]]``. An empty list means
+that the command was applied but its result is not cached.
 """
 
 _NOT_KEPT: Final[list[bytes]] = []
@@ -168,11 +154,10 @@ def encode_open(sessions_max: int) -> bytes:
 
 
 def encode_call(session_id: int, sequence: int, acknowledged: int, command: bytes) -> bytes:
-    """
-    Args:
-        sequence: of the command; from 1, and never used for another command of this session.
-        acknowledged: no command up to this one will be proposed again, so its answer may be
-            forgotten.
+    """Args:
+        sequence: the command's number, from 1 and unique within the session.
+        acknowledged: no command up to this number will be retried, so their results may be
+            discarded.
     """
     return _CALL.pack(_CALLS, session_id, sequence, acknowledged) + command
 
@@ -186,7 +171,7 @@ def encode_level(level: int) -> bytes:
 
 
 def with_owner(name: str, entry: bytes) -> bytes:
-    """Add the name of the client that sent it to an open, call or close."""
+    """Prefix an open, call or close entry with the name of the client that sent it."""
     encoded = name.encode()
     return _OWNER.pack(_OWNED, len(encoded)) + encoded + entry
 
@@ -202,15 +187,15 @@ def without_owner(payload: bytes) -> bytes:
 
 
 def _start(payload: bytes) -> int:
-    """Return the offset behind the owner; 0 if there is none."""
+    """Return the offset after the owner prefix, or 0 if there is none."""
     return _OWNER.size + _OWNER.unpack_from(payload)[1] if has_owner(payload) else 0
 
 
 def check_entry(payload: bytes) -> None:
-    """Reject a payload that is not an open, call or close, before it is in the log.
+    """Validate an open, call or close entry before it is logged.
 
     Raises:
-        WireError: it is none.
+        WireError: the payload is none of these.
     """
     size = len(payload)
     if not (
@@ -226,7 +211,7 @@ def is_opening(payload: bytes) -> bool:
 
 
 def command_of(payload: bytes) -> bytes | None:
-    """Return the command in an entry of a session; None if the entry is not a call."""
+    """Return the command in a session entry, or None if the entry is not a call."""
     start = _start(payload)
     return payload[start + _CALL.size :] if payload[start] == _CALLS else None
 
@@ -234,32 +219,30 @@ def command_of(payload: bytes) -> bytes | None:
 @attrs.define
 class _Session:
     acknowledged: int = 0
-    """Commands up to this are not applied again."""
+    """Commands up to this sequence number are never applied again."""
     answers: dict[int, _Answer] = attrs.Factory(dict)
-    """By sequence."""
+    """Cached results by sequence number."""
     owner: bytes | None = None
-    """None: it was opened below `OWNERS_LEVEL`, and any caller may use it."""
+    """None if the session was opened below `OWNERS_LEVEL`, so that any caller may use it."""
 
 
 _NO_SESSIONS: Final = OrderedDict[int, _Session]()
-"""What all groups without sessions share: a node holds very many of them."""
+"""Shared by all groups without sessions, to keep idle groups small."""
 
 
 class SessionTable:
-    """The sessions of one replica of a group, in the order of their last use: the longest unused
-    comes first.
-    """
+    """The sessions of one replica, least recently used first."""
 
     def __init__(self, declared: tuple[type[Exception], ...]) -> None:
         self._declared = declared
         self._sessions = _NO_SESSIONS
-        self._count = 0  # answers of all sessions
-        self._bytes = 0  # that these answers take up
+        self._count = 0  # cached results in all sessions
+        self._bytes = 0  # their total size
         self.level = 0
         """The group's feature level, as of the last entry."""
 
     def apply(self, index: Index, payload: bytes, run: Callable[[bytes], Result]) -> Result:
-        """Carry out the entry at `index`; `run` applies a command to the machine.
+        """Apply the session entry at `index`. `run` applies a command to the state machine.
 
         Raises:
             VersionError: the entry raises the feature level beyond what this code supports.
@@ -319,14 +302,12 @@ class SessionTable:
         self.level = max(self.level, level)
 
     def load(self) -> None:
-        """Read what a state machine has stored of this table, if it stores any."""
+        """Load the stored table, if the state machine is durable."""
 
-    # --- what is forgotten ------------------------------------------------------------------------
+    # --- eviction ---------------------------------------------------------------------------------
 
     def _acknowledge(self, session: _Session, acknowledged: int) -> None:
-        """Forget the answers up to `acknowledged`. Over the life of a session, this takes time in
-        proportion to the number of its answers.
-        """
+        """Discard the results up to `acknowledged`, in amortized constant time per result."""
         answers, before = session.answers, session.acknowledged
         is_step = acknowledged - before <= len(answers)
         for sequence in (
@@ -341,7 +322,7 @@ class SessionTable:
         session.acknowledged = acknowledged
 
     def _forget_quietest(self, sessions_max: int) -> None:
-        """Forget the sessions that have been unused for longest, until the bounds hold."""
+        """Evict the least recently used sessions until the limits hold."""
         while len(self._sessions) > max(sessions_max, 1) or self._count > ANSWERS_MAX_OF_GROUP:
             self._drop(next(iter(self._sessions)))
 
@@ -352,8 +333,8 @@ class SessionTable:
             self._bytes -= sum(map(_size, session.answers.values()))
 
     def _give_up_answers(self) -> None:
-        """Make room, a quarter of the bound at once: answers of the sessions that have been unused
-        for longest go first, and of one session the older answers.
+        """Discard results down to 3/4 of the byte limit, starting with the oldest results of the
+        least recently used sessions.
         """
         enough = ANSWER_BYTES_MAX_OF_GROUP * 3 // 4
         for session in self._sessions.values():
@@ -363,7 +344,7 @@ class SessionTable:
                 self._bytes -= _size(answer)
                 session.answers[sequence] = _NOT_KEPT
 
-    # --- answers ----------------------------------------------------------------------------------
+    # --- cached results ---------------------------------------------------------------------------
 
     def _encode(self, result: Result) -> _Answer:
         value, error = result
@@ -385,8 +366,8 @@ class SessionTable:
             case [[None, value]]:
                 return value, None
             case [[description]]:
-                # NB: the class may be declared only by the code that ran then, or its constructor
-                # may be unusual. Neither may stop the group.
+                # The class may have been declared only by older code, or have an unusual
+                # constructor. Neither may stop the group.
                 with contextlib.suppress(Exception):
                     return None, rebuild_error(self._declared, description)
         text = "the command was applied, once, and its answer was lost on the way"
@@ -395,15 +376,15 @@ class SessionTable:
             " told"
         )
 
-    # --- in snapshots -----------------------------------------------------------------------------
+    # --- snapshots --------------------------------------------------------------------------------
 
     def records(self) -> Iterator[Any]:
-        """The table as it is now, as records that come before the machine's. The records may be
-        pulled later, in another thread.
+        """Return a copy of the table as the leading records of a snapshot. The iterator may be
+        consumed later, in another thread.
 
-        The first record is the number of sessions; above level 0 it is ``[format, level, number of
-        sessions]``. Then comes ``[session, acknowledged, answers, whether more follow]``, several
-        times for a session with many answers, and with the owner at the end if there is one.
+        The first record is the number of sessions, or ``[format, level, number of sessions]`` above
+        level 0. Each session follows as ``[session, acknowledged, results, has_more]``, plus its
+        owner if it has one. A session with many results spans several records.
         """
         count = len(self._sessions)
         return _to_records(
@@ -415,19 +396,19 @@ class SessionTable:
         )
 
     def restored(self, records: Iterator[Any]) -> SessionTable:
-        """Make a table of the records that `SessionTable.records` yielded. The iterator `records`
-        is left at the first record of the machine.
+        """Build a table from the output of `SessionTable.records`, leaving the iterator at the
+        state machine's first record.
 
         Raises:
-            SnapshotError: `records` does not begin with a table.
-            VersionError: the table is of a feature level that this code does not support.
+            SnapshotError: `records` does not start with a table.
+            VersionError: this code does not support the table's feature level.
         """
         table = self._new()
         table._sessions = OrderedDict()
         try:
             count = next(records)
             if type(count) is list:
-                table._raise_level(count[1])  # first: a later level may have another format
+                table._raise_level(count[1])  # check first: a later level may have another format
                 _, _, count = count
             for _ in range(count):
                 has_more = True
@@ -448,22 +429,22 @@ class SessionTable:
 
 
 STEPS_BYTES: Final = 1 << 20
-"""Bytes of steps that a machine keeps, however small the table is."""
+"""How many bytes of deltas may be stored before the table is rewritten, however small it is."""
 
 _REPEATED: Final[Result] = ([], None)
-"""Stands for the result of a command that does not run again."""
+"""A placeholder result for a command that is skipped when deltas are replayed."""
 
 
 class StoredSessions(SessionTable):
-    """The table of a machine that stores its state by itself, and keeps the table with that state
+    """The session table of a durable state machine, which stores it along with its own state
     (`StateMachine.store_state`).
 
-    The machine keeps records. The first ones hold a whole table, as in a snapshot. Each further one
-    holds *steps*: ``[index, entry without its command, answer]`` for each entry of a session since
-    then. At the next start, the steps are repeated on the table, and no command runs for that. When
-    the steps outweigh the table, the whole table takes the place of all records.
+    The first stored records are a whole table, as in a snapshot. Each later one is a list of deltas
+    (`_steps`): ``[index, entry without its command, result]`` per session entry. On startup the
+    deltas are replayed on the table without running any command. When they outgrow the table, a
+    whole table replaces all records.
 
-    All methods are for the machine's thread.
+    All methods run in the state machine's thread.
     """
 
     def __init__(
@@ -474,7 +455,7 @@ class StoredSessions(SessionTable):
         self._is_read = is_read
         self._steps = list[Any]()
         self._answer: _Answer = _NOT_KEPT
-        # Bytes of steps for which the machine has room. 0: it has no table that they could follow.
+        # Remaining bytes for deltas. Starts at 0, so that a whole table is stored first.
         self._room = 0
 
     def apply(self, index: Index, payload: bytes, run: Callable[[bytes], Result]) -> Result:
@@ -490,7 +471,7 @@ class StoredSessions(SessionTable):
         return self._answer
 
     def store(self, index: Index) -> None:
-        """Have the machine store its state as of `index`, with this table."""
+        """Make the state machine store its state and this table as of `index`."""
         records = [encode_value(self._steps)] if self._steps else []
         self._room -= sum(map(len, records))
         replace = self._room < 0
@@ -501,7 +482,7 @@ class StoredSessions(SessionTable):
         self._steps = []
 
     def store_restored(self, index: Index) -> None:
-        """Have the machine store the state that it has restored, with this table."""
+        """Make the state machine store its restored state and the whole table."""
         self._room = -1
         self.store(index)
 
@@ -510,7 +491,7 @@ class StoredSessions(SessionTable):
         return super().records()
 
     def load(self) -> None:
-        """Take over what the machine has stored, if that was not done yet."""
+        """Load the stored table on first use."""
         if self._is_read:
             return
         records = map(decode_value, self._machine.stored_sessions())

@@ -1,16 +1,15 @@
-"""Callers that wait for an answer, and how the answer gets to them.
+"""Callers that wait for a result.
 
-A caller is a `Token`: a task on this node (`Waiter`), or another node that forwarded a request. A
-`Waiter` is neither a channel nor an event: a proposal costs one parked task and one reschedule,
-nothing else.
+A `Token` represents a caller: a local task (`Waiter`) or a node that forwarded a request. `Waiter`
+uses no channel or event, so a proposal costs just one parked task and one reschedule.
 
-The collections of tokens, by what they wait for:
+Tokens are collected by what they wait for:
 
-- `Proposals`: for an entry of the log to be applied.
-- `IndexWaiters`: for everything up to an index to be applied.
-- `Questions`: for the machine to answer a query.
+- `Proposals`: a specific log entry to be applied.
+- `IndexWaiters`: the applied index to reach a value.
+- `Questions`: a query to run.
 
-`LoopGuard` refuses callers from outside the Trio program of the node.
+`LoopGuard` rejects calls from outside the node's Trio run.
 """
 
 from __future__ import annotations
@@ -34,14 +33,13 @@ from .._types import EntryId, Index, Term
 
 
 class Token(Protocol):
-    """A caller, and the way for its answer. Both methods return at once and raise nothing. The
-    first call counts; later answers are ignored.
+    """Receives the result of one request. The methods never block or raise, and only the first call
+    has an effect.
     """
 
     begun: float
-    """When the caller began to wait, on Trio's clock. No caller waits for longer than
-    `Host.forward_timeout` from then on. inf: the request has time limits of its own, or waits for
-    as long as its caller does.
+    """When the caller started waiting, on Trio's clock. The request times out
+    `Host.forward_timeout` later. inf exempts it from that timeout.
     """
 
     def succeed(self, result: Any) -> None: ...
@@ -50,12 +48,10 @@ class Token(Protocol):
 
 
 class LoopGuard:
-    """The Trio program that an object belongs to. Only tasks of that program can wait for the
-    object's answers.
+    """Checks that an object is called from the Trio run that created it.
 
-    Trio keeps state for each thread. A call from elsewhere (from `asyncio`, from a plain thread,
-    from another `trio.run`) would change the object first and fail then, or would never be
-    answered.
+    Trio's state is thread-local. A call from asyncio, a plain thread or another `trio.run` would
+    modify the object and then fail, or would never return.
     """
 
     __slots__ = ("_thread",)
@@ -64,13 +60,13 @@ class LoopGuard:
         self._thread = threading.get_ident()
 
     def check(self, call: str | None = None) -> None:
-        """Refuse a caller from elsewhere. Each public coroutine calls this first.
+        """Reject a call from outside the Trio run. Every public coroutine calls this first.
 
         Args:
-            call: the name of the public coroutine. None: the coroutine that calls this.
+            call: the name to report. Defaults to that of the calling function.
 
         Raises:
-            RuntimeError: the text names the right way to call.
+            RuntimeError: the message explains how to make the call.
         """
         if threading.get_ident() == self._thread and in_trio_task():
             return
@@ -85,7 +81,7 @@ class LoopGuard:
 
 
 class Waiter:
-    """A caller on this node, parked until its request is answered."""
+    """A local task that is parked until its request completes."""
 
     __slots__ = ("_error", "_is_answered", "_result", "_task", "begun")
 
@@ -94,7 +90,7 @@ class Waiter:
         self._task: trio.lowlevel.Task | None = None
         self._result: Any = None
         self._error: Exception | None = None
-        self._is_answered = False  # possibly before the caller parks, or after it left
+        self._is_answered = False  # possibly before the caller parks or after it is cancelled
 
     def succeed(self, result: Any) -> None:
         if not self._is_answered:
@@ -109,10 +105,10 @@ class Waiter:
             self.succeed(None)  # wakes the task, and `unwrap` raises the error
 
     def wait(self) -> Awaitable[Any]:
-        """Park until there is an answer; return it, or raise it if it is an error. NB: await this
-        at once. It is a plain method, which saves a coroutine for each request.
+        """Wait for the result, and return or raise it. Await this immediately: it is a plain method
+        to save a coroutine per request.
 
-        *Cancellation:* the request stays where it is; only the answer is lost.
+        *Cancellation:* the request continues, and only its result is lost.
         """
         if self._is_answered:
             return self._take_answer()
@@ -124,14 +120,16 @@ class Waiter:
         return self.unwrap()
 
     def unwrap(self) -> Any:
-        """Return the answer, or raise it. So the waiter is the outcome that wakes its task."""
+        """Return or raise the result. This lets the waiter serve as the outcome that wakes its
+        task.
+        """
         if self._error is None:
             return self._result
         error, self._error = self._error, None
         try:
             raise error
         finally:
-            del error  # otherwise the error and its traceback would keep each other alive
+            del error  # break the reference cycle through the traceback
 
     def _leave(self, _raise_cancel: Any) -> trio.lowlevel.Abort:
         self._task = None
@@ -142,24 +140,23 @@ _Link: TypeAlias = "tuple[Term, Token, _Link | None]"
 
 
 class Proposals:
-    """The callers whose proposals are in the log and not applied yet, by position in the log.
+    """Callers whose proposals are logged but not yet applied, by log position.
 
-    An index alone does not name an entry. A leader that was deposed and elected again may have put
-    a second entry at the same index, while the first one may still win elsewhere. So callers wait
-    for (index, term), and all callers that wait at an index are answered when an entry is applied
-    there.
+    An index alone does not identify an entry. A re-elected leader may append a second entry at an
+    index while its first one can still be committed by another leader. Callers therefore wait for
+    (index, term), and applying an index completes all callers at that index.
 
-    Terms never fall along a log. So when an entry of a newer term is applied, no entry of an older
-    term can follow. Callers that wait for such an entry further on are told at once, because it may
-    take long until the log grows to their index.
+    Terms never decrease along a log, so once an entry of a newer term is applied, no entry of an
+    older term can follow. Callers that wait for one fail immediately, since the log may not reach
+    their index for a long time.
     """
 
     __slots__ = ("_term", "waiting")
 
     def __init__(self) -> None:
         self.waiting: dict[Index, _Link] = {}
-        """The callers, by index. On followers there are nearly never any, and each entry
-        saves a call of `answer` by a look at this. A term that begins meanwhile concerns no caller.
+        """The callers by index. Public so that the applier can skip `answer` when it is empty, as
+        it almost always is on a follower. A term that starts meanwhile affects no caller.
         """
         self._term: Term = 0
 
@@ -167,22 +164,22 @@ class Proposals:
         return len(self.waiting)
 
     def add(self, token: Token, at: EntryId) -> None:
-        """Let `token` wait for the entry `at`. Entries of other terms at that index may have tokens
-        of their own.
+        """Make `token` wait for the entry `at`, alongside any tokens for other terms at that index.
         """
         index = at.index
         self.waiting[index] = (at.term, token, self.waiting.get(index))
 
     def newest(self) -> tuple[Index, float] | None:
-        """Return the index of the entry that was added last, and when its caller began to wait."""
+        """Return the index of the most recently added entry, and when its caller started waiting.
+        """
         if not self.waiting:
             return None
         index = next(reversed(self.waiting))
         return index, self.waiting[index][1].begun
 
     def answer(self, index: Index, term: Term, result: Any, error: Exception | None = None) -> None:
-        """Answer the callers at `index`: the entry index@term was applied. No other entry at this
-        index will ever be applied, nor any entry of an older term after it.
+        """Complete the callers at `index`, where an entry of `term` was applied. Callers for other
+        terms at this index, or for older terms after it, fail.
         """
         if term > self._term:
             self.begin_term(term)
@@ -197,8 +194,7 @@ class Proposals:
                 token.succeed(result)
 
     def begin_term(self, term: Term) -> None:
-        """Fail all callers that wait for entries of older terms: everything applied from now on is
-        of `term` or a newer one.
+        """Fail all callers that wait for entries of terms before `term`, which can no longer apply.
         """
         self._term = term
         waiting, self.waiting = self.waiting, {}
@@ -216,8 +212,8 @@ class Proposals:
     def take_overdue(self, limit: float, now: float) -> list[tuple[EntryId, Token]]:
         """Remove and return the callers that have waited since `limit` or longer.
 
-        A caller whose `Token.begun` is inf has waited for something else until now. Its wait for
-        the entry begins at `now`.
+        A caller whose `Token.begun` is inf was exempt until its entry was logged. Its timeout
+        starts at `now`.
         """
         overdue: list[tuple[EntryId, Token]] = []
         waiting, self.waiting = self.waiting, {}
@@ -235,14 +231,14 @@ class Proposals:
         return overdue
 
     def abandon_to(self, index: Index, reason: str) -> None:
-        """Tell the callers that wait for entries up to `index` that the outcome is unknown: these
-        entries will not be applied one by one.
+        """Fail callers up to `index` with an unknown outcome, because a snapshot covers their
+        entries.
         """
         self._abandon([waiting for waiting in self.waiting if waiting <= index], reason)
 
     def abandon_from(self, index: Index, reason: str) -> None:
-        """Tell the callers that wait for entries from `index` on that the outcome is unknown: this
-        replica will not learn what becomes of these entries.
+        """Fail callers from `index` on with an unknown outcome, because this replica will not learn
+        whether their entries commit.
         """
         self._abandon([waiting for waiting in self.waiting if waiting >= index], reason)
 
@@ -262,17 +258,16 @@ def _dropped(index: Index, term: Term) -> ProposalDroppedError:
 
 
 class IndexWaiters:
-    """Callers that wait until everything up to an index is applied. They are answered in the order
-    of their indexes, and at one index in the order in which they came. A token may be added only
-    once.
+    """Callers that wait for an index to be reached. They complete in index order, and in arrival
+    order within an index. A token may be added only once.
     """
 
     def __init__(self) -> None:
-        # Tokens that were forgotten stay in the heap for a while.
+        # Removed tokens are deleted from the heap lazily.
         self._heap: list[tuple[Index, int, Token]] = []
         self._tickets = itertools.count()
         self.present: set[Token] = set()
-        """The callers that wait."""
+        """The callers that are still waiting."""
 
     def __len__(self) -> int:
         return len(self.present)
@@ -282,15 +277,15 @@ class IndexWaiters:
         heapq.heappush(self._heap, (index, next(self._tickets), token))
 
     def forget(self, token: Token) -> None:
-        """Remove a token whose caller has left. The token may have been answered already."""
+        """Remove the token of a cancelled caller. It may have completed already."""
         self.present.discard(token)
         if len(self._heap) > 2 * len(self.present):
             self._heap = [waiting for waiting in self._heap if waiting[2] in self.present]
             heapq.heapify(self._heap)
 
     def take_overdue(self, limit: float) -> list[tuple[Index, Token]]:
-        """Remove the callers that have waited since `limit` or longer; return them, each with the
-        index that it waited for.
+        """Remove the callers that have waited since `limit` or longer, and return each with its
+        index.
         """
         overdue = [
             (index, token)
@@ -303,13 +298,11 @@ class IndexWaiters:
 
     @property
     def are_bounded(self) -> bool:
-        """Whether a caller waits that gives up after a time, rather than waiting for as long as it
-        takes.
-        """
+        """Whether any caller is subject to the request timeout."""
         return any(token.begun < math.inf for token in self.present)
 
     def reach(self, index: Index) -> None:
-        """Answer the callers that waited for `index` or less: all of that is applied."""
+        """Complete the callers that wait for `index` or less."""
         while self._heap and self._heap[0][0] <= index:
             token = heapq.heappop(self._heap)[2]
             if token in self.present:
@@ -317,7 +310,7 @@ class IndexWaiters:
                 token.succeed(index)
 
     def abandon_from(self, index: Index, error: Exception) -> None:
-        """Fail the callers that wait for `index` or more: that will not be applied here."""
+        """Fail the callers that wait for `index` or more."""
         self._heap.sort()  # a sorted list is a heap, too
         first = bisect_left(self._heap, index, key=itemgetter(0))
         abandoned = self._heap[first:]
@@ -332,19 +325,19 @@ Answer: TypeAlias = "outcome.Value[Any] | Exception"
 
 
 _STOPPING: Final = threading.Lock()
-"""Keeps a query from being interrupted after its thread has moved on to the next one."""
+"""Prevents interrupting a query after its thread has moved on to the next one."""
 
 
 def when_left(token: Token, callback: Callable[[], None]) -> None:
-    """Have `callback` called if the caller of a query leaves. A token that can tell has the
-    attribute ``on_leave``, and calls it.
+    """Register `callback` for when a query's caller is cancelled. Tokens that support this have an
+    ``on_leave`` attribute.
     """
     if hasattr(token, "on_leave"):
         token.on_leave = callback
 
 
 class QueryWaiter(Waiter):
-    """A caller on this node whose query another node answers."""
+    """A local caller whose query runs on another node."""
 
     __slots__ = ("on_leave",)
 
@@ -354,10 +347,9 @@ class QueryWaiter(Waiter):
 
 
 class Question:
-    """A query, and the token that gets the answer.
+    """A pending query and the token for its result.
 
-    A question is a `Token` itself: it gets the index that its answer must show, and then asks the
-    machine.
+    It is a `Token` itself: it receives the read index, and then submits the query.
     """
 
     __slots__ = (
@@ -369,14 +361,14 @@ class Question:
         self.query, self.token, self._ask = query, token, ask
         self.begun = token.begun
         self.applied_index: Index = 0
-        """The index that the answer shows."""
+        """The index that the result reflects."""
         self.is_running = False
-        """The machine works on the answer, in a thread."""
+        """Whether the query is running in a thread."""
         self.is_abandoned = False
         self._stop: Callable[[], None] | None = None
 
     def abandon(self) -> None:
-        """Interrupt the query, if the machine can do that: nobody waits for the answer."""
+        """Interrupt the query if the state machine supports that, because its caller is gone."""
         with _STOPPING:
             self.is_abandoned = True
             if self._stop is not None:
@@ -390,14 +382,14 @@ class Question:
                 stop()
 
     def succeed(self, index: Index) -> None:
-        """Ask the machine as soon as it has applied everything up to `index`."""
+        """Run the query as soon as `index` is applied."""
         self._ask(index, self)
 
     def fail(self, error: Exception) -> None:
         self.token.fail(error)
 
     def tell(self, answer: Answer, applied_index: Index) -> None:
-        """Pass the machine's answer on to the token."""
+        """Pass the query's result to the token."""
         self.applied_index = applied_index
         if isinstance(answer, outcome.Value):
             self.token.succeed(answer.value)
@@ -406,37 +398,35 @@ class Question:
 
 
 class Questions:
-    """The questions to the machine, which are asked between two commands.
+    """Queries that are waiting for the state machine or running in a thread.
 
-    A question comes with the index that its answer must show (`Applier.ask`), and is due when
-    everything up to that index is applied. Then an inline machine is asked at once. A blocking
-    machine is asked in its thread, before its next batch: all questions that are due take one hop
-    to the thread together. A machine with `query_stored` is asked in other threads.
+    A query is *due* once its read index is applied (`QueryRunner.ask`). A blocking state machine
+    runs all due queries in one trip to its thread, before the next batch. One with `query_stored`
+    runs them in separate threads.
     """
 
     def __init__(self, *, is_patient: bool = False) -> None:
-        """
-        Args:
-            is_patient: callers wait for an answer for as long as the machine works on it.
+        """Args:
+            is_patient: exempt running queries from the request timeout.
         """
         self._is_patient = is_patient
         self.due: list[Question] = []
-        """Questions that can be answered now."""
+        """Queries that are ready to run."""
         self._begun: dict[Question, None] = {}
 
     def add(self, question: Question) -> None:
         self.due.append(question)
 
     def forget(self, question: Question) -> None:
-        """Remove a question whose caller has left. If the question is in a thread already, it is
-        interrupted or its answer is ignored.
+        """Remove the query of a cancelled caller. If it is running, it is interrupted or its result
+        is ignored.
         """
         question.abandon()
         self.due = [due for due in self.due if due is not question]
 
     def take_overdue(self, limit: float) -> list[Question]:
-        """Remove and return the questions that were asked at `limit` or before. One that is in a
-        thread is answered a second time later, which is ignored.
+        """Remove and return the queries submitted at `limit` or earlier. A running one completes
+        again later, which is ignored.
         """
         overdue = [question for question in self._bounded() if question.begun <= limit]
         self.due = [question for question in self.due if question.begun > limit]
@@ -449,7 +439,7 @@ class Questions:
         return any(question.begun < math.inf for question in self._bounded())
 
     def _bounded(self) -> Iterable[Question]:
-        """The questions whose callers wait for a limited time."""
+        """The queries that are subject to the request timeout."""
         return (
             question
             for question in [*self._begun, *self.due]
@@ -457,27 +447,25 @@ class Questions:
         )
 
     def begin(self, count: int | None = None) -> list[Question]:
-        """Choose the questions that the machine is asked next: all that are due, or the first
-        `count` of them.
-        """
+        """Mark all due queries, or the first `count`, as started, and return them."""
         chosen, self.due = self.due[:count], [] if count is None else self.due[count:]
         self._begun.update(dict.fromkeys(chosen))
         return chosen
 
     def tell(self, answers: Iterable[tuple[Question, Answer]], applied_index: Index) -> None:
-        """Pass answers on to their callers. They show everything up to `applied_index`."""
+        """Deliver results, which reflect `applied_index`, to their callers."""
         for question, answer in answers:
             self._begun.pop(question, None)
             question.tell(answer, applied_index)
 
     def refuse(self, error: Exception) -> None:
-        """Fail the questions that are due and not chosen yet."""
+        """Fail the queries that have not started."""
         questions, self.due = self.due, []
         for question in questions:
             question.fail(error)
 
     def fail(self, error: Exception) -> None:
-        """Fail all questions: the machine is not asked again."""
+        """Fail all queries, including running ones."""
         questions, self._begun, self.due = [*self._begun, *self.due], {}, []
         for question in questions:
             question.abandon()

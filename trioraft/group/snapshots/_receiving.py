@@ -1,33 +1,23 @@
-"""Takes the snapshot that a leader streams to this replica, and hands it to the core when all of it
-is on the disk.
+"""Receives a snapshot from the leader, and passes it to the core once it is on disk.
 
-How a snapshot arrives (`InboundStream`):
-
-1. Connections hand over pieces, one at a time, to the stream's own task, which writes them. So a
-   broken connection never leaves half a piece behind, and a slow disk holds up the sender. One
-   piece is in memory, and one more for each connection that waits.
-2. When the file is complete and proves to be what was announced, it is made durable and gets its
-   name.
+1. Connections pass chunks one at a time to the transfer's task (`InboundStream`), which writes
+   them. A broken connection therefore never leaves half a chunk, and a slow disk slows the sender
+   down. One chunk is in memory, plus one per waiting connection.
+2. The complete file is verified against the offer, synced and renamed.
 3. The core decides whether to install it.
 
-Each attempt of a sender has a connection of its own, so its pieces arrive in order. After a broken
-connection some pieces come twice. What this replica has is always the beginning of the file, up to
-`offset`. Data that is here already is left out. If something before a piece is missing, the piece
-is dropped, and the sender is told where to go on.
+Each attempt has its own connection, so its chunks arrive in order, but a new attempt may repeat
+some. The replica always holds a prefix of the file, up to `offset`. It skips duplicate data, and
+responds to a gap with the offset at which to resume.
 
 Rules:
 
-- A group receives one stream at a time. A snapshot of a later leader, or a newer one, replaces an
-  older one. The sender of an older one is told that this replica is busy, and tries again until it
-  gives up.
-- A snapshot is useless if its leader is deposed or this replica has gone beyond it. Its pieces are
-  not taken: the core answers it as it answers any message that comes too late.
-- A stream holds one of the node's places for snapshots as long as it moves. A stream that stands
-  still gives its place back, but keeps its file for a while: its sender may come back and go on
-  where it was.
-
-The file has `InboundStream` first, then `SnapshotReceiver`, which the connections and the group
-use.
+- A group receives one snapshot at a time. A newer one, or one from a later leader, replaces it. The
+  sender of an older one is told that the replica is busy, and retries until it gives up.
+- A snapshot is obsolete if its leader was deposed or the replica is already past it. Its chunks are
+  discarded, and the core responds as to any stale message.
+- A transfer holds one of the node's slots while it makes progress. A stalled transfer releases the
+  slot but keeps its file for a while, so that the sender can resume.
 """
 
 from __future__ import annotations
@@ -56,17 +46,17 @@ from .._context import Shared
 
 # These two are in election timeouts.
 _STALL: Final = 5.0
-"""How long a stream that stands still keeps its place."""
+"""How long a stalled transfer keeps its slot."""
 _KEEP: Final = 60.0
 """How long it keeps its file."""
 
 
 class StreamEndedError(Exception):
-    """Nothing came for too long."""
+    """No chunk arrived for too long."""
 
 
 class InboundStream:
-    """The file of one snapshot that arrives in pieces."""
+    """One incoming snapshot transfer and its file."""
 
     def __init__(self, key: GroupKey, piece: SnapshotPiece, *, election_timeout: float) -> None:
         self._key, self._timeout = key, election_timeout
@@ -76,34 +66,31 @@ class InboundStream:
         self.source: Member = piece.source
         self.term: Term = piece.term
         self.offset = 0
-        """Everything before this offset is here, or is being written."""
+        """Everything before this offset has been written or is being written."""
         self.asked: int | None = None
-        """The last offset at which the sender was told to go on, because something was missing."""
+        """The offset from which the sender was last asked to resume after a gap."""
         self.may_exist = False
-        """The file has its name, or is getting it."""
+        """Whether the file has its final name or is being renamed."""
         self.done: Final = trio.Event()
-        """Set when the stream has ended and nothing of it is left, except a file that has its
-        name.
-        """
+        """Set when the transfer has ended and released everything except a committed file."""
         self._scope = trio.CancelScope()
         self._place: ExitStack | None = None
         self._touched = trio.current_time()
         self._incoming, self._outgoing = trio.open_memory_channel[SnapshotPiece](0)
-        # NB: the stream has a limiter of its own. It uses one thread at a time, and users' snapshot
-        # code that hangs must not hold it up.
+        # A private limiter: the transfer uses one thread at a time, and must not wait behind hung
+        # user code.
         self._thread = trio.CapacityLimiter(1)
         self._decoder = SnapshotDecoder(piece.size)
 
-    # --- for the connections ----------------------------------------------------------------------
+    # --- called by connections --------------------------------------------------------------------
 
     @property
     def is_whole(self) -> bool:
-        """Nothing is missing; the file is being checked, synced or installed."""
+        """Whether all data has arrived. The file is then being verified, synced or installed."""
         return self.offset == self.size
 
     def take_place(self, incoming: AbstractContextManager[bool]) -> bool:
-        """Take one of the node's places, unless the stream has one already; False: no place was
-        free.
+        """Acquire one of the node's slots unless one is held already. Return False if none is free.
         """
         if self._place is None:
             with ExitStack() as stack:
@@ -114,22 +101,22 @@ class InboundStream:
         return True
 
     def is_same(self, piece: SnapshotPiece) -> bool:
-        """Whether the piece belongs to exactly this file, whichever node sends it."""
+        """Whether the chunk belongs to exactly this file, regardless of its sender."""
         return (piece.at, piece.sha256, piece.size) == (self.at, self.sha256, self.size)
 
     def gives_way_to(self, piece: SnapshotPiece) -> bool:
-        """Whether the piece's snapshot should replace this one: it is of a later leader, or newer;
-        or this stream stands still.
+        """Whether the chunk's snapshot should replace this one, because it is newer, it comes from
+        a later leader, or this transfer has stalled.
         """
         if self.is_whole:
             return False
         return self._place is None or (piece.term, piece.at.index) > (self.term, self.at.index)
 
     async def take(self, piece: SnapshotPiece) -> bool:
-        """Hand a piece over; returns when the stream's task takes it, which is the back-pressure.
-        False: something before the piece is missing, and the piece was dropped.
+        """Pass a chunk to the transfer's task, and wait until it is accepted. Return False if it
+        was dropped because of a gap.
 
-        *Cancellation:* the piece was handed over as a whole, or not at all.
+        *Cancellation:* the chunk was passed either completely or not at all.
         """
         if piece.offset > self.offset:
             return False
@@ -137,22 +124,22 @@ class InboundStream:
             try:
                 await self._incoming.send(piece)
             except (trio.BrokenResourceError, trio.ClosedResourceError):
-                pass  # the stream has ended; its sender will offer the snapshot again
+                pass  # the transfer has ended, and the sender will offer the snapshot again
         return True
 
     def abandon(self) -> None:
-        """End the stream, and remove what was written."""
+        """Abort the transfer and discard its file."""
         self._scope.cancel()
 
-    # --- its own task -----------------------------------------------------------------------------
+    # --- the transfer's task ----------------------------------------------------------------------
 
     async def run(self, snapshots: SnapshotStorage) -> SnapshotManifest | None:
-        """Receive the file, check it, and give it its name; None: the stream was abandoned.
+        """Receive, verify and commit the file. Return None if the transfer was aborted.
 
         Raises:
-            CorruptSnapshotError: the file is not what was announced, or cannot be read here.
+            CorruptSnapshotError: the file does not match the offer, or cannot be decoded.
             StorageError: ``full``, ``io``.
-            StreamEndedError: nothing came for too long.
+            StreamEndedError: no chunk arrived for too long.
         """
         writer: SnapshotWriter | None = None
         with self._scope:
@@ -175,7 +162,7 @@ class InboundStream:
         return None
 
     async def _next(self) -> bytes:
-        """The next bytes of the file."""
+        """Return the next bytes of the file."""
         while True:
             piece = await self._next_piece()
             data = (
@@ -188,25 +175,23 @@ class InboundStream:
                 return data
 
     async def _next_piece(self) -> SnapshotPiece:
-        """The next piece. If none comes, the stream first gives its place back, and ends later.
+        """Wait for the next chunk. While none arrives, first release the slot and later give up.
 
         Raises:
-            StreamEndedError: nothing came for too long.
+            StreamEndedError: no chunk arrived for too long.
         """
         while True:
             patience = (_KEEP if self._place is None else _STALL) * self._timeout
             with trio.move_on_at(self._touched + patience):
                 return await self._outgoing.receive()
             if trio.current_time() < self._touched + patience:
-                continue  # the sender has come back meanwhile
+                continue  # the sender has resumed
             if self._place is None:
                 raise StreamEndedError
             self._leave_place()
 
     async def _in_thread(self, data: bytes | None) -> SnapshotManifest | None:
-        """Decode bytes in a thread, which checks them as a reader would; None: the file is
-        complete.
-        """
+        """Verify bytes by decoding them in a thread. None marks the end of the file."""
         try:
             with giving_way():
                 return await trio.to_thread.run_sync(
@@ -216,7 +201,7 @@ class InboundStream:
             raise self._corrupt(error.offset, str(error)) from error
 
     def _checked(self, manifest: SnapshotManifest | None) -> SnapshotManifest:
-        """Refuse a file that is not the announced one."""
+        """Reject a file that does not match the offer."""
         announced = (self._key, self.at, self.sha256)
         if manifest is None or (manifest.group, manifest.at, manifest.sha256) != announced:
             found = (
@@ -245,7 +230,7 @@ class InboundStream:
             self._place = None
 
     def close(self) -> None:
-        """Release the place and the connections that wait. Idempotent."""
+        """Release the slot and any waiting connections. Idempotent."""
         self._leave_place()
         self._outgoing.close()
 
@@ -254,17 +239,17 @@ def _decode(decoder: SnapshotDecoder, data: bytes | None) -> SnapshotManifest | 
     if data is None:
         return decoder.finish()
     for _ in decoder.feed(data):
-        pass  # reading checks it
+        pass  # decoding verifies the data
     return None
 
 
 _SIZE_MAX: Final = 1 << 50
-"""Bytes of a snapshot's file; a piece that announces more is malformed."""
+"""The largest snapshot size. A chunk that announces more is malformed."""
 
 _REMEMBER: Final = 10.0
-"""Election timeouts for which a snapshot that failed is refused without being transferred again."""
+"""For this many election timeouts, a failed snapshot is rejected without another transfer."""
 
-# Seconds that a cancelled task waits for the disk to remove a useless file.
+# How long a cancelled task waits for an obsolete file to be removed.
 _CLEAN_UP_SECONDS: Final = 5.0
 
 
@@ -280,7 +265,7 @@ class _Failure:
 
 @attrs.define(eq=False)
 class _Install:
-    """A snapshot that is on the disk, and on which the core has yet to decide."""
+    """A snapshot on disk that awaits the core's decision."""
 
     message: InstallSnapshot
     stepped: trio.Event = attrs.Factory(trio.Event)
@@ -297,22 +282,19 @@ class SnapshotReceiver:
         self._stream: InboundStream | None = None
         self._install: _Install | None = None
         self._useless: dict[NodeId, InstallSnapshot] = {}
-        """By sender, one message each: snapshots that were not taken, and that the core has yet to
-        answer.
-        """
+        """At most one obsolete snapshot per sender, to which the core has yet to respond."""
         self._failure: _Failure | None = None
         self._closed = trio.Event()
 
-    # --- the connections' tasks -------------------------------------------------------------------
+    # --- called by connections --------------------------------------------------------------------
 
     async def receive(self, piece: SnapshotPiece) -> None:
-        """Take a piece. The call returns when there is room for the next one: this is the
-        back-pressure. It raises nothing.
+        """Handle a chunk, and return when the next one can be accepted. Never raises.
 
-        *Cancellation:* the piece was taken as a whole, or is lost; then its sender is told where to
-        go on.
+        *Cancellation:* the chunk is either accepted whole or lost, in which case the sender is
+        later told where to resume.
         """
-        # NB: meanwhile the stream's task counts the piece before this one, which it has just taken.
+        # Let the transfer's task update `offset` for the previous chunk.
         await trio.lowlevel.checkpoint()
         self._host.counters.snapshot_bytes_in += len(piece.data)
         while self._is_admitted(piece):
@@ -331,12 +313,12 @@ class SnapshotReceiver:
                 return
 
     def _is_admitted(self, piece: SnapshotPiece) -> bool:
-        """Whether a piece is for this replica, well-formed, and useful."""
+        """Whether a chunk is addressed to this replica, well-formed and not obsolete."""
         core = self._core
         if self._closed.is_set():
             return False
-        # NB: the leader need not be known here as a member: this replica may not yet have the entry
-        # that added it (dissertation 4.2.2).
+        # The leader need not be a known member, because this replica may lack the entry that added
+        # it (dissertation 4.2.2).
         if piece.target != core.me or piece.source.node_id == core.me.node_id:
             core.drop("wrong target")
         elif core.is_superseded(piece.source):
@@ -358,11 +340,11 @@ class SnapshotReceiver:
         return False
 
     def _let_core_answer(self, piece: SnapshotPiece) -> None:
-        """Have the core answer a snapshot that is useless here, and tell its sender to stop."""
+        """Have the core respond to an obsolete snapshot, and tell the sender to stop."""
         node_id = piece.source.node_id
         if node_id not in self._useless:
-            # The core does not look at this configuration: its term and its commit index never
-            # fall, and never leap, so this snapshot will not be installed.
+            # The core ignores this configuration. Its term and commit index never decrease or leap,
+            # so it will not install the snapshot.
             message = InstallSnapshot(
                 piece.source, piece.target, piece.term, piece.at, self._core.configuration
             )
@@ -371,8 +353,8 @@ class SnapshotReceiver:
         self._reply(piece, SnapshotAnswer.ARRIVED)
 
     def _begin(self, piece: SnapshotPiece) -> bool:
-        """Make room for a snapshot of which nothing is here, or tell the sender why there is none.
-        Return whether there is something to do with the piece.
+        """Start a new transfer, or tell the sender why not. Return whether the chunk still needs to
+        be handled.
         """
         failure, now = self._failure, trio.current_time()
         if failure is not None and now < failure.until and failure.of.is_same(piece):
@@ -386,14 +368,14 @@ class SnapshotReceiver:
         self._stream = stream
         self._tasks.start_soon(self._run, stream, name="receive snapshot")
         if piece.offset:
-            # The piece is from the middle of a stream. The stream was given up, or was begun before
-            # the group was stopped and started again.
+            # The chunk is from the middle of a transfer that was aborted, or that started before
+            # the group was restarted.
             stream.asked = 0
             self._reply(piece, SnapshotAnswer.CONTINUE)
         return not piece.offset
 
     async def _go_on(self, stream: InboundStream, piece: SnapshotPiece) -> None:
-        """Take a piece of the stream that is being received."""
+        """Handle a chunk of the current transfer."""
         stream.source, stream.term = piece.source, piece.term
         if not stream.is_whole and not stream.take_place(self._host.snapshot_traffic.incoming()):
             self._reply(piece, SnapshotAnswer.BUSY)
@@ -405,7 +387,7 @@ class SnapshotReceiver:
             and stream is self._stream
             and stream.asked != stream.offset
         ):
-            # Reply once only: the pieces under way behind the lost piece are dropped too.
+            # Respond only once, although the other chunks in flight after the gap are dropped too.
             stream.asked = stream.offset
             self._reply(piece, SnapshotAnswer.CONTINUE, stream.offset)
 
@@ -419,12 +401,10 @@ class SnapshotReceiver:
         reply = SnapshotReply(self._core.me, to.source, to.at, to.sha256, answer, offset, text)
         self._host.send_snapshot_reply(self._key, reply)
 
-    # --- the group's own tasks --------------------------------------------------------------------
+    # --- called by the driver and the transfer's task ---------------------------------------------
 
     def stepped(self, message: InstallSnapshot, *, installed: bool) -> None:
-        """Note what the core decided about a snapshot. If the snapshot was not installed, its file
-        is useless.
-        """
+        """Record whether the core installed a snapshot. If not, its file is obsolete."""
         node_id = message.source.node_id
         if self._useless.get(node_id) is message:
             del self._useless[node_id]
@@ -433,9 +413,7 @@ class SnapshotReceiver:
             self._install.stepped.set()
 
     def close(self) -> None:
-        """Take nothing more, because the group stops. The group's nursery cancels the task that
-        runs.
-        """
+        """Stop accepting chunks. The group's nursery cancels the running task."""
         self._closed.set()
         if self._install is not None:
             self._install.stepped.set()
@@ -449,24 +427,22 @@ class SnapshotReceiver:
             if manifest is not None:
                 await self._hand_over(stream, manifest)
         except StreamEndedError:
-            pass  # the sender announces what went wrong on its side
+            pass  # the sender reports the failure
         except trio.Cancelled:
             is_stopping = True
             raise
-        except Exception as error:  # noqa: BLE001  # an error concerns this snapshot only
+        except Exception as error:  # noqa: BLE001  # an error affects only this snapshot
             self._failed(stream, error)
         finally:
             with trio.move_on_after(_CLEAN_UP_SECONDS, shield=True):
                 if is_stopping:
-                    # The driver may have one more turn, in which the core installs the snapshot.
+                    # The driver may run one more step, which could install the snapshot.
                     await self._closed.wait()
                 await self._remove_useless(stream)
             self._end(stream)
 
     async def _hand_over(self, stream: InboundStream, manifest: SnapshotManifest) -> None:
-        """Hand the snapshot to the core, and wait until the core has decided whether to install
-        it.
-        """
+        """Pass the snapshot to the core, and wait for its decision."""
         message = InstallSnapshot(
             stream.source,
             self._core.me,
@@ -486,12 +462,12 @@ class SnapshotReceiver:
             )
 
     async def _remove_useless(self, stream: InboundStream) -> None:
-        """Remove a file that got its name and was not installed, if nothing can refer to that name.
+        """Remove a committed file that was not installed, if nothing can refer to it.
 
-        NB: this replica may have taken a snapshot at the same entry, or be about to take one, and
-        its log on the disk may rely on that snapshot, even if the core does not know of it yet. So
-        the file is removed only if the group has stopped before its commit index reached that
-        entry. The storage prunes a file that stays, once a newer snapshot is durable.
+        This replica may have taken, or be about to take, its own snapshot at the same entry, and
+        the log on disk may depend on that even before the core knows of it. The file is therefore
+        removed only if the group stopped before its commit index reached the entry. Otherwise the
+        storage prunes it once a newer snapshot is durable.
         """
         install, self._install = self._install, None
         if not stream.may_exist or (install is not None and install.installed):
@@ -504,7 +480,7 @@ class SnapshotReceiver:
                 pass
 
     def _failed(self, stream: InboundStream, error: Exception) -> None:
-        """Announce the failure, tell the sender, and refuse the same snapshot for a while."""
+        """Report the failure, notify the sender, and reject the same snapshot for a while."""
         is_full = isinstance(error, StorageError) and error.kind == "full"
         answer = SnapshotAnswer.BUSY if is_full else SnapshotAnswer.REFUSED
         text = explain(error)

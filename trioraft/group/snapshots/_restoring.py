@@ -1,18 +1,14 @@
-"""Replaces a machine's state by a snapshot from the disk, and runs users' code for snapshots.
+"""Restores a state machine from a snapshot file, and provides helpers that run users' snapshot
+code.
 
-The machine's `restore` runs in a worker thread and pulls its records through the whole chain: the
-storage reads bytes, and the worker thread checks and decodes them. So only a piece of the file and
-a block of records are in memory at once, and the event loop only starts the reads.
+`StateMachine.restore` runs in a worker thread and pulls records on demand. That thread verifies and
+decodes them, and the event loop only starts the reads, so just one chunk of the file and one block
+of records are in memory at a time.
 
-The restore decides by itself whether it succeeded, and does not depend on what the machine's
-`restore` does with an exception. It fails
+A restore fails, even if `restore` swallows the exception,
 
-- if anything in the file is damaged, also behind the last record that the machine took;
+- if any part of the file is corrupt, even after the last record that `restore` consumed;
 - if it is cancelled at any point.
-
-The file has three parts: helpers for the methods that users write for snapshots (`run_in_thread`,
-`PrefixedView`, `GilYielder`), which taking a snapshot uses as well; the manifest at the end of a
-snapshot's file (`read_manifest_of`); the restore (`restore_machine`).
 """
 
 from __future__ import annotations
@@ -49,20 +45,19 @@ MadeDigest: TypeAlias = Digest | Callable[[], Digest] | None
 _BREATH_INTERVAL: Final = 0.001
 _BREATH: Final = 50e-6
 
-_UNLIMITED: Final = trio.CapacityLimiter(math.inf)  # callers hold a place in a limiter of the node
+_UNLIMITED: Final = trio.CapacityLimiter(math.inf)  # callers already hold a slot of the node's limiter
 
 
 def defines(
     machine: StateMachine,
     method: Literal["snapshot", "restore", "stored_index", "store_state", "query_stored"],
 ) -> bool:
-    """Tell whether the machine has a method of its own, rather than that of `StateMachine`."""
+    """Return whether the state machine overrides a method of `StateMachine`."""
     return getattr(getattr(machine, method), "__func__", None) is not getattr(StateMachine, method)
 
 
 def refuse_generator(machine: StateMachine, method: Literal["snapshot", "save"]) -> None:
-    """Refuse a method that is a generator function: it should make a view of the state as it is
-    now.
+    """Reject a generator function, because the method must capture the state when it is called.
 
     Raises:
         SnapshotError: the method is a generator function.
@@ -79,49 +74,47 @@ def refuse_generator(machine: StateMachine, method: Literal["snapshot", "save"])
 
 
 def is_compared(machine: StateMachine) -> bool:
-    """Tell whether the machine defines what its state is compared by. This goes by the class: an
-    attribute named `digest` belongs to the user.
+    """Return whether the state machine's class overrides `digest`. An instance attribute of that
+    name is the user's own data.
     """
     return type(machine).digest is not StateMachine.digest
 
 
 def digest_with(machine: StateMachine, view: Iterable[Any]) -> MadeDigest:
-    """The digest of the state that a view shows, taken together with the view. An error that the
-    digest raises is suppressed here: it is announced when replicas are compared.
+    """Return the digest of the state that `view` was just taken from. Errors are suppressed here,
+    because the divergence check reports them.
     """
     if isinstance(view, PrefixedView) and view.digest is not None:
-        return view.digest  # of the same copy
+        return view.digest  # computed from the same copy
     with contextlib.suppress(Exception):
         return type(machine).digest(machine) if is_compared(machine) else None
     return None
 
 
 class PrefixedView:
-    """A user's view of a machine's state (`StateMachine.snapshot`), preceded by records of the
-    library's own.
-    """
+    """A user's view of the state (`StateMachine.snapshot`), preceded by the library's records."""
 
     def __init__(
         self, records: Iterable[Any], view: Iterable[Any], digest: MadeDigest = None
     ) -> None:
         self._records, self._view = records, view
         self.digest: Final = digest
-        """Of the same state."""
+        """The digest of the same state."""
 
     def __iter__(self) -> Iterator[Any]:
         yield from self._records
         yield from self._view
 
     def close(self) -> None:
-        """Close the user's view, if its iteration has not begun."""
+        """Close the user's view, for when iteration has not started."""
         close = getattr(self._view, "close", None)
         if close is not None:
             close()
 
 
 def as_exception(error: BaseException) -> Exception:
-    """Make an `Exception` of what a user's code raised. A `SystemExit`, for example, must not reach
-    the event loop.
+    """Convert what user code raised into an `Exception`, so that a `SystemExit`, for example,
+    cannot reach the event loop.
     """
     return (
         error
@@ -131,20 +124,18 @@ def as_exception(error: BaseException) -> Exception:
 
 
 class GilYielder:
-    """Lets the event loop run while a thread computes.
+    """Lets the event loop run while a thread is computing.
 
-    By itself, such a thread gives up the interpreter's lock every 5 ms, and each wake-up of the
-    event loop would wait for that. Measured beside a snapshot of small records, a wake-up took 7 ms
-    in the median instead of 1 ms, which slows down all other groups of the node.
+    A busy thread releases the GIL only every 5 ms, and each wakeup of the event loop would wait for
+    that. During a snapshot of small records, this raised the median wakeup latency from 1 ms to 7
+    ms, for all groups of the node.
     """
 
     def __init__(self) -> None:
         self._next = 0.0
 
     def breathe(self) -> None:
-        """Sleep for a moment if the last sleep was long enough ago. Call this often, in the
-        thread.
-        """
+        """Sleep briefly, at most once per millisecond. Call this often from the thread."""
         if time.monotonic() >= self._next:
             time.sleep(_BREATH)
             self._next = time.monotonic() + _BREATH_INTERVAL
@@ -162,20 +153,18 @@ async def run_in_thread(
     hanging_seconds: float = math.inf,
     on_hanging: Callable[[], None] = _nothing,
 ) -> T:
-    """Run a user's code in a worker thread.
+    """Run user code in a worker thread.
 
     Args:
-        patience: seconds that a cancelled caller waits for the thread; after that the thread is
-            left to itself.
-        stop: called when the caller is cancelled, to make `code` return soon.
-        on_hanging: called when `code` has been running for `hanging_seconds`; `code` goes on.
+        patience: how many seconds a cancelled caller waits before abandoning the thread.
+        stop: called on cancellation, to make `code` return soon.
+        on_hanging: called once `code` has run for `hanging_seconds`. `code` keeps running.
 
     Raises:
-        SnapshotError: `code` raised what is no `Exception`, such as `SystemExit`, which must not
-            reach the event loop.
-        Exception: what `code` raised, or why there was no thread for it.
+        SnapshotError: `code` raised a `BaseException` such as `SystemExit`.
+        Exception: `code` raised it, or no thread could be started.
 
-    *Cancellation:* what `code` returns is lost, even if it returned.
+    *Cancellation:* the result of `code` is lost, even if it has returned.
     """
     finished = trio.Event()
     shield = trio.CancelScope(shield=True)
@@ -211,11 +200,10 @@ async def run_in_thread(
 
 
 async def read_manifest_of(reader: SnapshotReader, key: GroupKey, at: EntryId) -> SnapshotManifest:
-    """Return the manifest of what should be the snapshot at `at` of the group `key`. The manifest
-    stands at the end of the file and says what the file is.
+    """Read the manifest at the end of a snapshot file, and check that it matches `key` and `at`.
 
     Raises:
-        CorruptSnapshotError: the file is damaged, or is of another group or entry.
+        CorruptSnapshotError: the file is corrupt, or belongs to another group or entry.
         StorageError: the file cannot be read.
     """
     tail = min(reader.size, SNAPSHOT_TAIL_BYTES)
@@ -233,7 +221,7 @@ async def read_manifest_of(reader: SnapshotReader, key: GroupKey, at: EntryId) -
 
 
 _PIECE_BYTES: Final = 256 << 10
-"""Bytes of the file that are read at once."""
+"""How many bytes of the file are read at once."""
 
 
 async def restore_machine(
@@ -246,20 +234,20 @@ async def restore_machine(
     *,
     patience: float,
 ) -> SessionTable:
-    """Replace the state of `machine` by the snapshot at `at` of the group `key`. Return the
-    snapshot's table of sessions, which replaces `sessions`.
+    """Restore `machine` from the snapshot at `at`, and return the snapshot's session table, which
+    replaces `sessions`.
 
     Args:
-        patience: seconds that a cancelled restore waits for the machine's thread.
+        patience: how many seconds a cancelled restore waits for the worker thread.
 
     Raises:
-        CorruptSnapshotError: the snapshot is damaged, or is of another group or entry. In the
-            latter case the machine was not touched.
-        StorageError: the snapshot is ``missing``, or cannot be read.
-        SnapshotError: the machine has no `restore`, or it raised; the error is the cause.
+        CorruptSnapshotError: the snapshot is corrupt, or belongs to another group or entry. In the
+            latter case the state machine is untouched.
+        StorageError: the snapshot is ``missing`` or unreadable.
+        SnapshotError: the state machine has no `restore`, or it raised the error's cause.
 
-    *Cancellation:* the machine's state is undefined, and its thread may still work on it: do not
-    use the machine again.
+    *Cancellation:* the state is undefined and the thread may still be running, so do not use the
+    state machine again.
     """
     if not defines(machine, "restore"):
         raise SnapshotError(
@@ -278,7 +266,7 @@ async def restore_machine(
             try:
                 machine.restore(records)
                 if isinstance(table, StoredSessions):
-                    records.check_rest()  # what follows cannot be taken back
+                    records.check_rest()  # storing cannot be undone
                     table.store_restored(at.index)
             except BaseException as error:  # noqa: ASYNC103  # runs in a thread, not in a task
                 if records.failure is None:
@@ -298,8 +286,8 @@ async def restore_machine(
 
 
 class _File:
-    """A snapshot's file. If it is closed while a read is under way, the reader is closed when that
-    read has ended, even if the caller of the read has left.
+    """A snapshot file whose `close` is deferred until a read in flight ends, even if that read's
+    caller was cancelled.
     """
 
     def __init__(self, reader: SnapshotReader) -> None:
@@ -324,14 +312,14 @@ class _File:
 
 
 class _StoppedError(BaseException):
-    """Ends the iteration of `restore` after a cancellation. It is no `Exception`, because `restore`
-    may handle those.
+    """Ends the iteration in `restore` after a cancellation. Not an `Exception`, which `restore`
+    might catch.
     """
 
 
 class _Records(Iterator[Any]):
-    """The records that `restore` iterates over, in its thread. The iteration ends only when the
-    whole file has proved to be as it was written.
+    """The iterator that `restore` consumes in its thread. It ends only after the whole file has
+    been verified.
     """
 
     def __init__(self, file: _File) -> None:
@@ -339,7 +327,7 @@ class _Records(Iterator[Any]):
         self._records = self._read()
         self._is_stopped = False
         self.failure: BaseException | None = None
-        """Why the iteration failed. It is raised again at each further attempt to iterate."""
+        """The error that ended the iteration. Every further attempt raises it again."""
 
     def __next__(self) -> Any:
         if self.failure is not None:
@@ -351,8 +339,8 @@ class _Records(Iterator[Any]):
         offset = 0
         try:
             while offset < file.size:
-                # NB: the read runs in a system task of Trio, not in the task that waits for this
-                # thread: that task may have been cancelled.
+                # The read runs in a Trio system task, because the task that waits for this thread
+                # may have been cancelled.
                 data = trio.from_thread.run(
                     file.read, offset, min(_PIECE_BYTES, file.size - offset)
                 )
@@ -375,15 +363,15 @@ class _Records(Iterator[Any]):
             raise
 
     def check_rest(self) -> None:
-        """Read on to the end of the file, to verify its checksums.
+        """Read the rest of the file to verify its checksums.
 
         Raises:
-            CorruptSnapshotError, StorageError: now, or earlier while the machine iterated, even if
-                the machine handled the error.
+            CorruptSnapshotError, StorageError: an error occurred now or earlier, even if the state
+                machine caught it.
         """
         for _ in self:
             pass
 
     def stop(self) -> None:
-        """Yield no more records. For the event loop."""
+        """Stop yielding records. Called from the event loop."""
         self._is_stopped = True

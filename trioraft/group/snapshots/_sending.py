@@ -1,26 +1,21 @@
-"""Sends snapshots to members that need entries which the log no longer has.
+"""Sends snapshots to members that need entries which have been compacted.
 
-Each target has a stream of its own, in a task of its own (`OutboundStream`). A stream consists of
-attempts. An attempt has a connection of its own, and is
+Each target has one transfer (`OutboundStream`) in its own task. A transfer consists of attempts,
+each on a new connection:
 
-1. an offer: a piece without data;
-2. the target's answer, which says at which offset to go on;
-3. the pieces from that offset, one behind the other without waiting for answers: the connection
-   limits their rate;
-4. the target's answer to the last piece, when the file is durable there.
+1. The sender sends an offer, which is a chunk without data.
+2. The target responds with the offset at which to continue.
+3. The sender streams chunks from there, limited only by the connection's backpressure.
+4. The target responds to the last chunk once the file is durable.
 
 Rules:
 
-- Any failure in between ends the attempt. Another offer follows after a pause that grows, and what
-  has arrived is not sent again. The number of attempts is unlimited as long as they bring the
-  stream forward.
-- If the target's node is not live, the stream is given up at the first attempt that fails.
-- The file stays open for all attempts, so the stream can be finished even if a newer snapshot has
-  been taken meanwhile.
-- The stream is useless when the log has been cut behind its snapshot: the entries that would have
-  to follow the snapshot are gone.
-
-The file has `OutboundStream` first, then `SnapshotSender`, which holds the streams of one group.
+- Any failure ends the attempt. The next one follows after a backoff and resumes where the target
+  is. Attempts are unlimited as long as they make progress.
+- If the target's node is not live, the first failed attempt ends the transfer.
+- The file stays open across attempts, so a transfer can finish after a newer snapshot is taken.
+- A transfer is aborted if the log is compacted past its snapshot, because the entries that must
+  follow it are gone.
 """
 
 from __future__ import annotations
@@ -39,25 +34,24 @@ from ...wire import SnapshotAnswer, SnapshotPiece, SnapshotReply
 from .._context import SendSnapshotPiece, Shared
 from ._restoring import read_manifest_of
 
-# A stream is given up when it has spent `_PATIENCE` without coming forward. A failed attempt spends
-# `_ANSWERED` if the target answered, even if only that it is busy, and `_SILENCE` if the target was
-# silent: a member that answers gets more patience.
+# A transfer fails when it has used up `_RETRY_BUDGET` without progress. A failed attempt costs
+# `_ANSWERED` if the target responded, even with "busy", and `_SILENCE` if it did not.
 _PATIENCE: Final = 64
 _ANSWERED: Final = 1
 _SILENCE: Final = 8
 
-# The first pause is this part of the time allowed for a reply. The pause doubles up to the whole.
+# The first backoff, as a fraction of the reply timeout. It doubles up to the whole timeout.
 _FIRST_WAIT: Final = 1 / 32
 
 REFUSED: Final = "refused"
-"""The kind of the error when the target does not take the snapshot."""
+"""The error kind when the target rejects the snapshot."""
 SILENT: Final = "silent"
-"""The kind of the error when the target does not answer."""
+"""The error kind when the target does not respond."""
 
 
 class StreamUselessError(Exception):
-    """The snapshot is not needed: this replica does not lead, or the target is no member. Or there
-    is a `reason` to announce.
+    """The transfer is obsolete: this replica is no longer the leader, the target is no longer a
+    member, or there is another `reason` to report.
     """
 
     def __init__(self, reason: TransportError | None = None) -> None:
@@ -65,7 +59,7 @@ class StreamUselessError(Exception):
 
 
 class OutboundStream:
-    """Brings the newest snapshot to one member."""
+    """Sends the latest snapshot to one member."""
 
     def __init__(self, shared: Shared, request: SendSnapshot) -> None:
         self._key, self._snapshots = shared.key, shared.log.snapshots
@@ -73,7 +67,7 @@ class OutboundStream:
         self._traffic = shared.host.snapshot_traffic
         self.target: Final = request.target
         self.at: EntryId = request.at
-        """The snapshot that is sent; it may be newer than the one that was asked for."""
+        """The snapshot being sent, which may be newer than the requested one."""
         self._term: Term = request.term
         self._reader: SnapshotReader | None = None
         self._sha256 = b""
@@ -81,25 +75,23 @@ class OutboundStream:
         self._news = trio.Event()
         self._offset = 0
         self._best = -1
-        """The furthest offset that the target has asked for: how far the stream has come."""
+        """The highest offset that the target has requested, which measures progress."""
         self._spent = self._waits = 0
         self._heard = False
-        """The target has answered in this attempt."""
+        """Whether the target has responded in this attempt."""
         self._trouble: TransportError | None = None
-        """The last failure that kept the stream from coming forward."""
+        """The last failure that prevented progress."""
 
     @property
     def is_wanted(self) -> bool:
-        """This replica still leads in the term in which the snapshot was asked for, and the target
-        is a member.
+        """Whether this replica is still the leader of the request's term and the target is a
+        member.
         """
         core = self._core
         return core.role is Role.LEADER and core.term == self._term and core.is_counted(self.target)
 
     def hear(self, reply: SnapshotReply) -> None:
-        """Take an answer of the target. A later answer replaces an earlier one, because it says
-        where the target stands now.
-        """
+        """Record a response from the target. It supersedes any earlier one."""
         if (
             (reply.at, reply.sha256) == (self.at, self._sha256)
             and self._reader is not None
@@ -108,18 +100,16 @@ class OutboundStream:
             self._reply, self._heard = reply, True
             self._news.set()
 
-    # --- its task ---------------------------------------------------------------------------------
+    # --- the transfer's task ----------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Bring the snapshot to the target. Returns when the target has all of it, or has no use
-        for it.
+        """Send the snapshot. Return when the target has all of it or does not need it.
 
         Raises:
-            StreamUselessError: the snapshot is not needed, or the log was cut behind it while it
-                was on its way.
-            TransportError: ``refused``; or the last failure that kept the stream from coming
-                forward.
-            StorageError: the snapshot cannot be read here.
+            StreamUselessError: the transfer is obsolete, or the log was compacted past the
+                snapshot.
+            TransportError: ``refused``, or the last failure that prevented progress.
+            StorageError: the local snapshot cannot be read.
         """
         try:
             while not await self._attempt():
@@ -128,7 +118,7 @@ class OutboundStream:
             self._close_reader()
 
     async def _attempt(self) -> bool:
-        """Make one attempt, from the offer to its end. True: the stream is finished."""
+        """Make one attempt, and return whether the transfer is complete."""
         node_id = self.target.node_id
         self._heard = False
         async with self._traffic.outgoing(node_id):
@@ -155,17 +145,17 @@ class OutboundStream:
                 f"node {node_id} has no room for the snapshot {self.at} of {self._key}",
             )
         if not self._offset:
-            self._close_reader()  # a stream that only waits keeps no file open
+            self._close_reader()  # a transfer that has not started keeps no file open
         if reply is None and not self._is_target_live():
-            # The core asks again when the node is back. Until then, the stream should not keep the
-            # log from being cut.
+            # The core requests a new transfer when the node is back. Until then, this one should
+            # not hold up log compaction.
             self._spend(_PATIENCE)
         self._spend(_ANSWERED if self._heard else _SILENCE)
         return False
 
     async def _exchange(self, reader: SnapshotReader) -> SnapshotReply | None:
-        """Offer the snapshot, and send pieces as long as the target answers to go on. Return the
-        answer that ends this; None: the target is silent.
+        """Offer the snapshot and send chunks while the target asks for more. Return its final
+        response, or None on a timeout.
         """
         node_id = self.target.node_id
         self._reply = None
@@ -189,7 +179,7 @@ class OutboundStream:
         offset: int,
         send: SendSnapshotPiece,
     ) -> SnapshotReply | None:
-        """Send the file from `offset` on, until the target answers."""
+        """Send the file from `offset` until it ends or the target responds."""
         self._offset = offset
         while self._offset < reader.size:
             self._check()
@@ -222,10 +212,10 @@ class OutboundStream:
         )
 
     def _check(self) -> None:
-        """Check whether to go on at all. Called before each piece.
+        """Check before each chunk that the transfer is still needed.
 
         Raises:
-            StreamUselessError: the stream has no use.
+            StreamUselessError: it is obsolete.
         """
         if not self.is_wanted:
             raise StreamUselessError
@@ -244,7 +234,7 @@ class OutboundStream:
         until = self._host.liveness.get(self.target.node_id)
         return until is not None and self._host.now() < until
 
-    # --- answers and patience ---------------------------------------------------------------------
+    # --- responses and retries --------------------------------------------------------------------
 
     async def _wait_reply(self) -> SnapshotReply | None:
         with trio.move_on_after(self._traffic.reply_timeout):
@@ -255,19 +245,17 @@ class OutboundStream:
         return reply
 
     def _count_progress(self, offset: int) -> None:
-        """Note that the target asked for `offset`: the stream has come forward, or patience is
-        spent.
-        """
+        """Reset the retry budget if the requested `offset` shows progress, or else charge it."""
         if offset > self._best:
             self._best, self._spent, self._waits = offset, 0, 0
         else:
             self._spend(_ANSWERED)
 
     def _spend(self, patience: int) -> None:
-        """Spend patience.
+        """Charge the retry budget.
 
         Raises:
-            TransportError: there is none left.
+            TransportError: it is used up.
         """
         self._spent += patience
         if self._spent >= _PATIENCE:
@@ -275,9 +263,7 @@ class OutboundStream:
             raise self._trouble or TransportError("stuck", self.target.node_id, text)
 
     async def _wait(self) -> None:
-        """Pause between two attempts: longer each time, and for a random part so that streams do
-        not keep in step.
-        """
+        """Back off exponentially, with jitter so that transfers do not synchronize."""
         whole = self._traffic.reply_timeout
         delay = min(whole, whole * _FIRST_WAIT * (1 << min(self._waits, 16)))
         self._waits += 1
@@ -286,7 +272,7 @@ class OutboundStream:
     # --- the file ---------------------------------------------------------------------------------
 
     async def _open(self) -> SnapshotReader:
-        """Open the newest snapshot."""
+        """Open the latest snapshot."""
         reader = self._reader = await self._find()  # `run` closes it, also after an error
         manifest = await read_manifest_of(reader, self._key, self.at)
         self._sha256, self._offset = manifest.sha256, 0
@@ -301,7 +287,7 @@ class OutboundStream:
             except StorageError as error:
                 if error.kind != "missing" or self._core.snapshot == newest:
                     raise
-                # A newer snapshot has been taken while the disk looked for this one.
+                # A newer snapshot replaced this one while it was being opened.
 
     def _close_reader(self) -> None:
         if self._reader is not None:
@@ -310,39 +296,36 @@ class OutboundStream:
 
 
 _DOUBLINGS_MAX: Final = 6
-"""Of the pause after a failure."""
+"""How often the backoff after a failure may double."""
 
 
 class SnapshotSender:
     """Sends the snapshots of one group."""
 
     def __init__(self, shared: Shared, on_unreadable: Callable[[EntryId], None]) -> None:
-        """
-        Args:
-            on_unreadable: called with the id of a snapshot of this replica that is missing or
-                damaged.
+        """Args:
+            on_unreadable: called with the id of a local snapshot that is missing or corrupt.
         """
         self._shared = shared
         self._key, self._core = shared.key, shared.core
         self._host, self._inbox = shared.host, shared.inbox
         self._streams: dict[Member, OutboundStream] = {}
         self._failures: dict[Member, int] = {}
-        """By member, the number of streams in a row that failed for a reason that will not pass by
-        itself.
+        """The number of consecutive transfers to each member that failed with a persistent error.
         """
         self._on_unreadable = on_unreadable
 
     def send(self, request: SendSnapshot) -> None:
-        """Stream the newest snapshot to a member. Exactly one `SnapshotSent` follows, also after a
-        failure.
+        """Start sending the latest snapshot to a member. Exactly one `SnapshotSent` follows, even
+        on failure.
 
-        The core asks for one stream at a time per node.
+        The core requests at most one transfer per node at a time.
         """
         stream = self._streams[request.target] = OutboundStream(self._shared, request)
         self._shared.tasks.start_soon(self._run, stream, name="send snapshot")
 
     def replied(self, reply: SnapshotReply) -> None:
-        """Hand a member's answer to its stream. An answer to a stream that has ended is dropped."""
+        """Pass a member's response to its transfer, or drop it if that has ended."""
         stream = self._streams.get(reply.source)
         if stream is not None and reply.target == self._core.me:
             stream.hear(reply)
@@ -356,7 +339,7 @@ class SnapshotSender:
             self._inbox.put_completion(SnapshotSent(stream.target, stream.at, arrived))
 
     async def _try(self, stream: OutboundStream) -> bool:
-        """Run the stream; return whether the snapshot arrived. A failure is announced."""
+        """Run the transfer, report any failure, and return whether the snapshot arrived."""
         target = stream.target
         try:
             await stream.run()
@@ -364,7 +347,7 @@ class SnapshotSender:
             if end.reason is not None:
                 self._announce(target, end.reason)
             return False
-        except Exception as error:  # noqa: BLE001  # an error concerns this stream only
+        except Exception as error:  # noqa: BLE001  # an error affects only this transfer
             self._announce(target, error)
             if isinstance(error, StorageError):
                 self._on_unreadable(stream.at)
@@ -375,15 +358,13 @@ class SnapshotSender:
         return True
 
     async def _pause(self, stream: OutboundStream) -> None:
-        """Pause before the core is told of a failure that would happen again at once: the core
-        would ask for another stream immediately.
-        """
+        """Back off before reporting a persistent failure, since the core retries immediately."""
         failures = self._failures.get(stream.target, 0)
         self._failures[stream.target] = failures + 1
         until = trio.current_time() + self._host.snapshot_retry_interval * (
             1 << min(failures, _DOUBLINGS_MAX)
         )
-        while stream.is_wanted and trio.current_time() < until:  # noqa: ASYNC110  # no event tells
+        while stream.is_wanted and trio.current_time() < until:  # noqa: ASYNC110  # no event
             await trio.sleep_until(
                 min(until, trio.current_time() + self._host.snapshot_traffic.reply_timeout)
             )

@@ -1,25 +1,21 @@
-"""Takes snapshots of a group's machine, while the group goes on.
+"""Takes snapshots of a state machine while its group keeps running.
 
-How a snapshot is taken (`SnapshotTaker`):
-
-1. Between two commands, the applier takes a *view* of the state (`Applier.take_view`), together
-   with the term and the configuration that belong to its index.
-2. A worker thread pulls records out of the view and makes bytes of them, a slice at a time
-   (`Pull`). Each slice is appended to the file before the next slice is pulled, so the memory in
-   use does not grow with the state.
-3. When the file is durable under its name, and not before, the core is told. The core decides which
-   entries are cut off the log.
+1. Between two commands, the applier takes a *view* of the state (`Views.take`), along with the term
+   and configuration at its index.
+2. A worker thread encodes the view's records one slice at a time (`ViewEncoder`). Each slice is
+   written before the next is encoded, so memory use does not grow with the state.
+3. Once the file is durable under its final name, the core is notified and decides how far to
+   compact the log.
 
 Rules:
 
-- A failure stops nothing but this snapshot: its file is discarded, the failure is announced, and
-  the snapshot is tried again after a pause that doubles with each failure in a row.
-- User code that hangs keeps its thread, and this group takes no other snapshot meanwhile. After
-  `HANGING_SECONDS` it gives its place among the node's snapshots back, so that the other groups can
-  take theirs (`Place`).
+- A failure affects only this snapshot. The file is discarded, an event is emitted, and the snapshot
+  is retried with exponential backoff.
+- Hung user code keeps its thread, and the group takes no other snapshot meanwhile. After
+  `HANGING_SECONDS` it releases its slot, so that other groups can take theirs (`LimiterSlot`).
 
-The file begins with the comparison of digests of replicas' states (`judge`, `condense`), because a
-snapshot holds the digest of its state. Then come `Pull`, `SnapshotTaker` and `Place`.
+The functions that shorten and compare digests (`condense`, `judge`) are here too, because a
+snapshot includes the digests of its state.
 """
 
 from __future__ import annotations
@@ -59,20 +55,19 @@ class Verdict:
     """The result of comparing the digests of several replicas."""
 
     agreeing: frozenset[NodeId]
-    """The replicas that agree with each other, if a majority of the voters is among them; learners
-    are included. Empty: there is no such majority.
+    """The replicas that agree, including learners. Empty unless they include a majority of voters.
     """
     astray: Mapping[NodeId, Mapping[str, bytes]]
-    """The replicas that differ from that majority, each with the majority's digests of the parts
-    that differ.
+    """The replicas that differ from that majority, each with the majority's digests of the
+    differing parts.
     """
     disputed: tuple[str, ...]
-    """The names of the parts in which replicas differ, if no majority agrees."""
+    """The names of the differing parts, if no majority agrees."""
 
 
 def judge(configuration: Configuration, states: Mapping[NodeId, Mapping[str, bytes]]) -> Verdict:
-    """Compare the digests of replicas name by name, among the replicas that have the name. A
-    replica without digests says nothing. Pure.
+    """Compare digests name by name, among the replicas that have each name. Replicas without
+    digests are ignored. A pure function.
     """
     holders: dict[str, dict[bytes, set[NodeId]]] = {}
     for node_id, state in states.items():
@@ -106,11 +101,10 @@ def judge(configuration: Configuration, states: Mapping[NodeId, Mapping[str, byt
 
 
 def condense(made: Digest | Callable[[], Digest], at: Index) -> dict[str, bytes]:
-    """Make the digests that travel from the digests that a machine gave: short ones with short
-    names, and at most `DIGESTS_MAX` of them.
+    """Convert a state machine's digests to their wire form: short hashes with short names, at most
+    `DIGESTS_MAX` of them. Runs in a worker thread.
 
-    If the machine gave more, each index selects others of them, the same on all replicas. For a
-    worker thread.
+    If there are more, the index selects a subset, which is the same on all replicas.
     """
     digest = made() if callable(made) else made
     named = (
@@ -127,7 +121,7 @@ def condense(made: Digest | Callable[[], Digest], at: Index) -> dict[str, bytes]
 
 
 def _short(name: str) -> str:
-    """The name, or its beginning and a checksum if it is longer than `DIGEST_NAME_BYTES_MAX`."""
+    """Return `name`, shortened to a prefix and a checksum if it exceeds `DIGEST_NAME_BYTES_MAX`."""
     data = name.encode(errors="replace")
     if len(data) > DIGEST_NAME_BYTES_MAX:
         data = data[: DIGEST_NAME_BYTES_MAX - 12] + f"...{zlib.crc32(data):08x}".encode()
@@ -135,19 +129,19 @@ def _short(name: str) -> str:
 
 
 _SLICE_BYTES: Final = 256 << 10
-"""Bytes after which a slice ends."""
+"""A slice ends after this many bytes."""
 _SLICE_SECONDS: Final = 0.02
-"""Seconds after which a slice ends."""
+"""A slice ends after this many seconds."""
 
 
 class Pull:
-    """Pulls records out of a view of a machine's state, and makes the bytes of a snapshot of them.
+    """Encodes the records of a view into the bytes of a snapshot file.
 
-    This runs users' code: the view is iterated and, if it is a generator, closed, in worker threads
-    only. A slice takes a moment, and longer if that code takes longer. So a cancelled caller can
-    leave a slice to itself (`stop`), and the event loop can run between records (`GilYielder`).
+    Iterating and closing the view runs user code, so both happen only in worker threads. That code
+    may be slow, so a cancelled caller can abandon a slice (`stop`), and the event loop can run
+    between records (`GilYielder`).
 
-    All methods but `stop` are for worker threads. They are called one at a time, except `close`.
+    All methods except `stop` run in worker threads. Only `close` may overlap with another.
     """
 
     def __init__(
@@ -170,11 +164,11 @@ class Pull:
         self.is_finished = False
 
     def slice(self) -> bytes:
-        """Return the next bytes of the file; b"" if none are ready yet.
+        """Return the next bytes of the file, or b"" if none are ready yet.
 
         Raises:
-            WireError: a record that cannot be in a snapshot.
-            BaseException: what the view raised.
+            WireError: a record cannot be serialized.
+            BaseException: whatever the view raised.
         """
         try:
             with self._in_use:
@@ -206,7 +200,7 @@ class Pull:
 
     def _digests(self) -> dict[str, bytes]:
         digest = getattr(self._view, "digest", None)
-        with contextlib.suppress(Exception):  # it is announced when replicas are compared
+        with contextlib.suppress(Exception):  # the divergence check reports it
             return {} if digest is None else condense(digest, self._index)
         return {}
 
@@ -218,14 +212,12 @@ class Pull:
         self._count += 1
 
     def stop(self) -> None:
-        """Have a slice that runs end soon, and close the view: its caller has left. For the event
-        loop.
-        """
+        """Make a running slice end soon and close the view. Called from the event loop."""
         self._is_stopped = True
 
     def close(self) -> None:
-        """Release the view, and close it if it is a generator. If a slice still runs, the slice
-        does this when it ends.
+        """Release the view, closing it if it is a generator. If a slice is running, this is
+        deferred until it ends.
         """
         if not self._in_use.acquire(blocking=False):
             self._is_stopped = True
@@ -234,7 +226,7 @@ class Pull:
             close = getattr(self._view if self._records is None else self._records, "close", None)
             self._view, self._records, self._is_closed = (), None, True
             if close is not None:
-                # The view has been read, so an error that it raises now changes nothing.
+                # The view is no longer needed, so an error here is harmless.
                 with contextlib.suppress(Exception):
                     close()
         finally:
@@ -242,18 +234,18 @@ class Pull:
 
 
 HANGING_SECONDS: Final = 30.0
-"""A slice that takes longer counts as hanging, and holds up no other group."""
+"""A slice that takes longer counts as hung, and releases its slot for other groups."""
 
 ENTRY_BYTES: Final = 64
-"""Bytes that an entry takes in the log beside its command, about."""
+"""The approximate size of a log entry, excluding its command."""
 
 _DOUBLINGS_MAX: Final = 6
-"""Of the pause after a failure."""
+"""How often the backoff after a failure may double."""
 
 
 @attrs.frozen
 class _Moment:
-    """The entry, the configuration, the time and the applied bytes that belong to a view."""
+    """The entry, configuration, log time and applied bytes at which a view was taken."""
 
     at: EntryId
     configuration: Configuration
@@ -262,15 +254,11 @@ class _Moment:
 
 
 class _SupersededError(Exception):
-    """The snapshot is not needed: a newer one came from the leader meanwhile, or the state turned
-    out to be wrong.
-    """
+    """The snapshot is obsolete: the leader sent a newer one, or the replica has diverged."""
 
 
 class SnapshotTaker:
-    """Takes one snapshot at a time of one group: when enough was applied since the last snapshot,
-    or when a caller asks for one.
-    """
+    """Takes a group's snapshots, one at a time, when enough has been applied or on request."""
 
     def __init__(self, shared: Shared) -> None:
         self._key, self._machine, self._config = shared.key, shared.machine, shared.config
@@ -278,7 +266,7 @@ class SnapshotTaker:
         self._host, self._inbox, self._tasks = shared.host, shared.inbox, shared.tasks
         self._is_able = defines(shared.machine, "snapshot")
         self._last = shared.core.snapshot
-        # Bytes that had been applied in this process when the last snapshot was taken.
+        # `Applier.applied_bytes` at the last snapshot.
         self._bytes_then = 0
         self._wanted: Index = 0
         self._asked: trio.Event | None = None
@@ -286,39 +274,40 @@ class SnapshotTaker:
         self._moment: _Moment | None = None
         self._scope: trio.CancelScope | None = None
         self.has_work = True
-        """`work` has to be called in the next turn."""
+        """Whether the next step must call `work`."""
         self.due_index: Index = 0
-        """`work` has to be called once so much is applied."""
+        """`work` must be called when the applied index reaches this."""
         self.due_bytes = 0
-        """`work` has to be called once `Applier.applied_bytes` has come so far."""
+        """`work` must be called when `Applier.applied_bytes` reaches this."""
         self._is_running = False
         self._is_distrusted = False
         self._stopped: Exception | None = None
         self._failures = 0
-        # Bytes of the last snapshot, if the machine stores its state by itself: its start needs no
-        # snapshot. So the next one waits until the log behind the last one is as large.
+        # `_weight` is the last snapshot's size if the state machine is durable. Such a state
+        # machine needs no snapshot to start, so the next one waits until the log has grown as
+        # large.
         self._stores = defines(shared.machine, "store_state")
         self._weight = 0
         self.failure: BaseException | None = None
-        """Why the last snapshot could not be taken; None if it could."""
+        """Why the last snapshot failed, or None if it succeeded."""
         self.is_writing = False
-        """A view was taken, and its snapshot may still get its name."""
+        """Whether a view has been taken and its snapshot may still be committed."""
         self.running_since: float | None = None
-        """When the snapshot that is being taken was begun, on Trio's clock; None: there is none."""
+        """When the snapshot in progress started, on Trio's clock, or None."""
 
     async def take(self) -> EntryId:
-        """Take a snapshot that holds everything applied by now, and return its id. If the newest
-        snapshot holds all of that already, return its id.
+        """Return the id of a snapshot that covers everything applied so far, taking one if
+        necessary.
 
-        Callers share snapshots. If a snapshot is being taken already, the call waits for it; if
-        that one began too early, another follows.
+        Concurrent callers share a snapshot. If the one in progress started too early, another
+        follows.
 
         Raises:
-            SnapshotError: the machine takes none, or the snapshot could not be taken (the cause
-                says why), or nothing has been applied yet.
+            SnapshotError: the state machine does not support snapshots, nothing has been applied
+                yet, or the snapshot failed (see the cause).
             GroupStoppedError: the group stopped.
 
-        *Cancellation:* the snapshot is taken all the same.
+        *Cancellation:* the snapshot is still taken.
         """
         index = self._applier.applied_index
         if (
@@ -357,8 +346,8 @@ class SnapshotTaker:
         return self._last
 
     def work(self) -> None:
-        """Begin a snapshot that is due, and answer the callers whose snapshot the core knows by
-        now. Called after the applier, if `has_work` or if enough was applied.
+        """Start a snapshot if one is due, and complete the callers whose snapshot the core now
+        knows. Called after the applier, as requested by `has_work`, `due_index` and `due_bytes`.
         """
         if self._waiting and not self._is_distrusted:
             known = self._core.snapshot
@@ -371,38 +360,32 @@ class SnapshotTaker:
             self._tasks.start_soon(self._run, name="take snapshot")
 
     def _plan(self) -> None:
-        """Set when the next snapshot is due."""
+        """Compute when the next snapshot is due."""
         config, weight = self._config, self._weight
         self.due_index = self._last.index + max(config.snapshot_entries, weight // ENTRY_BYTES)
         self.due_bytes = self._bytes_then + max(config.snapshot_bytes, weight)
 
     def saved(self, at: EntryId) -> None:
-        """Note that a snapshot is in place, taken here or received from the leader: the next one
-        counts from there.
-        """
+        """Record a new snapshot, taken here or received, from which the next interval counts."""
         if at.index > self._last.index:
             self._last = at
             self._is_distrusted, self.has_work = False, True
             self._bytes_then = self._applier.applied_bytes
 
     def retry(self) -> None:
-        """Take a snapshot if the last one failed, because the cause may be gone. The pause after a
-        failure still applies.
-        """
+        """Retry a failed snapshot, because the cause may be gone. The backoff still applies."""
         if self.failure is not None:
             self._wanted, self.has_work = self._applier.applied_index, True
             self._inbox.wake()
 
     def distrust(self, at: EntryId) -> None:
-        """Note that a snapshot of this replica cannot be read: if it is the newest, take it
-        again.
-        """
+        """Take the snapshot at `at` again if it is the latest, because its file is unreadable."""
         if at == self._last and self._is_able:
             self._is_distrusted = self.has_work = True
             self._inbox.wake()
 
     def close(self, error: Exception) -> None:
-        """Take no more snapshots, because the group stops; callers that wait get `error`."""
+        """Stop taking snapshots, and fail waiting callers with `error`."""
         self._stopped = error
         if self._scope is not None:
             self._scope.cancel()
@@ -410,8 +393,7 @@ class SnapshotTaker:
             waiter.fail(error)
 
     def _take_waiting(self, index: Index | None) -> list[Waiter]:
-        """Remove and return the callers that wait for a snapshot up to `index`; None: all
-        callers.
+        """Remove and return the callers that a snapshot at `index` satisfies, or all if it is None.
         """
         reached = [
             waiter for waiter, wanted in self._waiting.items() if index is None or wanted <= index
@@ -434,19 +416,18 @@ class SnapshotTaker:
             or self._applier.applied_bytes >= self.due_bytes
             or self._wanted > self._last.index
         )
-        # NB: without voters, this replica has joined the group and has not yet applied the entry
-        # that says who is in the group.
+        # A joining replica has no voters until it has applied its first configuration entry.
         return is_due and bool(self._core.configuration_at(self._applier.applied_index).voters)
 
-    # --- the child task ---------------------------------------------------------------------------
+    # --- the background task ----------------------------------------------------------------------
 
     async def _run(self) -> None:
         with trio.CancelScope() as self._scope:
             if self._stopped is not None:
                 return
             while self._is_due():
-                # After a failure, a caller that still waits asked after the failed snapshot had
-                # begun: try again at once.
+                # A caller that is still waiting after a failure arrived after that attempt started,
+                # so retry immediately.
                 if not await self._try() and not self._waiting:
                     self._asked = trio.Event()
                     with trio.move_on_after(
@@ -457,13 +438,13 @@ class SnapshotTaker:
         self._is_running = False
 
     async def _try(self) -> bool:
-        """Take one snapshot; False: it failed."""
+        """Take one snapshot, and return False if that failed."""
         self._moment = None
         try:
             await self._take_one()
         except _SupersededError:
             return True
-        except Exception as error:  # noqa: BLE001  # users' code or the disk: stops nothing else
+        except Exception as error:  # noqa: BLE001  # user code or the disk; the group continues
             self._failed(error)
             return False
         finally:
@@ -499,10 +480,10 @@ class SnapshotTaker:
         )
 
     def _describe(self, index: Index) -> _Moment:
-        """Describe the view that is taken at `index`.
+        """Collect the metadata for a view at `index`.
 
         Raises:
-            _SupersededError: there is a newer snapshot, or one at this index that can be read.
+            _SupersededError: a newer snapshot exists, or a readable one at this index.
         """
         if index < self._last.index or (index == self._last.index and not self._is_distrusted):
             raise _SupersededError
@@ -562,12 +543,11 @@ class SnapshotTaker:
 
 
 def _forget_state(error: BaseException | None) -> None:
-    """Release what the frames of an error hold, which may be a view of the whole state. The lines
-    of its traceback stay.
+    """Clear the local variables in an error's traceback, which may hold a view of the whole state.
     """
-    # The chain may end in a circle: `raise error from error`.
+    # The chain may contain a cycle: `raise error from error`.
     chain = list[BaseException]()
-    # NB: all that is asked of an exception, even whether it is true, is up to its class.
+    # A custom exception class can make any operation raise, even a truth test.
     with contextlib.suppress(Exception):
         while error is not None and all(error is not seen for seen in chain):
             chain.append(error)
@@ -577,9 +557,7 @@ def _forget_state(error: BaseException | None) -> None:
 
 
 class Place:
-    """A place among the snapshots that a node takes at once. It is held until the context ends, or
-    until it is given back early.
-    """
+    """A slot of a `trio.CapacityLimiter` that can be released before its context exits."""
 
     def __init__(self, limiter: trio.CapacityLimiter) -> None:
         self._limiter = limiter
@@ -594,7 +572,7 @@ class Place:
         self.give_back()
 
     def give_back(self) -> None:
-        """Give the place back, if it is still held."""
+        """Release the slot if it is still held."""
         if self._is_held:
             self._is_held = False
             self._limiter.release_on_behalf_of(self)
