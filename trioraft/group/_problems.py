@@ -1,14 +1,12 @@
-"""What keeps a group from committing or answering, as one replica knows it.
+"""Diagnoses why a group is unavailable or degraded, from one replica's point of view.
 
-`find_trouble` finds out that there is trouble, and of which kind. It is cheap, because a node may
-have to look at thousands of groups at once. `explain` says the same in one sentence, with the next
-step. It uses the texts of the errors that callers get, so there is one text for each cause.
-
-A replica that follows a live leader knows of no trouble of the group: a leader without a majority
-gives up within an election timeout. So each trouble is told where it can be known, by the leader or
-by the replica that has it.
-
+`find_trouble` classifies the problem, and is cheap enough to run on thousands of groups. `explain`
+describes it in one sentence with a remedy, reusing the messages of the errors that callers get.
 `find_warnings` lists what an operator should fix in a group that still works.
+
+A follower of a live leader reports no problem with the group as a whole, because a leader without a
+quorum steps down within an election timeout. Each problem is reported by the leader or by the
+affected replica.
 """
 
 from __future__ import annotations
@@ -29,41 +27,41 @@ QUOTA_WARNING_PERCENT: Final = 80
 
 
 class Trouble(enum.Enum):
-    """What is wrong with a group. The values are stable names, for alerts and programs."""
+    """A kind of problem. The values are stable, for use in alerts and programs."""
 
     STOPPED = "stopped"
-    """The replica of this node has stopped."""
+    """This replica has stopped."""
     NO_MEMBER = "no-member"
-    """The replica of this node waits to join the group, or was removed from it."""
+    """This replica is waiting to join the group, or was removed from it."""
     DIFFERS = "differs"
-    """The state of this replica differs from the majority's, so it answers nothing."""
+    """This replica has diverged from the majority, so it serves no requests."""
     NO_LEADER = "no-leader"
-    """No leader can be asked."""
+    """No leader is reachable."""
     DISK = "disk"
-    """This replica leads, and its disk takes nothing."""
+    """This replica is the leader, and its disk is full or stalled."""
     NOT_COMMITTED = "not-committed"
-    """This replica leads, and an entry finds no majority."""
+    """This replica is the leader, and cannot replicate an entry to a majority."""
     MACHINE = "machine"
-    """The state machine of this node hangs, or is too slow."""
+    """The local state machine is hung or too slow."""
 
-    # The group commits and answers in spite of these.
+    # The group remains available with these.
     MEMBER_BEHIND = "member-behind"
     MEMBER_DIFFERS = "member-differs"
     CHANGE_WAITS = "change-waits"
     TWO_GROUPS = "two-groups"
     SNAPSHOT = "snapshot"
 
-    # Warnings (`find_warnings`). The group commits and answers in spite of these, too.
+    # Warnings (`find_warnings`). The group remains available with these too.
     STATE = "state"
     """The state cannot be serialized, or a query has changed it."""
     QUOTA = "quota"
-    """The state takes `QUOTA_WARNING_PERCENT` of its quota, or more."""
+    """The state uses at least `QUOTA_WARNING_PERCENT` of its quota."""
     WARNING = "warning"
     """Any other warning."""
 
     @property
     def is_bearable(self) -> bool:
-        """Whether the group commits and answers all the same."""
+        """Whether the group remains available."""
         return self in _BEARABLE
 
     @property
@@ -84,7 +82,7 @@ _BEARABLE = {
 
 
 def find_trouble(driver: Driver, now: Millis) -> Trouble | None:
-    """Return the worst trouble that this replica knows of; None: the group commits and answers."""
+    """Return the most severe problem that this replica knows of, or None."""
     core, patience = driver.core, driver.core.timing.election_timeout
     if driver.leadership.has_stopped:
         return Trouble.STOPPED
@@ -97,11 +95,11 @@ def find_trouble(driver: Driver, now: Millis) -> Trouble | None:
     if core.role is Role.LEADER:
         if not core.has_space or not core.is_own_disk_moving(now):
             return Trouble.DISK
-        # After a restart, entries that are not known to be committed may be on the disk only.
+        # After a restart, entries not known to be committed may exist only on disk.
         index = max(core.commit_index, core.log.evicted_index) + 1
         if index <= core.log.last_index and age_of(core, index, now) >= patience:
             return Trouble.NOT_COMMITTED
-    # A follower may take its time to restore a snapshot.
+    # A slow snapshot restore is not a problem on a follower.
     is_needed = core.role is Role.LEADER or not driver.applier.is_restoring
     if is_needed and driver.backlog.delay * 1000 >= patience:
         return Trouble.MACHINE
@@ -126,7 +124,7 @@ def _find_bearable(driver: Driver, now: Millis) -> Trouble | None:
 
 
 def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
-    """Yield the kind and the text of each warning about this replica, the worst first. Cheap."""
+    """Yield the kind and message of each warning, most severe first. Cheap."""
     if driver.leadership.has_stopped:
         return
     machine, check = driver.machine, driver.state_check
@@ -178,7 +176,7 @@ def _why_code_too_old(driver: Driver) -> str | None:
 
 
 def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
-    """Say in one sentence what is wrong, and what to do about it."""
+    """Return one sentence that describes a problem and its remedy."""
     core, agreement = driver.core, driver.agreement_if_created
     text: str | None = None
     match trouble:

@@ -45,7 +45,7 @@ MadeDigest: TypeAlias = Digest | Callable[[], Digest] | None
 _BREATH_INTERVAL: Final = 0.001
 _BREATH: Final = 50e-6
 
-_UNLIMITED: Final = trio.CapacityLimiter(math.inf)  # callers already hold a slot of the node's limiter
+_UNLIMITED: Final = trio.CapacityLimiter(math.inf)  # callers hold a slot of the node
 
 
 def defines(
