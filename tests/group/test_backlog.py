@@ -11,7 +11,7 @@ from tests.group.snapshots.taking_kit import Caller, shared
 from trioraft import BusyError, GroupConfig, GroupStoppedError
 from trioraft._types import NEVER
 from trioraft.core import Event, Propose, TimePassed
-from trioraft.group._backlog import HELD_MAX, IN_ORDER, PATIENCE, ROOM_MIN, Backlog
+from trioraft.group._backlog import HELD_MAX, HOLD_TIMEOUT, LIFO_AFTER, UNAPPLIED_MIN, Backlog
 
 SLOW = 0.1
 
@@ -50,34 +50,38 @@ def test_a_quick_machine_gets_all_at_once() -> None:
 def test_what_a_slow_one_would_not_come_to_waits_in_order_and_all_else_does_not() -> None:
     bench, events = Bench(), commands(200)
     clock = TimePassed()
-    assert bench.turn(*events, clock) == [clock, *events[:ROOM_MIN]]
-    assert bench.backlog.held == 200 - ROOM_MIN
+    assert bench.turn(*events, clock) == [clock, *events[:UNAPPLIED_MIN]]
+    assert bench.backlog.held == 200 - UNAPPLIED_MIN
     assert not bench.backlog.has_next
     bench.core.unapplied -= 10
     assert bench.backlog.has_next
     late = commands(1)
-    assert bench.turn(*late) == events[ROOM_MIN : ROOM_MIN + 10], "first come, first served"
-    assert bench.backlog.delay == pytest.approx((ROOM_MIN + 200 - ROOM_MIN - 10 + 1) * SLOW)
+    assert bench.turn(*late) == events[UNAPPLIED_MIN : UNAPPLIED_MIN + 10], (
+        "first come, first served"
+    )
+    assert bench.backlog.delay == pytest.approx(
+        (UNAPPLIED_MIN + 200 - UNAPPLIED_MIN - 10 + 1) * SLOW
+    )
 
 
 def test_when_many_have_waited_for_long_the_newest_go_first() -> None:
     """Their callers are the least likely to have given up."""
-    bench, early, late = Bench(), commands(ROOM_MIN + 2), commands(2)
+    bench, early, late = Bench(), commands(UNAPPLIED_MIN + 2), commands(2)
     bench.turn(*early, now=0)
     bench.core.unapplied -= 1
-    assert bench.turn(*late, now=IN_ORDER) == [early[ROOM_MIN]]
+    assert bench.turn(*late, now=LIFO_AFTER) == [early[UNAPPLIED_MIN]]
     bench.core.unapplied -= 1
-    assert bench.turn(now=IN_ORDER + 1) == [late[1]]
+    assert bench.turn(now=LIFO_AFTER + 1) == [late[1]]
 
 
 def test_who_found_no_room_for_five_seconds_hears_why() -> None:
-    bench, (*early, late) = Bench(), commands(ROOM_MIN + 3)
+    bench, (*early, late) = Bench(), commands(UNAPPLIED_MIN + 3)
     bench.turn(*early, now=100)
     bench.turn(late, now=200)
-    assert bench.backlog.deadline == 100 + PATIENCE
-    assert bench.turn(now=100 + PATIENCE - 1) == []
+    assert bench.backlog.deadline == 100 + HOLD_TIMEOUT
+    assert bench.turn(now=100 + HOLD_TIMEOUT - 1) == []
     assert not any(map(error_of, early))
-    assert bench.turn(now=100 + PATIENCE) == []
+    assert bench.turn(now=100 + HOLD_TIMEOUT) == []
     refused = [error for error in map(error_of, early) if error is not None]
     assert [type(error) for error in refused] == [BusyError, BusyError]
     assert (
@@ -85,24 +89,24 @@ def test_who_found_no_room_for_five_seconds_hears_why() -> None:
         == "the machine of group 7 is 18 commands behind, for 1.8 s: ask again later"
     )
     assert error_of(late) is None
-    assert bench.backlog.deadline == 200 + PATIENCE
+    assert bench.backlog.deadline == 200 + HOLD_TIMEOUT
 
 
 def test_a_machine_that_hangs_is_given_few_however_quick_it_was() -> None:
     bench, events = Bench(pace=0.00001), commands(500)
     bench.machine.stalled = 3.0
-    assert bench.turn(*events) == events[:ROOM_MIN]
+    assert bench.turn(*events) == events[:UNAPPLIED_MIN]
     assert bench.backlog.delay == 3.0
     bench.machine.stalled = 0.0
-    assert bench.turn() == events[ROOM_MIN:]
+    assert bench.turn() == events[UNAPPLIED_MIN:]
 
 
 @pytest.mark.parametrize(("size", "held"), [(1, HELD_MAX), (30_000, 3)])
 def test_those_who_wait_are_bounded(size: int, held: int) -> None:
-    bench, events = Bench(inbox_bytes_max=100_000), commands(ROOM_MIN + held + 3, size)
+    bench, events = Bench(inbox_bytes_max=100_000), commands(UNAPPLIED_MIN + held + 3, size)
     bench.turn(*events)
     assert bench.backlog.held == held
-    assert [type(error_of(event)) for event in events[ROOM_MIN + held :]] == [BusyError] * 3
+    assert [type(error_of(event)) for event in events[UNAPPLIED_MIN + held :]] == [BusyError] * 3
     bench.core.unapplied -= 2
     assert len(bench.turn()) == 2
     bench.turn(*commands(2, size))
@@ -110,7 +114,7 @@ def test_those_who_wait_are_bounded(size: int, held: int) -> None:
 
 
 def test_whoever_waits_at_the_end_is_told() -> None:
-    bench, events = Bench(), commands(ROOM_MIN + 1)
+    bench, events = Bench(), commands(UNAPPLIED_MIN + 1)
     bench.turn(*events)
     bench.backlog.close(GroupStoppedError(7))
     assert isinstance(error_of(events[-1]), GroupStoppedError)

@@ -58,7 +58,7 @@ class Caller:
         self.error = error
 
 
-class Rounds(trio.abc.Instrument):
+class MessageBatcher(trio.abc.Instrument):
     """Which replicas had a turn between two looks at the network."""
 
     def __init__(self) -> None:
@@ -88,7 +88,7 @@ class Hearing:
 
 class TestEngine:
     async def test_a_round_takes_all_that_wait_with_one_reading_of_the_clock(self) -> None:
-        clock, rounds, times = iter(range(1, 9)), Rounds(), list[int]()
+        clock, rounds, times = iter(range(1, 9)), MessageBatcher(), list[int]()
         engine = GroupScheduler(lambda: next(clock), Hearing())
 
         def turn(number: int, now: int) -> None:
@@ -104,7 +104,7 @@ class TestEngine:
         assert rounds.turns[:2] == [[0, 1, 2, 3, 4]] * 2
 
     async def test_a_long_round_ends_and_who_waits_goes_on_in_the_next_one(self) -> None:
-        rounds = Rounds()
+        rounds = MessageBatcher()
         engine = GroupScheduler(lambda: 0, Hearing())
         rest = [30, *[0] * 9]
 
@@ -124,7 +124,7 @@ class TestEngine:
         assert len(rounds.order) == 40
 
     async def test_what_wakes_while_no_engine_runs_is_not_lost(self) -> None:
-        rounds, turned = Rounds(), list[int]()
+        rounds, turned = MessageBatcher(), list[int]()
         engine = GroupScheduler(lambda: 7, Hearing())
         async with running(engine, rounds):
             await trio.testing.wait_all_tasks_blocked()
@@ -134,7 +134,7 @@ class TestEngine:
         assert turned == [7]
 
     async def test_a_few_turns_are_given_at_once_and_many_by_the_task(self) -> None:
-        rounds, turned, sending = Rounds(), list[int](), Hearing()
+        rounds, turned, sending = MessageBatcher(), list[int](), Hearing()
         engine = GroupScheduler(lambda: 7, sending)
         async with running(engine, rounds):
             await trio.testing.wait_all_tasks_blocked()
@@ -158,7 +158,7 @@ class TestEngine:
         assert engine.end < time.perf_counter()
 
     async def test_what_has_piled_up_is_taken_in_one_turn(self) -> None:
-        rounds, turned = Rounds(), list[int]()
+        rounds, turned = MessageBatcher(), list[int]()
         engine = GroupScheduler(lambda: 7, Hearing())
         async with running(engine, rounds):
             await trio.testing.wait_all_tasks_blocked()
@@ -171,7 +171,7 @@ class TestEngine:
 
 
 @asynccontextmanager
-async def running(engine: GroupScheduler, rounds: Rounds) -> AsyncIterator[None]:
+async def running(engine: GroupScheduler, rounds: MessageBatcher) -> AsyncIterator[None]:
     trio.lowlevel.add_instrument(rounds)
     try:
         with trio.fail_after(10):

@@ -32,7 +32,7 @@ from trioraft.core import (
     TransferLeadership,
 )
 from trioraft.group._inbox import Inbox
-from trioraft.group._leadership import Leadership, Patience
+from trioraft.group._leadership import Leadership, RequestTimeouts
 from trioraft.group._requests import Requests, encode_change, encode_target
 from trioraft.observe import Counters
 from trioraft.sessions._session_table import encode_open
@@ -62,7 +62,7 @@ class Bench:
             halted=None,
             queries=SimpleNamespace(ask=lambda index, question: question.token.succeed(index)),
         )
-        patience = cast(Patience, SimpleNamespace(next_look=0))
+        patience = cast(RequestTimeouts, SimpleNamespace(next_look=0))
         self.requests = Requests(
             shared(
                 machine=StateMachine(),

@@ -142,7 +142,7 @@ async def test_a_cancelled_command_leaves_nothing_behind_and_is_asked_for_again(
             with pytest.raises(trioraft.SessionExpiredError):
                 await session.propose("given up", sequence=sequence)
             assert [each.group().status().waiting for each in cluster.running()] == [0, 0, 0]
-            assert session._under_way == set()
+            assert session._in_flight == set()
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])

@@ -92,7 +92,14 @@ class Applier:
     __slots__ = (
         *("_codec", "_commands", "_done", "_failure", "_has_to_wait", "_host", "_inbox"),
         *("_is_busy", "_key", "_log", "_machine", "_moved_at", "_node_id", "_paces", "_proposals"),
-        *("_restore_scope", "_sessions", "_snapshot", "_thread_scope", "_told_slow", "_waiting"),
+        *(
+            "_restore_scope",
+            "_sessions",
+            "_snapshot",
+            "_thread_scope",
+            "_slow_reported_until",
+            "_waiting",
+        ),
         *("applied_bytes", "applied_index", "closed_error", "halted", "is_restoring", "level"),
         *("queries", "queue", "run_query", "threads", "uses", "views"),
     )
@@ -135,7 +142,7 @@ class Applier:
         """Whether a snapshot is being restored or is about to be."""
         self.views: Final = Views(self, machine)
         # Blocking of the event loop has been reported up to this time.
-        self._told_slow = 0.0
+        self._slow_reported_until = 0.0
         self.queries: Final = QueryRunner(self, machine)
         self.run_query: Callable[[Any], Any] | None = None
         """Replaces `StateMachine.query`, to check that queries do not mutate the state."""
@@ -154,8 +161,7 @@ class Applier:
         """Counts commands, queries and restores. The state cannot change while this does not."""
 
     def begin(self, applied: Index, snapshot: EntryId | None) -> None:
-        """Set the initial state: everything up to `applied`, after restoring `snapshot` if given.
-        """
+        """Set the initial state: everything up to `applied`, once `snapshot` is restored."""
         if snapshot is None:
             self.applied_index = applied
             if applied and self._machine._trioraft_has_levels:
@@ -210,8 +216,7 @@ class Applier:
         self.applied_index = min(self.applied_index, at.index - 1)
 
     def halt(self, reason: Exception) -> None:
-        """Stop using a diverged state machine until a snapshot is restored. Callers get `reason`.
-        """
+        """Stop using a diverged state machine until a snapshot is restored. Calls get `reason`."""
         self.halted = reason
         self.queries.questions.refuse(reason)
         self._proposals.abandon_from(0, str(reason))
@@ -235,7 +240,7 @@ class Applier:
             SnapshotError, StorageError: a snapshot could not be restored.
         """
         if self._done:
-            self._tell_done()
+            self._deliver_results()
         if self._failure is not None:
             raise self._failure
         is_asked = bool(self.queries.questions.due)
@@ -316,7 +321,7 @@ class Applier:
             self._applied(entry, result, error)
             if now >= end:
                 # Exclude queries that ran, and were reported, after the previous entry.
-                self.note_slow(now - max(since, self._told_slow), "apply", entry)
+                self.note_slow(now - max(since, self._slow_reported_until), "apply", entry)
                 self.queue[:0] = entries[entry.index - entries[0].index + 1 :]
                 break
             since = now
@@ -332,7 +337,7 @@ class Applier:
         """
         if seconds < SLOW_SECONDS or self._machine.blocking:
             return
-        self._told_slow = perf_counter()
+        self._slow_reported_until = perf_counter()
         if isinstance(argument, Entry):
             payload = (
                 command_of(argument.payload)
@@ -358,7 +363,7 @@ class Applier:
             if self.is_closed() or rest is None:
                 return  # `close` has already failed all callers
             if self._done or not self._has_to_wait:
-                self._tell_done()
+                self._deliver_results()
             if not self._has_to_wait or self._snapshot is not None:
                 break
             batch, asked = rest, []
@@ -405,7 +410,7 @@ class Applier:
                     self._done.extend(done)
                     stored, done = number, []
             except StateMachineError as error:
-                if stores and will_pass(error.__cause__):
+                if stores and is_transient(error.__cause__):
                     self._forget_unstored(error)
                     return batch[stored:]
                 self._done.append((self._fail, (error,)))
@@ -447,7 +452,7 @@ class Applier:
         text = f"{error}; the group waits on this node, and tries again each second"
         self._host.announcer.log_failure(f"storing group {self._key.group_id}", text, error)
 
-    def _tell_done(self) -> None:
+    def _deliver_results(self) -> None:
         """Run the callbacks that the worker thread has queued."""
         self._moved_at = trio.current_time()
         while self._done:
@@ -475,8 +480,7 @@ class Applier:
         return trio.current_time() - self._moved_at if self._is_busy else 0.0
 
     async def in_thread(self, code: Callable[[], T]) -> T | None:
-        """Run `code` in a worker thread. Return None if the group stopped and abandoned the thread.
-        """
+        """Run `code` in a worker thread. Return None if a stopping group abandoned it."""
         # Shielded, so that stopping waits for the code: the application may close the state
         # machine's files next. `close` sets the deadline.
         with trio.CancelScope(shield=True) as self._thread_scope, giving_way():
@@ -649,8 +653,7 @@ class Applier:
         return len(self._waiting)
 
     def close(self, error: Exception) -> None:
-        """Stop applying, apart from a batch already in a thread, and fail all callers with `error`.
-        """
+        """Stop applying, apart from a batch in a thread, and fail all callers with `error`."""
         self.closed_error = error
         if self._restore_scope is not None:
             self._restore_scope.cancel()
@@ -662,6 +665,6 @@ class Applier:
         self.queries.questions.fail(error)
 
 
-def will_pass(error: BaseException | None) -> bool:
+def is_transient(error: BaseException | None) -> bool:
     """Whether a failure to store should be retried instead of stopping the group."""
     return isinstance(error, StorageError) and error.kind in {"full", "busy"}

@@ -10,16 +10,16 @@ from .._types import NEVER, Millis
 from ..core import Event, Propose
 from ._context import Shared
 
-ROOM_SECONDS: Final = 0.3
+UNAPPLIED_SECONDS: Final = 0.3
 """How many seconds of state machine work may be waiting in the leader's log."""
 
-ROOM_MIN: Final = 16
+UNAPPLIED_MIN: Final = 16
 """This many unapplied commands are always allowed, however slow the state machine is."""
 
-PATIENCE: Final[Millis] = 5000
+HOLD_TIMEOUT: Final[Millis] = 5000
 """How long a command may be held before it is rejected."""
 
-IN_ORDER: Final[Millis] = 1000
+LIFO_AFTER: Final[Millis] = 1000
 """Once the oldest held command has waited this long, the queue switches from FIFO to LIFO."""
 
 HELD_MAX: Final = 65536
@@ -71,12 +71,12 @@ class Backlog:
         )
 
     @property
-    def _room(self) -> int:
-        pace, is_stalled = self._applier.pace, self._applier.stalled > ROOM_SECONDS
+    def _capacity(self) -> int:
+        pace, is_stalled = self._applier.pace, self._applier.stalled > UNAPPLIED_SECONDS
         limit = (
-            ROOM_MIN
-            if is_stalled or pace * ROOM_MIN > ROOM_SECONDS
-            else int(ROOM_SECONDS / max(pace, 1e-6))
+            UNAPPLIED_MIN
+            if is_stalled or pace * UNAPPLIED_MIN > UNAPPLIED_SECONDS
+            else int(UNAPPLIED_SECONDS / max(pace, 1e-6))
         )
         return limit - self._core.unapplied
 
@@ -84,12 +84,12 @@ class Backlog:
         """Return the events for this step: drop excess commands into the queue, and add held
         commands that now fit. Reject commands that have timed out.
         """
-        room = self._room
+        room = self._capacity
         if not self._held and len(events) <= room:
             return events
         admitted = [event for event in events if type(event) is not Propose]
         while self._held and room > 0:
-            admitted.append(self._release(newest=now > self._held[0][0] + IN_ORDER))
+            admitted.append(self._release(newest=now > self._held[0][0] + LIFO_AFTER))
             room -= 1
         for event in events:
             if type(event) is not Propose:
@@ -100,13 +100,13 @@ class Backlog:
             else:
                 self._hold(event, now)
         while self.deadline <= now:
-            self._refuse(self._release())
+            self._reject(self._release())
         return admitted
 
     @property
     def has_next(self) -> bool:
         """Whether the next step can admit a held command."""
-        return bool(self._held) and self._room > 0
+        return bool(self._held) and self._capacity > 0
 
     def close(self, error: Exception) -> None:
         """Fail all held commands with `error`."""
@@ -116,18 +116,18 @@ class Backlog:
     def _hold(self, command: Propose, now: Millis) -> None:
         size = len(command.payload)
         if len(self._held) >= HELD_MAX or (self._bytes and self._bytes + size > self._bytes_max):
-            self._refuse(command)
+            self._reject(command)
             return
         if self._held is _NOTHING_HELD:
             self._held = deque()
         self._held.append((now, command))
         self._bytes += size
-        self.deadline = self._held[0][0] + PATIENCE
+        self.deadline = self._held[0][0] + HOLD_TIMEOUT
 
     def _release(self, *, newest: bool = False) -> Propose:
         _, command = self._held.pop() if newest else self._held.popleft()
         self._bytes -= len(command.payload)
-        self.deadline = self._held[0][0] + PATIENCE if self._held else NEVER
+        self.deadline = self._held[0][0] + HOLD_TIMEOUT if self._held else NEVER
         return command
 
     def describe(self) -> str:
@@ -138,5 +138,5 @@ class Backlog:
             f" {self.delay:.1f} s"
         )
 
-    def _refuse(self, command: Propose) -> None:
+    def _reject(self, command: Propose) -> None:
         command.token.fail(BusyError(f"{self.describe()}: ask again later"))

@@ -161,13 +161,11 @@ class Host(Protocol):
         """Call `Driver.look` at `deadline`, replacing the group's previous deadline."""
 
     def watch(self, group_id: GroupId, nodes: frozenset[NodeId]) -> None:
-        """Notify the group when one of `nodes` goes down or comes back. Replaces the previous set.
-        """
+        """Notify the group when one of `nodes` goes down or comes back. Replaces the old set."""
 
     @property
     def due_at_pulse(self) -> set[GroupId]:
-        """Groups add themselves here to get a `tell_commits` call before the next node heartbeat.
-        """
+        """Groups add themselves to get a `tell_commits` call before the next node heartbeat."""
 
     def send(self, key: GroupKey, messages: Sequence[Message]) -> None:
         """Send messages, in order."""
@@ -203,8 +201,7 @@ class Host(Protocol):
         """The peers that announced a lower feature level than this node's, with that level."""
 
     def with_older_code(self, group_id: GroupId, nodes: Iterable[NodeId]) -> list[NodeId]:
-        """Return those `nodes` whose code is known to lack the class version that the group uses.
-        """
+        """Return those `nodes` whose code is known to lack the group's class version."""
 
     async def code_versions(self, group_id: GroupId) -> dict[NodeId, int | None]:
         """Return the newest class version that each member's code supports, or None if unknown."""
@@ -216,8 +213,7 @@ class Host(Protocol):
         """See `MultiRaftManager.set_address`."""
 
     def group_stopped(self, key: GroupKey) -> None:
-        """Forget a stopped group: stop routing to it, cancel its deadline and detach it from peers.
-        """
+        """Forget a stopped group: drop its route and deadline, and detach it from peers."""
 
 
 @attrs.frozen

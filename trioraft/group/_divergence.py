@@ -59,14 +59,14 @@ from ..wire import Comparison, ComparisonStep
 from ._context import Shared
 from ._views import IndexPassedError, ViewRequest
 from .snapshots._restoring import MadeDigest, defines, is_compared, run_in_thread
-from .snapshots._taking import HANGING_SECONDS, Place, SnapshotTaker, condense, judge
+from .snapshots._taking import HANGING_SECONDS, LimiterSlot, SnapshotTaker, condense, judge
 
 # The first and the longest interval between snapshot requests, in election timeouts.
-_AGAIN: Final = 2
-_AGAIN_MAX: Final = 64
+_RETRY_MIN: Final = 2
+_RETRY_MAX: Final = 64
 
 
-class Healing:
+class ReplicaRepair:
     """Replaces a diverged replica's state with the majority's. Implements both the diverged
     replica's side and the leader's.
     """
@@ -75,14 +75,16 @@ class Healing:
         self._key, self._machine, self._core = shared.key, shared.machine, shared.core
         self._applier, self._host, self._inbox = shared.applier, shared.host, shared.inbox
         self._taker, self._tasks = taker, shared.tasks
-        self._is_able = defines(shared.machine, "snapshot") and defines(shared.machine, "restore")
+        self._is_supported = defines(shared.machine, "snapshot") and defines(
+            shared.machine, "restore"
+        )
         self.difference: ReplicaDiffers | None = None
         """How this replica differs from the majority, or None."""
         self._digests: dict[str, bytes]  # this and the next one are set by `begin`
         self._agreeing: list[NodeId]
         self.deadline: Millis = NEVER
         """When `work` must next be called, even without an event."""
-        self._interval = _AGAIN
+        self._interval = _RETRY_MIN
         self._served: tuple[Member, ...] = ()
 
     # --- the diverged replica ---------------------------------------------------------------------
@@ -98,14 +100,14 @@ class Healing:
         """
         self.difference, self._digests = difference, dict(digests)
         self._agreeing = sorted(set(agreeing) - {self._core.me.node_id})
-        self.deadline, self._interval = 0, _AGAIN
+        self.deadline, self._interval = 0, _RETRY_MIN
         text = (
             f"this node's replica of group {self._key.group_id} differs from the majority, and"
             " answers nothing until"
         )
         ending = (
             "it has taken their state"
-            if self._is_able
+            if self._is_supported
             else f"the node is started anew: {type(self._machine).__name__} has no restore()"
         )
         self._applier.halt(ReplicaDiffersError(f"{text} {ending}"))
@@ -137,8 +139,8 @@ class Healing:
             # The result is not awaited, since the next attempt does not depend on it.
             self._inbox.put_request(TransferLeadership(Waiter(), target))
         elif core.leader is not None and self._applier.is_idle and not self._taker.is_writing:
-            self._interval = min(2 * self._interval, _AGAIN_MAX)
-            if self._is_able:
+            self._interval = min(2 * self._interval, _RETRY_MAX)
+            if self._is_supported:
                 self._host.send_comparison(
                     self._key, self._want(core.configuration.member(core.leader))
                 )
@@ -176,7 +178,7 @@ class Healing:
 _SHARE: Final = 100
 """After a comparison, a node pauses for this multiple of its cost."""
 
-_TURNS_SECONDS: Final = 0.002
+_OVERHEAD_SECONDS: Final = 0.002
 """The approximate fixed cost of a comparison, for messages, steps and a thread."""
 
 _LOOP_WEIGHT: Final = 10
@@ -192,9 +194,9 @@ _REPEAT: Final = 60_000
 """A disagreement is reported at most once in this many milliseconds."""
 
 # In election timeouts.
-_ASK_AGAIN: Final = 2
+_RESEND_AFTER: Final = 2
 """When the leader repeats its request to members that have not responded."""
-_PATIENCE: Final = 60
+_ROUND_TIMEOUT: Final = 60
 """When a round ends without the digests of live but lagging members."""
 
 
@@ -207,8 +209,7 @@ class ComparisonPace:
         self._next: Millis = 0
 
     def book(self, now: Millis, earliest: Millis, seconds: float) -> Millis:
-        """Reserve time for a comparison that costs about `seconds`, and return when it may start.
-        """
+        """Reserve time for a comparison of about `seconds`, and return when it may start."""
         # The reservation follows the previous one, regardless of `earliest`, so that one group's
         # delay does not postpone the others.
         turn = max(now, self._next)
@@ -220,7 +221,7 @@ class ComparisonPace:
 
 
 @attrs.define(eq=False)
-class _Question:
+class _DigestRequest:
     """A pending request for this replica's digests."""
 
     asked: Comparison
@@ -240,28 +241,27 @@ class _Round:
     is_judged: bool = False
 
 
-class Agreement:
-    """Compares the state of a group's replicas, and passes a local divergence to `ReplicaRepair`.
-    """
+class DivergenceDetector:
+    """Compares the replicas of a group, and passes a local divergence to `ReplicaRepair`."""
 
-    def __init__(self, shared: Shared, healing: Healing) -> None:
+    def __init__(self, shared: Shared, repair: ReplicaRepair) -> None:
         self._key, self._machine, self._core = shared.key, shared.machine, shared.core
         self._applier, self._log = shared.applier, shared.log
         self._host, self._inbox, self._tasks = shared.host, shared.inbox, shared.tasks
-        self._healing = healing
-        self._is_able = is_compared(shared.machine)
-        self._question: _Question | None = None
+        self._repair = repair
+        self._is_supported = is_compared(shared.machine)
+        self._request: _DigestRequest | None = None
         # The entry of the last digest that this replica sent for its current state.
         self._answered: EntryId | None = None
         self._agreed: dict[Member, Index] = {}
-        self._seconds = _TURNS_SECONDS  # the local cost of the last comparison
+        self._seconds = _OVERHEAD_SECONDS  # the local cost of the last comparison
         self._compared_uses = 0  # `Applier.uses` at the last digest
         # Leader state.
         self._round: _Round | None = None
         self._pause = _PAUSE_MIN
         self._due = NEVER
-        self._dispute_told_at: Millis = -_REPEAT
-        self._astray: dict[NodeId, ReplicaDiffers] = {}
+        self._disagreement_reported_at: Millis = -_REPEAT
+        self._diverged_nodes: dict[NodeId, ReplicaDiffers] = {}
         self.has_work = True
         """Whether the next step must call `work`."""
         self.due_uses = 0
@@ -274,26 +274,26 @@ class Agreement:
     @property
     def astray(self) -> dict[NodeId, ReplicaDiffers]:
         """The diverged replicas. The leader knows all of them, and a follower only itself."""
-        own = self._healing.difference
-        return self._astray if own is None else {**self._astray, own.node_id: own}
+        own = self._repair.difference
+        return self._diverged_nodes if own is None else {**self._diverged_nodes, own.node_id: own}
 
     def work(self, now: Millis) -> None:
         """Start a round if one is due, and evaluate responses. Called after applying entries, as
         requested by `has_work`, `deadline` and `due_uses`.
         """
         # Poll, because no event signals that a diverged replica's node is live again.
-        self.has_work = bool(self._astray)
-        self._healing.work(now)
-        if self._is_able:
+        self.has_work = bool(self._diverged_nodes)
+        self._repair.work(now)
+        if self._is_supported:
             self._compare(now)
         is_open = self._round is not None and not self._round.is_judged
         next_look = self._round.ask_again_at if self._round is not None and is_open else self._due
-        self.deadline = min(next_look, self._healing.deadline)
+        self.deadline = min(next_look, self._repair.deadline)
         # A leader schedules the next round after a use. A halted replica is repaired once it has
         # restored a snapshot, which also counts as a use.
         is_idle = self._due == NEVER and not is_open
-        awaits_use = is_idle and self._is_able and self._core.role is Role.LEADER
-        is_halted = self._healing.difference is not None
+        awaits_use = is_idle and self._is_supported and self._core.role is Role.LEADER
+        is_halted = self._repair.difference is not None
         self.due_uses = self._applier.uses + 1 if awaits_use or is_halted else NEVER
 
     def _work_again(self) -> None:
@@ -303,13 +303,12 @@ class Agreement:
     def _compare(self, now: Millis) -> None:
         if self._core.role is Role.LEADER and self._applier.halted is None:
             self._lead(now)
-        elif self._round is not None or self._due != NEVER or self._astray:
+        elif self._round is not None or self._due != NEVER or self._diverged_nodes:
             self._round, self._due = None, NEVER
-            self._astray.clear()
+            self._diverged_nodes.clear()
 
     def hear(self, message: Comparison) -> None:
-        """Handle a message from a member, possibly this one. Drop it if it is for another replica.
-        """
+        """Handle a message from a member, possibly this one. Drop it if it is misaddressed."""
         core = self._core
         if message.target != core.me or not core.is_counted(message.source):
             return
@@ -328,21 +327,21 @@ class Agreement:
                 difference = self._difference(
                     message.target, message.at, message.agreed, message.digests
                 )
-                self._tell(difference)
-                self._went_astray(difference, message.digests, ())
+                self._report(difference)
+                self._diverged(difference, message.digests, ())
             case ComparisonStep.WANT if core.role is Role.LEADER and self._applier.halted is None:
                 difference = self._difference(
                     message.source, message.at, message.agreed, message.digests
                 )
-                if difference.node_id not in self._astray:
-                    self._astray[difference.node_id] = difference
-                    self._tell(difference)  # a former leader detected it
-                self._healing.wanted(message)
+                if difference.node_id not in self._diverged_nodes:
+                    self._diverged_nodes[difference.node_id] = difference
+                    self._report(difference)  # a former leader detected it
+                self._repair.wanted(message)
                 self._work_again()
             case ComparisonStep.HEALED:
-                self._astray.pop(message.source.node_id, None)
+                self._diverged_nodes.pop(message.source.node_id, None)
 
-    def _say(
+    def _send(
         self,
         step: ComparisonStep,
         to: Member,
@@ -356,7 +355,7 @@ class Agreement:
         else:
             self._host.send_comparison(self._key, message)
 
-    def _tell(self, found: ReplicaDiffers | ReplicasDisagree) -> None:
+    def _report(self, found: ReplicaDiffers | ReplicasDisagree) -> None:
         """Emit the event for a difference, and record it on disk."""
         self._host.announcer.announce(found)
         self._tasks.start_soon(self._note, found, name="record divergence")
@@ -371,19 +370,19 @@ class Agreement:
     def _asked(self, message: Comparison) -> None:
         """Handle the leader's request: take a digest when the requested entry is applied."""
         self._know_agreed(message.agreed)
-        question = self._question
-        if not self._is_able or self._applier.halted is not None:
-            self._say(ComparisonStep.DIGEST, message.source, message.at, 0)
-        elif question is None or question.asked.at != message.at:
-            if question is not None:
+        request = self._request
+        if not self._is_supported or self._applier.halted is not None:
+            self._send(ComparisonStep.DIGEST, message.source, message.at, 0)
+        elif request is None or request.asked.at != message.at:
+            if request is not None:
                 # That request came from an earlier leader, and its entry may never commit.
-                question.scope.cancel()
-                self._applier.views.forget(question.view)
+                request.scope.cancel()
+                self._applier.views.forget(request.view)
             view = self._applier.views.request(
                 partial(self._reached, message.at), self._begin_digest, at=message.at.index
             )
-            self._question = _Question(message, view)
-            self._tasks.start_soon(self._digest, self._question, name="compute digest")
+            self._request = _DigestRequest(message, view)
+            self._tasks.start_soon(self._digest, self._request, name="compute digest")
 
     def _know_agreed(self, index: Index) -> None:
         """Record that this replica agreed with the majority at `index`."""
@@ -410,28 +409,28 @@ class Agreement:
         began = time.thread_time()
         return type(self._machine).digest(self._machine), time.thread_time() - began
 
-    async def _digest(self, question: _Question) -> None:
+    async def _digest(self, request: _DigestRequest) -> None:
         """Wait for the requested digest and send it."""
         digests: dict[str, bytes] = {}
-        with question.scope:
+        with request.scope:
             try:
-                _, (digest, seconds) = await question.view.waiter.wait()
+                _, (digest, seconds) = await request.view.waiter.wait()
                 if digest is None:
-                    self._is_able, self._round, self._due = False, None, NEVER
+                    self._is_supported, self._round, self._due = False, None, NEVER
                 else:
-                    digests = await self._finish_digest(digest, seconds, question.asked.at.index)
+                    digests = await self._finish_digest(digest, seconds, request.asked.at.index)
             except (IndexPassedError, GroupStoppedError):
                 pass  # the state at that index is not available
             except Exception as error:  # noqa: BLE001  # user code must not stop the group
                 self._failed(error)
             finally:
-                self._applier.views.forget(question.view)
-        if self._question is question:
-            self._question = None
-            self._answered = question.asked.at
-            self._say(
+                self._applier.views.forget(request.view)
+        if self._request is request:
+            self._request = None
+            self._answered = request.asked.at
+            self._send(
                 ComparisonStep.DIGEST,
-                question.asked.source,
+                request.asked.source,
                 self._answered,
                 self._agreed.get(self._core.me, 0),
                 digests,
@@ -446,24 +445,24 @@ class Agreement:
             began = time.thread_time()
             return condense(digest, at), time.thread_time() - began
 
-        async with Place(self._host.comparison_pace.places) as place:
+        async with LimiterSlot(self._host.comparison_pace.places) as slot:
             digests, more_seconds = await run_in_thread(
                 finish,
                 patience=self._host.apply_threads.patience,
                 hanging_seconds=HANGING_SECONDS,
-                on_hanging=place.give_back,
+                on_hanging=slot.release,
             )
-        self._seconds = _TURNS_SECONDS + _LOOP_WEIGHT * seconds + more_seconds
+        self._seconds = _OVERHEAD_SECONDS + _LOOP_WEIGHT * seconds + more_seconds
         return digests
 
     def _failed(self, error: Exception) -> None:
         self._host.announcer.announce_rarely(DigestFailed(self._key.group_id, error))
 
-    def _went_astray(
+    def _diverged(
         self, difference: ReplicaDiffers, digests: Mapping[str, bytes], agreeing: Collection[NodeId]
     ) -> None:
         self._answered = None
-        self._healing.begin(difference, digests, agreeing)
+        self._repair.begin(difference, digests, agreeing)
         self._work_again()
 
     def _difference(
@@ -480,16 +479,16 @@ class Agreement:
         current = self._round
         if current is not None and (current.has_news or not current.is_judged):
             if current.has_news or now >= current.ask_again_at:
-                self._look_at_answers(current, now)
+                self._check_responses(current, now)
         elif self._due == NEVER:
-            if (self._applier.uses != self._compared_uses or self._is_any_astray_live(now)) and len(
-                self._core.configuration.members()
-            ) > 1:
+            if (
+                self._applier.uses != self._compared_uses or self._is_any_diverged_live(now)
+            ) and len(self._core.configuration.members()) > 1:
                 self._due = self._host.comparison_pace.book(now, now + self._pause, self._seconds)
         elif now >= self._due:
             self._due = NEVER
             self._round = _Round(
-                self._core.log.last, now + _PATIENCE * self._host.timing.election_timeout
+                self._core.log.last, now + _ROUND_TIMEOUT * self._host.timing.election_timeout
             )
             self._ask(self._round, self._members(), now)
 
@@ -497,11 +496,11 @@ class Agreement:
         return [self._core.me, *self._core.other_members()]
 
     def _ask(self, current: _Round, members: Iterable[Member], now: Millis) -> None:
-        current.ask_again_at = now + _ASK_AGAIN * self._host.timing.election_timeout
+        current.ask_again_at = now + _RESEND_AFTER * self._host.timing.election_timeout
         for member in members:
-            self._say(ComparisonStep.ASK, member, current.at, self._agreed.get(member, 0))
+            self._send(ComparisonStep.ASK, member, current.at, self._agreed.get(member, 0))
 
-    def _look_at_answers(self, current: _Round, now: Millis) -> None:
+    def _check_responses(self, current: _Round, now: Millis) -> None:
         """Evaluate the round once all live members have responded or it has timed out. Until then,
         repeat the request periodically.
         """
@@ -523,11 +522,11 @@ class Agreement:
     def _is_live(self, member: Member, now: Millis) -> bool:
         return member == self._core.me or now < self._host.liveness.get(member.node_id, 0)
 
-    def _is_any_astray_live(self, now: Millis) -> bool:
+    def _is_any_diverged_live(self, now: Millis) -> bool:
         """Whether a diverged replica is on a live node, where it may have been repaired or
         restarted. One on a node that is down needs no comparison yet.
         """
-        return any(now < self._host.liveness.get(node_id, 0) for node_id in self._astray)
+        return any(now < self._host.liveness.get(node_id, 0) for node_id in self._diverged_nodes)
 
     def _judge(self, current: _Round, now: Millis) -> None:
         """Compare the digests of a round, and notify the diverged members."""
@@ -542,24 +541,24 @@ class Agreement:
         )
         for node_id in verdict.agreeing:
             self._agreed[members[node_id]] = current.at.index
-            self._astray.pop(node_id, None)
+            self._diverged_nodes.pop(node_id, None)
         if self._core.me.node_id in verdict.agreeing:
             self._know_agreed(current.at.index)
         for node_id, digests in verdict.astray.items():
             member = members[node_id]
-            if node_id not in self._astray:
-                self._astray[node_id] = self._difference(
+            if node_id not in self._diverged_nodes:
+                self._diverged_nodes[node_id] = self._difference(
                     member, current.at, agreed[member], digests
                 )
-                self._tell(self._astray[node_id])
+                self._report(self._diverged_nodes[node_id])
             if member == self._core.me:
-                self._went_astray(
-                    self._astray[node_id],
+                self._diverged(
+                    self._diverged_nodes[node_id],
                     digests,
                     verdict.agreeing & self._core.configuration.voters,
                 )
             else:
-                self._say(ComparisonStep.ASTRAY, member, current.at, agreed[member], digests)
+                self._send(ComparisonStep.ASTRAY, member, current.at, agreed[member], digests)
         if verdict.disputed:
             since = min(
                 agreed[member] for member, answer in current.answers.items() if answer.digests
@@ -567,12 +566,12 @@ class Agreement:
             self.disagreement = ReplicasDisagree(
                 self._key.group_id, verdict.disputed, since, current.at.index
             )
-            if now >= self._dispute_told_at + _REPEAT:
-                self._dispute_told_at = now
-                self._tell(self.disagreement)
-        for node_id in self._astray.keys() - set(self._core.configuration.members()):
-            del self._astray[node_id]
-        has_found = bool(verdict.astray or verdict.disputed) or self._is_any_astray_live(now)
+            if now >= self._disagreement_reported_at + _REPEAT:
+                self._disagreement_reported_at = now
+                self._report(self.disagreement)
+        for node_id in self._diverged_nodes.keys() - set(self._core.configuration.members()):
+            del self._diverged_nodes[node_id]
+        has_found = bool(verdict.astray or verdict.disputed) or self._is_any_diverged_live(now)
         self._pause = (
             min(4 * self._pause, _PAUSE_MAX) if has_found else max(self._pause // 2, _PAUSE_MIN)
         )

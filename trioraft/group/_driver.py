@@ -60,12 +60,12 @@ from ..sessions import Proposals, Token
 from ..storage import GroupRecord, LogStorage, SnapshotReader
 from ..wire import Comparison, RequestKind, SnapshotPiece, SnapshotReply, seal
 from ._applier import Applier
-from ._backlog import ROOM_MIN, Backlog
+from ._backlog import UNAPPLIED_MIN, Backlog
 from ._codec import codec_of
 from ._context import Host, Shared
-from ._divergence import Agreement, Healing
+from ._divergence import DivergenceDetector, ReplicaRepair
 from ._inbox import Inbox
-from ._leadership import Leadership, OutcomeResolver, Patience
+from ._leadership import Leadership, OutcomeResolver, RequestTimeouts
 from ._nursery import GroupNursery, Work
 from ._problems import Trouble, explain as explain_problem, find_trouble
 from ._requests import Requests
@@ -160,14 +160,14 @@ class Driver:
         self.taker: Final = SnapshotTaker(shared)
         self.backlog: Final = Backlog(shared)
         self.leadership: Final = Leadership(RoleChange(core.role, core.term, None), self)
-        self.patience: Final = Patience(shared, self.proposals, self.leadership)
+        self.patience: Final = RequestTimeouts(shared, self.proposals, self.leadership)
         self.requests: Final = self._make_requests(shared)
         self.state_check: StateCheck | None = None
         """Set by the node if it checks this state machine in the background."""
         self.stopped_members: tuple[tuple[NodeId, str], ...] = ()
         """Peers whose replicas have stopped, with the reason. Collected only during a problem."""
         # Created on demand, since most groups never need them.
-        self._agreement: Agreement | None = None
+        self._agreement: DivergenceDetector | None = None
         self._retries: Retries | None = None
         self._sender: SnapshotSender | None = None
         self._receiver: SnapshotReceiver | None = None
@@ -206,9 +206,11 @@ class Driver:
         )
 
     @property
-    def agreement(self) -> Agreement:
+    def agreement(self) -> DivergenceDetector:
         if self._agreement is None:
-            self._agreement = Agreement(self._shared, Healing(self._shared, self.taker))
+            self._agreement = DivergenceDetector(
+                self._shared, ReplicaRepair(self._shared, self.taker)
+            )
         return self._agreement
 
     @property
@@ -250,7 +252,7 @@ class Driver:
         return OutcomeResolver(self.core, self.applier)
 
     @property
-    def agreement_if_created(self) -> Agreement | None:
+    def agreement_if_created(self) -> DivergenceDetector | None:
         return self._agreement
 
     @property
@@ -426,7 +428,7 @@ class Driver:
             if self._stepper.persisted(sequence, engine.now) and not self.inbox.is_filled:
                 if core.is_steady and perf_counter() < engine.end:
                     self._stepper.finish()
-                    self._end_without_turn(engine.now)
+                    self._end_inline(engine.now)
                 else:
                     self.inbox.go_on()
         except Exception as error:  # noqa: BLE001  # any error stops only this group
@@ -493,16 +495,16 @@ class Driver:
             if not self._stepper.take(message, now):
                 # The leader has checked the clock. If it stepped down, a step must report that.
                 return False
-            self._end_without_turn(now)
+            self._end_inline(now)
         except Exception as error:  # noqa: BLE001  # any error stops only this group
             self._stop(error)
         return True
 
-    def _end_without_turn(self, now: Millis) -> None:
+    def _end_inline(self, now: Millis) -> None:
         """Finish up after an event that was handled inline."""
         if self.applier.queue:
             self.inbox.go_on()
-        self._end_turn(now)
+        self._end_step(now)
 
     def turn(self, now: Millis) -> None:
         """Run one step. Called by the scheduler, so it must not raise. `_guarded` is inlined here
@@ -510,18 +512,18 @@ class Driver:
         """
         if self._is_running:
             try:
-                self._take_turn(now)
+                self._step(now)
             except Exception as error:  # noqa: BLE001  # any error stops only this group
                 self._stop(error)
 
-    def _take_turn(self, now: Millis) -> None:
+    def _step(self, now: Millis) -> None:
         """Run one step, which may raise."""
         core, applier = self.core, self.applier
         self.host.counters.turns += 1
         wakes_parts = self.inbox.wakes_parts
         events = self.inbox.take()
         behind = core.log.last_index - applier.applied_index
-        if self._is_holding or len(events) + behind > ROOM_MIN:
+        if self._is_holding or len(events) + behind > UNAPPLIED_MIN:
             events = self.backlog.admit(events, now)
             self._is_holding = self.backlog.held > 0
         self._taken = events
@@ -532,9 +534,9 @@ class Driver:
         self._stepper.finish()
         if applier.queue or not self._due_at:
             applier.work(self)
-        self._end_turn(now)
+        self._end_step(now)
 
-    def _end_turn(self, now: Millis) -> None:
+    def _end_step(self, now: Millis) -> None:
         """Finish a step.
 
         After most steps of a busy group there is nothing to do, so this touches as few objects as
@@ -557,7 +559,7 @@ class Driver:
         if core.has_commit_to_tell:
             self.host.due_at_pulse.add(self.id)
         if not self._memory_low < log.memory_bytes < self._memory_high:
-            self._tell_memory()
+            self._report_memory()
         if (
             core.messages or applying.handed_index < log.commit_index or not core.is_steady
         ) and self._stepper.has_more:
@@ -565,7 +567,7 @@ class Driver:
         if self._is_holding and self.backlog.has_next:
             self.inbox.go_on()
 
-    def _tell_memory(self) -> None:
+    def _report_memory(self) -> None:
         """Report the log's memory use to the node."""
         memory = self.core.log.memory_bytes
         step = max(MEMORY_STEP, memory // 8)

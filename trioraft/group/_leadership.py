@@ -62,17 +62,17 @@ class Changes:
 
     def __init__(self, present: LeaderChange, *, has_stopped: bool) -> None:
         self._kept: deque[LeaderChange] = deque([present], maxlen=KEPT_MAX)
-        self._has_news = trio.Event()
+        self._changed = trio.Event()
         self._has_stopped = has_stopped
-        self._home = LoopGuard()
+        self._guard = LoopGuard()
 
     def put(self, change: LeaderChange) -> None:
         self._kept.append(change)
-        self._has_news.set()
+        self._changed.set()
 
     def stop(self) -> None:
         self._has_stopped = True
-        self._has_news.set()
+        self._changed.set()
 
     def __aiter__(self) -> Self:
         return self
@@ -82,10 +82,10 @@ class Changes:
 
         *Cancellation:* no change is lost.
         """
-        self._home.check()
+        self._guard.check()
         if not self._kept and not self._has_stopped:
-            self._has_news = trio.Event()
-            await self._has_news.wait()
+            self._changed = trio.Event()
+            await self._changed.wait()
         else:
             await trio.lowlevel.checkpoint()
         if not self._kept:
@@ -147,8 +147,7 @@ class Leadership:
             self.leader = self.present.leader
 
     def look(self) -> None:
-        """Wake waiting callers if there is a believed leader. Call this whenever that may change.
-        """
+        """Wake waiting callers if there is a believed leader. Called when that may have changed."""
         if self._known is not None:
             self._known.value = _Known(self.believed, self.has_stopped)
 
@@ -262,14 +261,14 @@ def why_not_applied(core: Raft, applier: Applier) -> str:
 _SHARE: Final = 0.9
 """The fraction of `forward_timeout` after which a replica times out a request."""
 
-_LOOKS: Final = 20
+_CHECKS: Final = 20
 """How many times per `forward_timeout` the waiting callers are checked."""
 
-_LOOK_INTERVAL_MAX: Final[Millis] = 1000
+_CHECK_INTERVAL_MAX: Final[Millis] = 1000
 """The health monitor learns within two checks that callers are waiting without progress."""
 
 
-class Patience:
+class RequestTimeouts:
     """Times out the callers of one replica, with an explanation.
 
     `propose` and `read` return within `forward_timeout`, wherever the leader is. The replica that
@@ -287,8 +286,8 @@ class Patience:
         self._group_id: Final = shared.key.group_id
         self._core, self._applier, self._host = shared.core, shared.applier, host
         self._proposals, self._leadership = proposals, leadership
-        interval = max(1, round(host.forward_timeout * 1000 / _LOOKS))
-        self.interval: Final = min(interval, _LOOK_INTERVAL_MAX)
+        interval = max(1, round(host.forward_timeout * 1000 / _CHECKS))
+        self.interval: Final = min(interval, _CHECK_INTERVAL_MAX)
         self.next_look: Millis = NEVER
         """When the next check is due, or NEVER if no caller is waiting."""
         self._uses = 0  # `Applier.uses` at the last check
@@ -309,18 +308,18 @@ class Patience:
         if self._leadership.waiting:
             self._leadership.look()
         if now >= self.next_look:
-            self._give_up(trio.current_time())
+            self._time_out(trio.current_time())
             is_awaited = self._proposals or self._core.waiting() or self._applier.has_callers
             self.next_look = now + self.interval if is_awaited else NEVER
             if is_awaited and self._uses == self._applier.uses:
                 self._host.doubt(self._group_id)
             self._uses = self._applier.uses
 
-    def _give_up(self, now: float) -> None:
+    def _time_out(self, now: float) -> None:
         limit, reasons = now - self._seconds, dict[str, str]()
-        fates = OutcomeResolver(self._core, self._applier)
+        outcomes = OutcomeResolver(self._core, self._applier)
         for at, token in self._proposals.take_overdue(limit, now):
-            token.fail(fates.unknown(self._reason(at.index, reasons), at.index, at.term))
+            token.fail(outcomes.unknown(self._reason(at.index, reasons), at.index, at.term))
         for index, question in self._applier.take_overdue(limit):
             question.fail(BusyError(self._reason(index, reasons)))
         for token in self._core.take_reads(lambda token: token.begun <= limit):

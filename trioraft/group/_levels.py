@@ -50,8 +50,7 @@ class Levels:
 
     @property
     def may_rise(self) -> bool:
-        """Whether this replica is the leader and its node supports a higher level than the group's.
-        """
+        """Whether this replica is the leader and its node supports a higher level."""
         return self._core.role is Role.LEADER and self._level < self._supported([])
 
     @property

@@ -62,7 +62,7 @@ class Trouble(enum.Enum):
     @property
     def is_bearable(self) -> bool:
         """Whether the group remains available."""
-        return self in _BEARABLE
+        return self in _AVAILABLE
 
     @property
     def is_warning(self) -> bool:
@@ -71,7 +71,7 @@ class Trouble(enum.Enum):
 
 
 _WARNINGS = {Trouble.STATE, Trouble.QUOTA, Trouble.WARNING}
-_BEARABLE = {
+_AVAILABLE = {
     *_WARNINGS,
     Trouble.MEMBER_BEHIND,
     Trouble.MEMBER_DIFFERS,
@@ -83,7 +83,7 @@ _BEARABLE = {
 
 def find_trouble(driver: Driver, now: Millis) -> Trouble | None:
     """Return the most severe problem that this replica knows of, or None."""
-    core, patience = driver.core, driver.core.timing.election_timeout
+    core, timeout = driver.core, driver.core.timing.election_timeout
     if driver.leadership.has_stopped:
         return Trouble.STOPPED
     if core.is_out:
@@ -97,16 +97,16 @@ def find_trouble(driver: Driver, now: Millis) -> Trouble | None:
             return Trouble.DISK
         # After a restart, entries not known to be committed may exist only on disk.
         index = max(core.commit_index, core.log.evicted_index) + 1
-        if index <= core.log.last_index and age_of(core, index, now) >= patience:
+        if index <= core.log.last_index and age_of(core, index, now) >= timeout:
             return Trouble.NOT_COMMITTED
     # A slow snapshot restore is not a problem on a follower.
     is_needed = core.role is Role.LEADER or not driver.applier.is_restoring
-    if is_needed and driver.backlog.delay * 1000 >= patience:
+    if is_needed and driver.backlog.delay * 1000 >= timeout:
         return Trouble.MACHINE
-    return _find_bearable(driver, now)
+    return _find_degradation(driver, now)
 
 
-def _find_bearable(driver: Driver, now: Millis) -> Trouble | None:
+def _find_degradation(driver: Driver, now: Millis) -> Trouble | None:
     core, agreement = driver.core, driver.agreement_if_created
     if agreement is not None and (agreement.astray or agreement.disagreement is not None):
         return Trouble.MEMBER_DIFFERS

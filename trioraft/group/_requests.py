@@ -53,7 +53,7 @@ from ..sessions import (
 )
 from ..wire import RequestKind, decode_value, encode_value
 from ._context import Shared, pause
-from ._leadership import Leadership, Patience
+from ._leadership import Leadership, RequestTimeouts
 from ._levels import Levels
 
 # Aliases for the per-command path: looking up an enum member is slow.
@@ -61,7 +61,7 @@ COMMAND: Final = RequestKind.COMMAND
 _QUERY: Final = RequestKind.QUERY
 _ENTRY_KINDS: Final = {COMMAND: EntryKind.COMMAND, RequestKind.SESSION: EntryKind.SESSION}
 
-ELECTION_PATIENCE: Final = 2
+LEADER_WAIT_TIMEOUTS: Final = 2
 """How long a request waits for a leader, in election timeouts."""
 
 WAITING_MAX: Final = 65536
@@ -85,10 +85,10 @@ class Requests:
     result must reflect and which replica runs the query.
     """
 
-    def __init__(self, shared: Shared, leadership: Leadership, patience: Patience) -> None:
+    def __init__(self, shared: Shared, leadership: Leadership, patience: RequestTimeouts) -> None:
         self._key, self._core, self._applier = shared.key, shared.core, shared.applier
         self._host, self._inbox = shared.host, shared.inbox
-        self._leadership, self._patience = leadership, patience
+        self._leadership, self._timeouts = leadership, patience
         self._has_leases: Final = shared.config.lease_reads
         self.levels: Final = Levels(shared) if shared.machine._trioraft_has_levels else None
 
@@ -147,7 +147,7 @@ class Requests:
                 f"{WAITING_MAX} callers wait for a leader of group {group_id} on node"
                 f" {host.node_id}: ask again later"
             )
-        patience = ELECTION_PATIENCE * host.election_timeout_max / 1000
+        patience = LEADER_WAIT_TIMEOUTS * host.election_timeout_max / 1000
         with trio.move_on_at(min(trio.current_time() + patience, begun + host.forward_timeout)):
             return await self.wait_leader()
         error = self.no_leader(refusal)
@@ -166,13 +166,12 @@ class Requests:
             raise
 
     def seek_leader(self) -> None:
-        """Make this replica ask the voters for the leader, in case it would not do so on its own.
-        """
+        """Make this replica ask the voters for the leader, if it would not otherwise do so."""
         self._inbox.want_leader()
 
     def no_leader(self, refusal: str | None = None) -> NotLeaderError:
         """Return the error that explains why no leader is reachable."""
-        reason = self._patience.why_no_leader() or refusal or "an election is under way"
+        reason = self._timeouts.why_no_leader() or refusal or "an election is under way"
         return NotLeaderError(
             self._leadership.leader,
             f"no leader of group {self._key.group_id} can be asked: {reason}",
@@ -205,8 +204,8 @@ class Requests:
 
     def _put(self, kind: RequestKind, payload: bytes, token: Token) -> None:
         """Queue a request for the local core, which is the leader."""
-        if self._patience.next_look == NEVER:
-            self._patience.expect()
+        if self._timeouts.next_look == NEVER:
+            self._timeouts.expect()
         if kind not in _ENTRY_KINDS:
             self._put_other(kind, payload, token)
             return
@@ -225,7 +224,7 @@ class Requests:
         elif not host.has_room():
             token.fail(BusyError(host.why_no_room()))
         elif not self._inbox.put_request(Propose(token, payload, _ENTRY_KINDS[kind])):
-            token.fail(self._no_room())
+            token.fail(self._inbox_full())
 
     def _put_other(self, kind: RequestKind, payload: bytes, token: Token) -> None:
         """Queue a request other than a proposal."""
@@ -243,13 +242,13 @@ class Requests:
 
     def _put_read(self, token: Token) -> None:
         if not self._inbox.put_read(token):
-            token.fail(self._no_room())
+            token.fail(self._inbox_full())
 
     def _put_request(self, request: Request) -> None:
         if not self._inbox.put_request(request):
-            request.token.fail(self._no_room())
+            request.token.fail(self._inbox_full())
 
-    def _no_room(self) -> BusyError:
+    def _inbox_full(self) -> BusyError:
         text = (
             f"too much waits for the driver of group {self._key.group_id} on node"
             f" {self._host.node_id}"
@@ -265,12 +264,12 @@ class Requests:
         if expect is not None:
             _check_index(expect)
         target = Target(voters, learners)
-        strangers = sorted(
+        unknown = sorted(
             node_id for node_id in voters | learners if not self._host.knows_address(node_id)
         )
-        if strangers:
+        if unknown:
             text = (
-                f"the leader, node {self._host.node_id}, knows no address of nodes {strangers}:"
+                f"the leader, node {self._host.node_id}, knows no address of nodes {unknown}:"
                 " tell it by set_address"
             )
             raise ChangeRefusedError("unknown_node", text)
@@ -305,7 +304,7 @@ class Requests:
         begun = trio.current_time()
         # The read index: a state that has applied it reflects every write acknowledged so far.
         index: Index = await self.ask(RequestKind.READ_INDEX, b"", begun)
-        self._patience.expect()
+        self._timeouts.expect()
         await self._applier.wait_applied(index, begun)
         return index
 
@@ -351,7 +350,7 @@ class Requests:
         if self._applier.queries.may_answer(index):
             return self._applier.queries.answer(query), self._applier.applied_index
         waiter = Waiter(begun)
-        self._patience.expect()
+        self._timeouts.expect()
         question = Question(query, waiter, self._applier.queries.ask)
         self._applier.queries.ask(index, question)
         try:

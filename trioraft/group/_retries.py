@@ -27,16 +27,16 @@ from ._requests import Requests
 
 T = TypeVar("T")
 
-_TURNED_AWAY: Final = (NotLeaderError, BusyError, ProposalDroppedError, OutcomeUnknownError)
+_RETRYABLE: Final = (NotLeaderError, BusyError, ProposalDroppedError, OutcomeUnknownError)
 """Errors after which a request is retried."""
 
 
-_PAUSE_MIN: Final = 10
+_BACKOFF_MIN: Final = 10
 """The first backoff, in milliseconds."""
-_PAUSES: Final = 4
+_BACKOFF_DIVISOR: Final = 4
 """The longest backoff is the election timeout divided by this."""
 
-_PATIENCE: Final = 3
+_DELAY_TIMEOUTS: Final = 3
 """Election timeouts without any result after which `CallsDelayed` is emitted."""
 
 
@@ -83,21 +83,21 @@ class Retries:
         self.reason = ""
         """The latest rejection among the waiting calls, or empty if there was none."""
         # Calls in flight whose first attempt failed.
-        self._turned_away = 0
+        self._retrying = 0
         # Session entries and reads in flight, with the leadership at the time of sending.
-        self._under_way: dict[Waiter | _Read, LeaderChange] = {}
+        self._in_flight: dict[Waiter | _Read, LeaderChange] = {}
         # When requests that were sent to a former leader are abandoned.
         self._overdue_at: Millis = NEVER
-        self._line: OrderedDict[Waiter, None] = OrderedDict()
+        self._queue: OrderedDict[Waiter, None] = OrderedDict()
         # These two are as of the last `look`.
         self._asked = leadership.present
         self._can_be_asked = False
         # When to retry a node that denied being the leader.
         self._refusal_until: Millis = 0
-        self._pause = _PAUSE_MIN
+        self._backoff = _BACKOFF_MIN
         # No retried call has succeeded since this time.
         self._quiet_since: Millis = 0
-        self._is_delay_told = False
+        self._is_delay_reported = False
 
     async def ask(self, payload: bytes) -> Any:
         """Send a session entry to the leader once, and return its result.
@@ -108,7 +108,7 @@ class Retries:
         """
         await self._check_leader()
         leadership, waiter = self._leadership, Waiter()
-        self._under_way[waiter] = asked = leadership.present
+        self._in_flight[waiter] = asked = leadership.present
         try:
             self._requests.hand_over(RequestKind.SESSION, payload, waiter)
             return await waiter.wait()
@@ -116,7 +116,7 @@ class Retries:
             leadership.refute(asked)
             raise
         finally:
-            del self._under_way[waiter]
+            del self._in_flight[waiter]
 
     async def _check_leader(self) -> None:
         """Raise NotLeaderError if no leader is reachable. A checkpoint only if it raises."""
@@ -136,12 +136,12 @@ class Retries:
     async def _read_once(self, attempt: Callable[[], Awaitable[T]]) -> T:
         await self._check_leader()
         read = _Read()
-        self._under_way[read] = self._leadership.present
+        self._in_flight[read] = self._leadership.present
         try:
             with read.scope:
                 return await attempt()
         finally:
-            del self._under_way[read]
+            del self._in_flight[read]
         raise OutcomeUnknownError(read.reason)
 
     async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
@@ -170,45 +170,44 @@ class Retries:
             except GroupStoppedError:
                 await pause(self._host)
                 raise
-            except _TURNED_AWAY as error:
+            except _RETRYABLE as error:
                 if self._core.is_removed:
                     await pause(self._host)
                     raise
                 refusal: RaftError = error
-            return await self._ask_again(attempt, refusal, asked)
+            return await self._retry(attempt, refusal, asked)
         finally:
             self.calls -= 1
 
-    async def _ask_again(
+    async def _retry(
         self, attempt: Callable[[], Awaitable[T]], refusal: RaftError, asked: object
     ) -> T:
-        """Retry an attempt that failed with `refusal`. `asked` is the leadership when it started.
-        """
-        if not self._turned_away:
+        """Retry an attempt that failed with `refusal`. `asked` is its `Leadership.present`."""
+        if not self._retrying:
             self._quiet_since = self._host.now()
-        self._turned_away += 1
+        self._retrying += 1
         try:
             while True:  # noqa: ASYNC913  # each attempt awaits its result
                 self.reason = str(refusal)
-                if not self._has_news(asked):
-                    await self._wait_in_line()
+                if not self._has_new_leader(asked):
+                    await self._wait_in_queue()
                 asked = self._leadership.present
                 try:
                     answer = await attempt()
-                except _TURNED_AWAY as error:
+                except _RETRYABLE as error:
                     if self._core.is_removed:
                         raise
                     refusal = error
                 else:
-                    self._note_answer()
+                    self._note_success()
                     return answer
         finally:
-            self._turned_away -= 1
-            if not self._turned_away:
+            self._retrying -= 1
+            if not self._retrying:
                 self.reason = ""
                 self._end_delay()
 
-    def _has_news(self, asked: object) -> bool:
+    def _has_new_leader(self, asked: object) -> bool:
         """Whether to retry immediately, given that the last attempt started under leadership
         `asked`.
         """
@@ -217,37 +216,39 @@ class Retries:
             asked is not leadership.present and leadership.believed is not None
         )
 
-    async def _wait_in_line(self) -> None:
+    async def _wait_in_queue(self) -> None:
         waiter, now = Waiter(), self._host.now()
         if self._leadership.next_retry == NEVER:
             self._asked = self._leadership.present
             self._can_be_asked = self._leadership.believed is not None
-        if not self._line:
+        if not self._queue:
             self._refusal_until = now + 2 * self._host.timing.election_timeout
-            self._leadership.next_retry = min(self._leadership.next_retry, now + self._pause)
+            self._leadership.next_retry = min(self._leadership.next_retry, now + self._backoff)
             self._requests.seek_leader()  # also schedules a step
-        self._line[waiter] = None
+        self._queue[waiter] = None
         try:
             await waiter.wait()
         finally:
-            self._line.pop(waiter, None)
+            self._queue.pop(waiter, None)
 
     def _release(self, count: int) -> None:
         """Let the first `count` queued callers retry."""
-        for _ in range(min(count, len(self._line))):
-            self._line.popitem(last=False)[0].succeed(None)
+        for _ in range(min(count, len(self._queue))):
+            self._queue.popitem(last=False)[0].succeed(None)
 
     def release_all(self) -> None:
         """Let all queued callers retry."""
-        self._pause = _PAUSE_MIN
-        self._release(len(self._line))
+        self._backoff = _BACKOFF_MIN
+        self._release(len(self._queue))
 
     # --- calls from the driver --------------------------------------------------------------------
 
     def leader_changed(self) -> None:
         """Set a short deadline for the requests that are in flight to the former leader."""
-        if self._under_way:
-            self._overdue_at = self._host.now() + self._host.timing.election_timeout // _PAUSES
+        if self._in_flight:
+            self._overdue_at = (
+                self._host.now() + self._host.timing.election_timeout // _BACKOFF_DIVISOR
+            )
             self._leadership.next_retry = min(self._leadership.next_retry, self._overdue_at)
 
     def look(self, now: Millis) -> None:
@@ -261,7 +262,7 @@ class Retries:
             self.release_all()
         if now >= self._overdue_at and self._can_be_asked:
             self._overdue_at = NEVER
-            for waiter, sent in self._under_way.items():
+            for waiter, sent in self._in_flight.items():
                 if sent is not leadership.present:
                     waiter.fail(
                         OutcomeUnknownError(
@@ -270,29 +271,29 @@ class Retries:
                     )
         if now < leadership.next_retry:
             return
-        if not self._line:
-            leadership.next_retry = NEVER if self._overdue_at == NEVER else now + timeout // _PAUSES
+        if not self._queue:
+            leadership.next_retry = (
+                NEVER if self._overdue_at == NEVER else now + timeout // _BACKOFF_DIVISOR
+            )
             return
-        self._pause = min(2 * self._pause, timeout // _PAUSES)
-        leadership.next_retry = now + self._pause
+        self._backoff = min(2 * self._backoff, timeout // _BACKOFF_DIVISOR)
+        leadership.next_retry = now + self._backoff
         if self._can_be_asked:
             self._release(1)
         elif now >= self._refusal_until:
             leadership.forget_refusal()
             self._requests.seek_leader()
             self._refusal_until = now + 2 * timeout
-        if not self._is_delay_told and now >= self._quiet_since + _PATIENCE * timeout:
-            self._is_delay_told = True
-            self._host.announcer.announce(
-                CallsDelayed(self._group_id, self._turned_away, self.reason)
-            )
+        if not self._is_delay_reported and now >= self._quiet_since + _DELAY_TIMEOUTS * timeout:
+            self._is_delay_reported = True
+            self._host.announcer.announce(CallsDelayed(self._group_id, self._retrying, self.reason))
 
-    def _note_answer(self) -> None:
-        self._quiet_since, self._pause = self._host.now(), _PAUSE_MIN
+    def _note_success(self) -> None:
+        self._quiet_since, self._backoff = self._host.now(), _BACKOFF_MIN
         self._end_delay()
         self._release(2)
 
     def _end_delay(self) -> None:
-        if self._is_delay_told:
-            self._is_delay_told = False
+        if self._is_delay_reported:
+            self._is_delay_reported = False
             self._host.announcer.announce(CallsDelayed(self._group_id, 0, ""))

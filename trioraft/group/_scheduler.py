@@ -7,7 +7,7 @@ log writes form one batch.
 Incoming frames and completed log batches are delivered inside ``with scheduler:``. Groups on the
 fast path handle such input inline, without a step. If only a few other groups become ready, the
 delivering task steps them itself, because a task switch would cost more than the steps. Outgoing
-messages are flushed when the block exits (`Outbox`).
+messages are flushed when the block exits (`MessageBatcher`).
 """
 
 from __future__ import annotations
@@ -22,9 +22,6 @@ import trio
 
 from .._types import Millis
 from .._wakeup import Wakeup
-from ._stepper import Stepper, WriteGate as WriteGate  # noqa: PLC0414
-
-Turn = Stepper
 
 ROUND_SECONDS: Final = 0.005
 """A pass ends after this time even if groups are still ready, so that heartbeats, votes and the
@@ -34,13 +31,13 @@ application's tasks are not delayed when thousands of groups wake at once.
 FEW: Final = 4
 """Up to this many steps together cost less than a task switch."""
 
-PILED_UP_SECONDS: Final = 1e-4
+BURST_SECONDS: Final = 1e-4
 """Frames that arrive closer together than this are a burst. They are queued, so that a group
 handles all of them in one step.
 """
 
 
-class Rounds(Protocol):
+class MessageBatcher(Protocol):
     """Batches the outgoing messages of a pass or a delivery."""
 
     def begin_round(self) -> None:
@@ -53,12 +50,12 @@ class Rounds(Protocol):
 class GroupScheduler:
     """Steps the replicas of a node in the order in which they became ready."""
 
-    def __init__(self, now: Callable[[], Millis], rounds: Rounds) -> None:
-        self._now, self._rounds = now, rounds
+    def __init__(self, now: Callable[[], Millis], rounds: MessageBatcher) -> None:
+        self._now, self._batcher = now, rounds
         self._turns: deque[Callable[[Millis], None]] = deque()
-        self._news = Wakeup()
-        self._is_held = False
-        self._piled_up_until = 0.0  # input before this time is part of a burst
+        self._wakeup = Wakeup()
+        self._is_delivering = False
+        self._burst_until = 0.0  # input before this time is part of a burst
         self.now: Millis = 0
         """When the last delivery started."""
         self.end = 0.0
@@ -67,8 +64,8 @@ class GroupScheduler:
     def wake(self, turn: Callable[[Millis], None]) -> None:
         """Schedule one call of `turn` with the current time. It must not raise an `Exception`."""
         self._turns.append(turn)
-        if self._news.task is not None and not self._is_held:
-            self._news.set()
+        if self._wakeup.task is not None and not self._is_delivering:
+            self._wakeup.set()
 
     def __enter__(self) -> tuple[Millis, float]:
         """Start delivering input to many replicas. The block must not await.
@@ -79,8 +76,8 @@ class GroupScheduler:
         Returns:
             The current time, and the `perf_counter` time until which inline handling is allowed.
         """
-        self._is_held = True
-        self._rounds.begin_round()
+        self._is_delivering = True
+        self._batcher.begin_round()
         self.now, self.end = self._now(), perf_counter() + ROUND_SECONDS
         return self.now, self.end
 
@@ -90,17 +87,16 @@ class GroupScheduler:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """End the delivery. Step the ready replicas here if they are few and this is not a burst.
-        """
+        """End the delivery. Step the ready replicas here if they are few, except in a burst."""
         # Clear `end`: a custom storage may report writes outside a delivery, when `now` is stale.
-        self._is_held, self.end = False, 0.0
-        if 0 < len(self._turns) <= FEW and perf_counter() > self._piled_up_until:
-            self._take_turns()
-            self._piled_up_until = perf_counter() + PILED_UP_SECONDS
+        self._is_delivering, self.end = False, 0.0
+        if 0 < len(self._turns) <= FEW and perf_counter() > self._burst_until:
+            self._run_pass()
+            self._burst_until = perf_counter() + BURST_SECONDS
         else:
-            self._rounds.end_round(at_once=True)
-        if self._turns and self._news.task is not None:
-            self._news.set()
+            self._batcher.end_round(at_once=True)
+        if self._turns and self._wakeup.task is not None:
+            self._wakeup.set()
 
     @property
     def waiting(self) -> int:
@@ -113,18 +109,18 @@ class GroupScheduler:
             if self._turns:
                 await trio.lowlevel.checkpoint()
             else:
-                await self._news.wait()
-            self._take_turns()
+                await self._wakeup.wait()
+            self._run_pass()
 
-    def _take_turns(self) -> None:
+    def _run_pass(self) -> None:
         turns, count = self._turns, len(self._turns)
         # Every event now in an inbox arrived before this clock reading.
         now, end = self._now(), perf_counter() + ROUND_SECONDS
-        self._rounds.begin_round()
+        self._batcher.begin_round()
         try:
             for _ in range(count):
                 turns.popleft()(now)
                 if perf_counter() >= end:
                     break
         finally:
-            self._rounds.end_round(at_once=count <= FEW)
+            self._batcher.end_round(at_once=count <= FEW)

@@ -67,7 +67,7 @@ def find_start(
     return snapshot.index, snapshot
 
 
-_PORTION: Final = 1 << 20
+_READ_BYTES: Final = 1 << 20
 """How many bytes of commands are read from the log at once."""
 
 
@@ -86,7 +86,7 @@ async def check_limit(
         return
     following = outline.start.index + 1
     while following <= outline.last_index:
-        entries = await log.read(LoadEntries(None, following, outline.last_index, _PORTION))
+        entries = await log.read(LoadEntries(None, following, outline.last_index, _READ_BYTES))
         for entry in entries:
             if len(entry.payload) > limit and entry.kind is not EntryKind.CONFIGURATION:
                 raise ConfigError(

@@ -115,9 +115,9 @@ class StateCheck:
         permits: threading.Semaphore,
     ) -> None:
         """Args:
-            names: the queries to examine, or None to only report uses without checking the state.
-            on_use: called at the first use of the state machine after `arm`.
-            permits: limits the samples that all groups of the node keep in memory.
+        names: the queries to examine, or None to only report uses without checking the state.
+        on_use: called at the first use of the state machine after `arm`.
+        permits: limits the samples that all groups of the node keep in memory.
         """
         self._driver, self._names, self._on_use, self._permits = driver, names, on_use, permits
         self._queries: _Queries | None = None
@@ -325,10 +325,10 @@ class _Encoder:
         self._is_stopped = True
 
     def _hash_all(self, views: list[_View], bytes_max: float) -> list[_Hash]:
-        began, breather, hashes = time.thread_time(), GilYielder(), list[_Hash]()
+        began, yielder, hashes = time.thread_time(), GilYielder(), list[_Hash]()
         for view in views:
             try:
-                found = self._hash(view, bytes_max, breather)
+                found = self._hash(view, bytes_max, yielder)
             except BaseException as error:  # noqa: BLE001, ASYNC103  # user code, in a thread
                 found = _Hash(failure=explain(error))
             with contextlib.suppress(Exception):  # a string has no `close`, and user code may raise
@@ -338,7 +338,7 @@ class _Encoder:
         self.seconds += time.thread_time() - began
         return hashes
 
-    def _hash(self, view: _View, bytes_max: float, breather: GilYielder) -> _Hash:
+    def _hash(self, view: _View, bytes_max: float, yielder: GilYielder) -> _Hash:
         if isinstance(view, str):
             return _Hash(failure=view)
         if bytes_max < 0:
@@ -353,5 +353,5 @@ class _Encoder:
             if size > bytes_max or self._is_stopped:
                 return _TOO_LARGE
             digest.update(data)
-            breather.breathe()
+            yielder.breathe()
         return _Hash(digest.digest(), size=size)

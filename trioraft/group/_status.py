@@ -212,8 +212,7 @@ Tailed: TypeAlias = AppliedEntry | Reset
 
 
 class Tail:
-    """An endless async iterator over applied entries, for use by one task. It need not be closed.
-    """
+    """An endless async iterator over applied entries, for one task. It need not be closed."""
 
     def __init__(
         self, first: Index, core: Raft, log: LogStorage, codec: Codec, applier: Applier
@@ -225,7 +224,7 @@ class Tail:
         self._next = first
         self._core, self._log, self._codec, self._applier = core, log, codec, applier
         self._piece: deque[Tailed] = deque()
-        self._home = LoopGuard()
+        self._guard = LoopGuard()
 
     def __aiter__(self) -> Self:
         return self
@@ -240,7 +239,7 @@ class Tail:
 
         *Cancellation:* no entry is lost.
         """
-        self._home.check()
+        self._guard.check()
         if self._piece:
             await trio.lowlevel.checkpoint()
         while not self._piece:

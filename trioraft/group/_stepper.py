@@ -80,8 +80,7 @@ class Ports(Protocol):
         install: InstallSnapshot | None = None,
         me: Member | None = None,
     ) -> None:
-        """Start this step's log write (`LogStorage.write`). `Persisted` follows once it is durable.
-        """
+        """Start this step's log write (`LogStorage.write`). `Persisted` follows when it is synced."""
 
     def send(self, messages: Sequence[Message]) -> None:
         """Send messages, in order."""
@@ -141,8 +140,7 @@ class WriteGate:
         self._held += ((sequence, (message,)),)
 
     def durable(self, sequence: int) -> Sequence[Message]:
-        """Record that writes up to `sequence` are durable, and return the messages that this frees.
-        """
+        """Record that writes up to `sequence` are durable, and return the released messages."""
         if sequence > self._durable:
             self._durable = sequence
         held = self._held
@@ -190,7 +188,7 @@ class Stepper:
         """Take the core's output, if any, and carry it out."""
         core = self._core
         if core.is_steady:
-            self._carry_out_steadily()
+            self._carry_out_fast()
             return
         if core.has_ready or self._received:
             self._carry_out(core.take_ready(self._ports.next_sequence()))
@@ -203,7 +201,7 @@ class Stepper:
             core.trim_memory()  # entries may have become durable or committed
         core.is_steady = is_steady(core)
 
-    def _carry_out_steadily(self) -> None:
+    def _carry_out_fast(self) -> None:
         """The fast path of `_carry_out`, for output that concerns only entries."""
         core, ports, log = self._core, self._ports, self._core.log
         entries: tuple[Entry, ...] = ()
@@ -300,7 +298,7 @@ class Stepper:
                 self._core.step(EntriesLoaded(load, entries), self._core.now)
                 self._has_loaded = True
 
-    def _tell_trouble(self, ready: Ready) -> None:
+    def _report_problems(self, ready: Ready) -> None:
         if ready.relief is not None:
             self._ports.machine_stuck(ready.relief)
         for mismatch in ready.mismatches:
@@ -335,6 +333,6 @@ class Stepper:
             ports.snapshot_decided(message, installed=message is ready.install)
         self._received = ()
         if ready.relief is not None or ready.mismatches:
-            self._tell_trouble(ready)
+            self._report_problems(ready)
         if ready.role_change is not None:
             ports.role_changed(ready.role_change)

@@ -23,7 +23,7 @@ from ..core import Entry
 from ..sessions import Token, when_left
 from ..wire import RequestKind
 from ._context import Shared
-from ._leadership import Leadership, Patience
+from ._leadership import Leadership, RequestTimeouts
 from ._requests import Requests
 
 _TRACE_BYTES: Final = 16
@@ -67,7 +67,9 @@ class Tracing:
         attributes = {"trioraft.group": group_id, "trioraft.node": self._node_id}
         return self._tracer.start_span(f"trioraft {name}", attributes=attributes)
 
-    def requests(self, shared: Shared, leadership: Leadership, patience: Patience) -> Requests:
+    def requests(
+        self, shared: Shared, leadership: Leadership, patience: RequestTimeouts
+    ) -> Requests:
         """Create the traced `Requests` of one replica."""
         return TracedRequests(shared, leadership, patience, self)
 
@@ -111,7 +113,7 @@ class TracedRequests(Requests):
     """`Requests` that creates a span for each request."""
 
     def __init__(
-        self, shared: Shared, leadership: Leadership, patience: Patience, tracing: Tracing
+        self, shared: Shared, leadership: Leadership, patience: RequestTimeouts, tracing: Tracing
     ) -> None:
         super().__init__(shared, leadership, patience)
         self._tracing, self._group_id = tracing, shared.key.group_id

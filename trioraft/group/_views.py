@@ -90,8 +90,7 @@ class Views:
         self.pending = tuple(each for each in self.pending if each is not request)
 
     def next_index(self) -> Index:
-        """Return the next index at which a view is requested, or NEVER, which exceeds every index.
-        """
+        """Return the next index at which a view is requested, or NEVER if there is none."""
         wanted = [
             request.at
             for request in self.pending

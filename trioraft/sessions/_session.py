@@ -71,10 +71,10 @@ the smallest window, so a cancelled command never blocks another.
 WINDOW_MAX: Final = ANSWERS_MAX // 2
 """The largest window, from the oldest sequence number in flight to the newest."""
 
-_ROOM: Final = 32 << 20
+_CACHE_BYTES: Final = 32 << 20
 """The target size of one session's cached results, in bytes."""
 
-_SMALL: Final = _ROOM // WINDOW_MAX
+_SMALL: Final = _CACHE_BYTES // WINDOW_MAX
 """The result size at which the window reaches its maximum. Smaller results count as this size."""
 
 _IN_NO_LOG: Final = "the command is in no log"
@@ -102,22 +102,22 @@ class Session:
         opening: bytes = b"",
     ) -> None:
         """Args:
-            session_id: 0 if the first command should open the session, with the entry `opening`.
+        session_id: 0 if the first command should open the session, with the entry `opening`.
         """
         self.id = session_id
         """The session's id, which the group never reuses. 0 until the session is open."""
         self._encode, self._retries, self._opening = encode, retries, opening
         self._is_opening = False
         self._next = next_sequence
-        # All commands before this one are finished, except those in `_asked_anew`.
+        # All commands before this one are finished, except those in `_reproposed`.
         self._oldest = next_sequence
-        self._under_way: set[int] = set()
-        self._asked_anew: set[int] = set()
+        self._in_flight: set[int] = set()
+        self._reproposed: set[int] = set()
         self._given_up: set[int] = set()
-        self._home = LoopGuard()
+        self._guard = LoopGuard()
         self._maybe_logged: set[int] = set()
         self._answer_bytes = ANSWER_BYTES_MAX
-        self._window = _ROOM // ANSWER_BYTES_MAX
+        self._window = _CACHE_BYTES // ANSWER_BYTES_MAX
         # Commands that wait for the session to open or the window to advance, by sequence number.
         self._waiting = IndexWaiters()
 
@@ -159,7 +159,7 @@ class Session:
         with its `sequence`, which is the value of `next_sequence` before the call. Its result stays
         cached for the next 64 commands.
         """
-        self._home.check()
+        self._guard.check()
         payload = self._encode(command)
         if sequence is None:
             sequence = self._next
@@ -169,8 +169,8 @@ class Session:
             self._next = max(self._next, sequence + 1)
             self._given_up.discard(sequence)
             if sequence < self._oldest:
-                self._asked_anew.add(sequence)
-        self._under_way.add(sequence)
+                self._reproposed.add(sequence)
+        self._in_flight.add(sequence)
         try:
             answer = await self._retries.insist(partial(self._ask_once, sequence, payload))
             size = len(answer) if type(answer) is bytes else _size(answer)
@@ -193,7 +193,7 @@ class Session:
 
     async def _ask_once(self, sequence: int, command: bytes) -> Any:
         if not self.id or sequence - self._oldest >= self._window:
-            await self._wait_for_turn(sequence)
+            await self._wait_for_window(sequence)
         try:
             return await self._retries.ask(
                 encode_call(self.id, sequence, self._acknowledged, command)
@@ -204,7 +204,7 @@ class Session:
 
     # --- the window -------------------------------------------------------------------------------
 
-    async def _wait_for_turn(self, sequence: int) -> None:
+    async def _wait_for_window(self, sequence: int) -> None:
         """Wait until the session is open and the window includes `sequence`."""
         if not self.id and not self._is_opening:
             await self._open()
@@ -232,29 +232,28 @@ class Session:
         finally:
             self._is_opening = False
             if self.id:
-                self._let_go()
+                self._wake_window()
             else:
                 self._waiting.abandon_from(0, failure)
 
-    def _let_go(self) -> None:
+    def _wake_window(self) -> None:
         """Wake the commands that are now within the window."""
         self._advance()
         self._waiting.reach(self._oldest + self._window - 1)
 
     def _fit_window(self, size: int) -> None:
-        """Adapt the window to a result of `size` bytes. It shrinks immediately and grows gradually.
-        """
+        """Adapt the window to a result of `size` bytes. It shrinks at once and grows gradually."""
         self._answer_bytes = max(min(size, ANSWER_BYTES_MAX), self._answer_bytes * 7 // 8, _SMALL)
-        self._window = _ROOM // self._answer_bytes
+        self._window = _CACHE_BYTES // self._answer_bytes
 
     # --- finished commands ------------------------------------------------------------------------
 
     def _end(self, sequence: int) -> None:
-        self._under_way.discard(sequence)
-        self._asked_anew.discard(sequence)
+        self._in_flight.discard(sequence)
+        self._reproposed.discard(sequence)
         self._maybe_logged.discard(sequence)
         if self._waiting:
-            self._let_go()
+            self._wake_window()
 
     def _give_up(self, sequence: int) -> None:
         """Record a cancelled command, whose result stays cached for the next `CLAIMS` commands."""
@@ -267,7 +266,7 @@ class Session:
         constant time.
         """
         oldest = self._oldest
-        while oldest < self._next and oldest not in self._under_way:
+        while oldest < self._next and oldest not in self._in_flight:
             if oldest in self._given_up:
                 if oldest + CLAIMS >= self._next - 1:
                     break
@@ -279,7 +278,7 @@ class Session:
     def _acknowledged(self) -> int:
         """The sequence number up to which no command will be retried."""
         self._advance()
-        return (min(self._asked_anew) if self._asked_anew else self._oldest) - 1
+        return (min(self._reproposed) if self._reproposed else self._oldest) - 1
 
     # --- closing ----------------------------------------------------------------------------------
 
@@ -288,7 +287,7 @@ class Session:
 
         *Cancellation:* the same as if the group were unreachable.
         """
-        self._home.check()
+        self._guard.check()
         try:
             await self._retries.ask(encode_close(self.id))
         except RaftError:

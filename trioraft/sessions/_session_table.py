@@ -155,9 +155,9 @@ def encode_open(sessions_max: int) -> bytes:
 
 def encode_call(session_id: int, sequence: int, acknowledged: int, command: bytes) -> bytes:
     """Args:
-        sequence: the command's number, from 1 and unique within the session.
-        acknowledged: no command up to this number will be retried, so their results may be
-            discarded.
+    sequence: the command's number, from 1 and unique within the session.
+    acknowledged: no command up to this number will be retried, so their results may be
+        discarded.
     """
     return _CALL.pack(_CALLS, session_id, sequence, acknowledged) + command
 
@@ -272,10 +272,10 @@ class SessionTable:
         answers[sequence] = answer = self._encode(result)
         self._count += 1
         if self._count > ANSWERS_MAX_OF_GROUP:
-            self._forget_quietest(len(self._sessions))
+            self._evict(len(self._sessions))
         self._bytes += _size(answer)
         if self._bytes > ANSWER_BYTES_MAX_OF_GROUP:
-            self._give_up_answers()
+            self._discard_results()
         return result
 
     def _apply_other(self, index: Index, payload: bytes, caller: bytes) -> Index | None:
@@ -285,7 +285,7 @@ class SessionTable:
             if self._sessions is _NO_SESSIONS:
                 self._sessions = OrderedDict()
             self._sessions[index] = _Session(owner=caller if self.level >= OWNERS_LEVEL else None)
-            self._forget_quietest(number)
+            self._evict(number)
             return index
         if kind == _LEVELS:
             self._raise_level(number)
@@ -321,7 +321,7 @@ class SessionTable:
                 self._bytes -= _size(answer)
         session.acknowledged = acknowledged
 
-    def _forget_quietest(self, sessions_max: int) -> None:
+    def _evict(self, sessions_max: int) -> None:
         """Evict the least recently used sessions until the limits hold."""
         while len(self._sessions) > max(sessions_max, 1) or self._count > ANSWERS_MAX_OF_GROUP:
             self._drop(next(iter(self._sessions)))
@@ -332,7 +332,7 @@ class SessionTable:
             self._count -= len(session.answers)
             self._bytes -= sum(map(_size, session.answers.values()))
 
-    def _give_up_answers(self) -> None:
+    def _discard_results(self) -> None:
         """Discard results down to 3/4 of the byte limit, starting with the oldest results of the
         least recently used sessions.
         """

@@ -164,14 +164,12 @@ class Proposals:
         return len(self.waiting)
 
     def add(self, token: Token, at: EntryId) -> None:
-        """Make `token` wait for the entry `at`, alongside any tokens for other terms at that index.
-        """
+        """Make `token` wait for the entry `at`, alongside those for other terms at that index."""
         index = at.index
         self.waiting[index] = (at.term, token, self.waiting.get(index))
 
     def newest(self) -> tuple[Index, float] | None:
-        """Return the index of the most recently added entry, and when its caller started waiting.
-        """
+        """Return the index of the latest added entry, and when its caller started waiting."""
         if not self.waiting:
             return None
         index = next(reversed(self.waiting))
@@ -194,8 +192,7 @@ class Proposals:
                 token.succeed(result)
 
     def begin_term(self, term: Term) -> None:
-        """Fail all callers that wait for entries of terms before `term`, which can no longer apply.
-        """
+        """Fail all callers that wait for entries older than `term`, which cannot commit."""
         self._term = term
         waiting, self.waiting = self.waiting, {}
         for index, link in waiting.items():
@@ -407,7 +404,7 @@ class Questions:
 
     def __init__(self, *, is_patient: bool = False) -> None:
         """Args:
-            is_patient: exempt running queries from the request timeout.
+        is_patient: exempt running queries from the request timeout.
         """
         self._is_patient = is_patient
         self.due: list[Question] = []

@@ -74,7 +74,7 @@ class InboundStream:
         self.done: Final = trio.Event()
         """Set when the transfer has ended and released everything except a committed file."""
         self._scope = trio.CancelScope()
-        self._place: ExitStack | None = None
+        self._slot: ExitStack | None = None
         self._touched = trio.current_time()
         self._incoming, self._outgoing = trio.open_memory_channel[SnapshotPiece](0)
         # A private limiter: the transfer uses one thread at a time, and must not wait behind hung
@@ -89,14 +89,13 @@ class InboundStream:
         """Whether all data has arrived. The file is then being verified, synced or installed."""
         return self.offset == self.size
 
-    def take_place(self, incoming: AbstractContextManager[bool]) -> bool:
-        """Acquire one of the node's slots unless one is held already. Return False if none is free.
-        """
-        if self._place is None:
+    def acquire_slot(self, incoming: AbstractContextManager[bool]) -> bool:
+        """Acquire one of the node's slots unless one is held. Return False if none is free."""
+        if self._slot is None:
             with ExitStack() as stack:
                 if not stack.enter_context(incoming):
                     return False
-                self._place = stack.pop_all()
+                self._slot = stack.pop_all()
             self._touched = trio.current_time()
         return True
 
@@ -104,13 +103,13 @@ class InboundStream:
         """Whether the chunk belongs to exactly this file, regardless of its sender."""
         return (piece.at, piece.sha256, piece.size) == (self.at, self.sha256, self.size)
 
-    def gives_way_to(self, piece: SnapshotPiece) -> bool:
+    def is_superseded_by(self, piece: SnapshotPiece) -> bool:
         """Whether the chunk's snapshot should replace this one, because it is newer, it comes from
         a later leader, or this transfer has stalled.
         """
         if self.is_whole:
             return False
-        return self._place is None or (piece.term, piece.at.index) > (self.term, self.at.index)
+        return self._slot is None or (piece.term, piece.at.index) > (self.term, self.at.index)
 
     async def take(self, piece: SnapshotPiece) -> bool:
         """Pass a chunk to the transfer's task, and wait until it is accepted. Return False if it
@@ -181,14 +180,14 @@ class InboundStream:
             StreamEndedError: no chunk arrived for too long.
         """
         while True:
-            patience = (_KEEP if self._place is None else _STALL) * self._timeout
-            with trio.move_on_at(self._touched + patience):
+            timeout = (_KEEP if self._slot is None else _STALL) * self._timeout
+            with trio.move_on_at(self._touched + timeout):
                 return await self._outgoing.receive()
-            if trio.current_time() < self._touched + patience:
+            if trio.current_time() < self._touched + timeout:
                 continue  # the sender has resumed
-            if self._place is None:
+            if self._slot is None:
                 raise StreamEndedError
-            self._leave_place()
+            self._release_slot()
 
     async def _in_thread(self, data: bytes | None) -> SnapshotManifest | None:
         """Verify bytes by decoding them in a thread. None marks the end of the file."""
@@ -224,14 +223,14 @@ class InboundStream:
             f"snapshot {self.at} of {self._key} from node {self.source.node_id}", offset, text
         )
 
-    def _leave_place(self) -> None:
-        if self._place is not None:
-            self._place.close()
-            self._place = None
+    def _release_slot(self) -> None:
+        if self._slot is not None:
+            self._slot.close()
+            self._slot = None
 
     def close(self) -> None:
         """Release the slot and any waiting connections. Idempotent."""
-        self._leave_place()
+        self._release_slot()
         self._outgoing.close()
 
 
@@ -303,9 +302,9 @@ class SnapshotReceiver:
                 if not self._begin(piece):
                     return
             elif stream.is_same(piece) and piece.term >= stream.term:
-                await self._go_on(stream, piece)
+                await self._continue(stream, piece)
                 return
-            elif stream.gives_way_to(piece):
+            elif stream.is_superseded_by(piece):
                 stream.abandon()
                 await stream.done.wait()
             else:
@@ -361,7 +360,7 @@ class SnapshotReceiver:
             self._reply(piece, failure.answer, text=failure.text)
             return False
         stream = InboundStream(self._key, piece, election_timeout=self._timeout)
-        if not stream.take_place(self._host.snapshot_traffic.incoming()):
+        if not stream.acquire_slot(self._host.snapshot_traffic.incoming()):
             stream.close()
             self._reply(piece, SnapshotAnswer.BUSY)
             return False
@@ -374,10 +373,10 @@ class SnapshotReceiver:
             self._reply(piece, SnapshotAnswer.CONTINUE)
         return not piece.offset
 
-    async def _go_on(self, stream: InboundStream, piece: SnapshotPiece) -> None:
+    async def _continue(self, stream: InboundStream, piece: SnapshotPiece) -> None:
         """Handle a chunk of the current transfer."""
         stream.source, stream.term = piece.source, piece.term
-        if not stream.is_whole and not stream.take_place(self._host.snapshot_traffic.incoming()):
+        if not stream.is_whole and not stream.acquire_slot(self._host.snapshot_traffic.incoming()):
             self._reply(piece, SnapshotAnswer.BUSY)
         elif not piece.data:
             stream.asked = None

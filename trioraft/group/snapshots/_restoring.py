@@ -42,8 +42,8 @@ T = TypeVar("T")
 MadeDigest: TypeAlias = Digest | Callable[[], Digest] | None
 """What `StateMachine.digest` returns."""
 
-_BREATH_INTERVAL: Final = 0.001
-_BREATH: Final = 50e-6
+_SLEEP_INTERVAL: Final = 0.001
+_SLEEP_SECONDS: Final = 50e-6
 
 _UNLIMITED: Final = trio.CapacityLimiter(math.inf)  # callers hold a slot of the node
 
@@ -137,8 +137,8 @@ class GilYielder:
     def breathe(self) -> None:
         """Sleep briefly, at most once per millisecond. Call this often from the thread."""
         if time.monotonic() >= self._next:
-            time.sleep(_BREATH)
-            self._next = time.monotonic() + _BREATH_INTERVAL
+            time.sleep(_SLEEP_SECONDS)
+            self._next = time.monotonic() + _SLEEP_INTERVAL
 
 
 def _nothing() -> None:
@@ -335,7 +335,7 @@ class _Records(Iterator[Any]):
         return next(self._records)
 
     def _read(self) -> Iterator[Any]:
-        file, decoder, breather = self._file, SnapshotDecoder(self._file.size), GilYielder()
+        file, decoder, yielder = self._file, SnapshotDecoder(self._file.size), GilYielder()
         offset = 0
         try:
             while offset < file.size:
@@ -352,7 +352,7 @@ class _Records(Iterator[Any]):
                 for record in decoder.feed(data):
                     if self._is_stopped:
                         raise _StoppedError
-                    breather.breathe()
+                    yielder.breathe()
                     yield record
             decoder.finish()
         except SnapshotBytesError as error:

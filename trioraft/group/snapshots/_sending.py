@@ -36,7 +36,7 @@ from ._restoring import read_manifest_of
 
 # A transfer fails when it has used up `_RETRY_BUDGET` without progress. A failed attempt costs
 # `_ANSWERED` if the target responded, even with "busy", and `_SILENCE` if it did not.
-_PATIENCE: Final = 64
+_RETRY_BUDGET: Final = 64
 _ANSWERED: Final = 1
 _SILENCE: Final = 8
 
@@ -72,14 +72,14 @@ class OutboundStream:
         self._reader: SnapshotReader | None = None
         self._sha256 = b""
         self._reply: SnapshotReply | None = None
-        self._news = trio.Event()
+        self._replied = trio.Event()
         self._offset = 0
         self._best = -1
         """The highest offset that the target has requested, which measures progress."""
         self._spent = self._waits = 0
         self._heard = False
         """Whether the target has responded in this attempt."""
-        self._trouble: TransportError | None = None
+        self._last_error: TransportError | None = None
         """The last failure that prevented progress."""
 
     @property
@@ -98,7 +98,7 @@ class OutboundStream:
             and reply.offset <= self._reader.size
         ):
             self._reply, self._heard = reply, True
-            self._news.set()
+            self._replied.set()
 
     # --- the transfer's task ----------------------------------------------------------------------
 
@@ -127,7 +127,7 @@ class OutboundStream:
             try:
                 reply = await self._exchange(reader)
             except TransportError as error:
-                reply, self._trouble = None, error
+                reply, self._last_error = None, error
         if reply is not None and reply.answer is SnapshotAnswer.ARRIVED:
             self._host.counters.snapshots_sent += self._offset == reader.size
             return True
@@ -139,7 +139,7 @@ class OutboundStream:
             )
         if reply is not None:
             self._traffic.peer_is_busy(node_id)
-            self._trouble = TransportError(
+            self._last_error = TransportError(
                 "busy",
                 node_id,
                 f"node {node_id} has no room for the snapshot {self.at} of {self._key}",
@@ -149,7 +149,7 @@ class OutboundStream:
         if reply is None and not self._is_target_live():
             # The core requests a new transfer when the node is back. Until then, this one should
             # not hold up log compaction.
-            self._spend(_PATIENCE)
+            self._spend(_RETRY_BUDGET)
         self._spend(_ANSWERED if self._heard else _SILENCE)
         return False
 
@@ -170,7 +170,7 @@ class OutboundStream:
                 f"node {node_id} did not answer the snapshot {self.at} of {self._key} for"
                 f" {self._traffic.reply_timeout} s"
             )
-            self._trouble = TransportError(SILENT, node_id, text)
+            self._last_error = TransportError(SILENT, node_id, text)
         return reply
 
     async def _send_from(
@@ -239,8 +239,8 @@ class OutboundStream:
     async def _wait_reply(self) -> SnapshotReply | None:
         with trio.move_on_after(self._traffic.reply_timeout):
             while self._reply is None:
-                self._news = trio.Event()
-                await self._news.wait()
+                self._replied = trio.Event()
+                await self._replied.wait()
         reply, self._reply = self._reply, None
         return reply
 
@@ -251,16 +251,16 @@ class OutboundStream:
         else:
             self._spend(_ANSWERED)
 
-    def _spend(self, patience: int) -> None:
+    def _spend(self, cost: int) -> None:
         """Charge the retry budget.
 
         Raises:
             TransportError: it is used up.
         """
-        self._spent += patience
-        if self._spent >= _PATIENCE:
+        self._spent += cost
+        if self._spent >= _RETRY_BUDGET:
             text = f"the snapshot {self.at} of {self._key} does not come forward"
-            raise self._trouble or TransportError("stuck", self.target.node_id, text)
+            raise self._last_error or TransportError("stuck", self.target.node_id, text)
 
     async def _wait(self) -> None:
         """Back off exponentially, with jitter so that transfers do not synchronize."""
@@ -304,7 +304,7 @@ class SnapshotSender:
 
     def __init__(self, shared: Shared, on_unreadable: Callable[[EntryId], None]) -> None:
         """Args:
-            on_unreadable: called with the id of a local snapshot that is missing or corrupt.
+        on_unreadable: called with the id of a local snapshot that is missing or corrupt.
         """
         self._shared = shared
         self._key, self._core = shared.key, shared.core

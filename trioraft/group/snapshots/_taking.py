@@ -134,7 +134,7 @@ _SLICE_SECONDS: Final = 0.02
 """A slice ends after this many seconds."""
 
 
-class Pull:
+class ViewEncoder:
     """Encodes the records of a view into the bytes of a snapshot file.
 
     Iterating and closing the view runs user code, so both happen only in worker threads. That code
@@ -158,7 +158,7 @@ class Pull:
             key, at, configuration, time=time, compression=default_compression()
         )
         self._count = 0
-        self._breather = GilYielder()
+        self._yielder = GilYielder()
         self._in_use = threading.Lock()
         self._is_stopped = self._is_closed = False
         self.is_finished = False
@@ -186,7 +186,7 @@ class Pull:
         finished, size = list[bytes](), 0
         for record in self._records:
             self._add(record)
-            self._breather.breathe()
+            self._yielder.breathe()
             data = self._encoder.take()
             if data:
                 finished.append(data)
@@ -244,7 +244,7 @@ _DOUBLINGS_MAX: Final = 6
 
 
 @attrs.frozen
-class _Moment:
+class _ViewMetadata:
     """The entry, configuration, log time and applied bytes at which a view was taken."""
 
     at: EntryId
@@ -264,14 +264,14 @@ class SnapshotTaker:
         self._key, self._machine, self._config = shared.key, shared.machine, shared.config
         self._core, self._applier, self._log = shared.core, shared.applier, shared.log
         self._host, self._inbox, self._tasks = shared.host, shared.inbox, shared.tasks
-        self._is_able = defines(shared.machine, "snapshot")
+        self._is_supported = defines(shared.machine, "snapshot")
         self._last = shared.core.snapshot
         # `Applier.applied_bytes` at the last snapshot.
         self._bytes_then = 0
         self._wanted: Index = 0
         self._asked: trio.Event | None = None
         self._waiting: dict[Waiter, Index] = {}
-        self._moment: _Moment | None = None
+        self._metadata: _ViewMetadata | None = None
         self._scope: trio.CancelScope | None = None
         self.has_work = True
         """Whether the next step must call `work`."""
@@ -312,7 +312,7 @@ class SnapshotTaker:
         index = self._applier.applied_index
         if (
             self._stopped is not None
-            or not self._is_able
+            or not self._is_supported
             or (index <= self._last.index and not self._is_distrusted)
         ):
             await trio.lowlevel.checkpoint()
@@ -333,7 +333,7 @@ class SnapshotTaker:
     def _answer_at_once(self) -> EntryId:
         if self._stopped is not None:
             raise self._stopped
-        if not self._is_able:
+        if not self._is_supported:
             raise SnapshotError(
                 f"{type(self._machine).__name__} must define snapshot() for group {self._key} to be"
                 " snapshotted"
@@ -380,7 +380,7 @@ class SnapshotTaker:
 
     def distrust(self, at: EntryId) -> None:
         """Take the snapshot at `at` again if it is the latest, because its file is unreadable."""
-        if at == self._last and self._is_able:
+        if at == self._last and self._is_supported:
             self._is_distrusted = self.has_work = True
             self._inbox.wake()
 
@@ -393,8 +393,7 @@ class SnapshotTaker:
             waiter.fail(error)
 
     def _take_waiting(self, index: Index | None) -> list[Waiter]:
-        """Remove and return the callers that a snapshot at `index` satisfies, or all if it is None.
-        """
+        """Remove and return the callers that a snapshot at `index` satisfies; all if None."""
         reached = [
             waiter for waiter, wanted in self._waiting.items() if index is None or wanted <= index
         ]
@@ -408,7 +407,7 @@ class SnapshotTaker:
         applied = self._applier.applied_index - self._last.index
         if self._is_distrusted and applied >= 0:
             return True
-        if not self._is_able or applied <= 0:
+        if not self._is_supported or applied <= 0:
             return False
         self._plan()
         is_due = (
@@ -439,7 +438,7 @@ class SnapshotTaker:
 
     async def _try(self) -> bool:
         """Take one snapshot, and return False if that failed."""
-        self._moment = None
+        self._metadata = None
         try:
             await self._take_one()
         except _SupersededError:
@@ -455,31 +454,33 @@ class SnapshotTaker:
 
     async def _take_one(self) -> None:
         refuse_generator(self._machine, "snapshot")
-        async with Place(self._host.snapshot_threads) as place:
+        async with LimiterSlot(self._host.snapshot_threads) as slot:
             self.running_since = trio.current_time()
-            moment, view = await self._applier.views.take(self._describe)
-            pull = Pull(view, self._key, moment.at, moment.configuration, moment.time)
+            metadata, view = await self._applier.views.take(self._describe)
+            encoder = ViewEncoder(
+                view, self._key, metadata.at, metadata.configuration, metadata.time
+            )
             self.is_writing = True
             try:
-                size = await self._write(pull, moment.at, place)
+                size = await self._write(encoder, metadata.at, slot)
             finally:
                 self.is_writing = False
                 with trio.move_on_after(self._patience, shield=True):
-                    await run_in_thread(pull.close, patience=0)
-        if moment.at.index < self._last.index:
-            await self._log.snapshots.remove(moment.at)
+                    await run_in_thread(encoder.close, patience=0)
+        if metadata.at.index < self._last.index:
+            await self._log.snapshots.remove(metadata.at)
             raise _SupersededError
         self._is_distrusted = False
         self._weight = size if self._stores else 0
-        self.saved(moment.at)
-        self._bytes_then, self.has_work = moment.applied_bytes, True
+        self.saved(metadata.at)
+        self._bytes_then, self.has_work = metadata.applied_bytes, True
         self._host.counters.snapshots_taken += 1
-        self._inbox.put_completion(SnapshotTaken(moment.at))
+        self._inbox.put_completion(SnapshotTaken(metadata.at))
         self._host.announcer.announce(
-            SnapshotSaved(self._key.group_id, moment.at, size, received=False)
+            SnapshotSaved(self._key.group_id, metadata.at, size, received=False)
         )
 
-    def _describe(self, index: Index) -> _Moment:
+    def _describe(self, index: Index) -> _ViewMetadata:
         """Collect the metadata for a view at `index`.
 
         Raises:
@@ -492,25 +493,25 @@ class SnapshotTaker:
             raise InvariantError(
                 f"index {index} of group {self._key} was applied and is not in its log"
             )
-        self._moment = _Moment(
+        self._metadata = _ViewMetadata(
             EntryId(term, index),
             self._core.configuration_at(index),
             self._core.last_time,
             self._applier.applied_bytes,
         )
-        return self._moment
+        return self._metadata
 
-    async def _write(self, pull: Pull, at: EntryId, place: Place) -> int:
+    async def _write(self, encoder: ViewEncoder, at: EntryId, slot: LimiterSlot) -> int:
         size = 0
         writer = await self._log.snapshots.create(at)
         try:
-            while not pull.is_finished:
+            while not encoder.is_finished:
                 data = await run_in_thread(
-                    pull.slice,
+                    encoder.slice,
                     patience=self._patience,
-                    stop=pull.stop,
+                    stop=encoder.stop,
                     hanging_seconds=HANGING_SECONDS,
-                    on_hanging=place.give_back,
+                    on_hanging=slot.release,
                 )
                 if at.index < self._last.index or self._applier.halted is not None:
                     raise _SupersededError
@@ -530,8 +531,8 @@ class SnapshotTaker:
     def _failed(self, error: Exception) -> None:
         self.failure = error
         self._failures += 1
-        _forget_state(error)
-        reached = None if self._moment is None else self._moment.at.index
+        _clear_frames(error)
+        reached = None if self._metadata is None else self._metadata.at.index
         for waiter in self._take_waiting(reached):
             refusal = SnapshotError(
                 f"no snapshot of group {self._key} could be taken: {explain(error)}"
@@ -542,9 +543,8 @@ class SnapshotTaker:
         self._host.announcer.announce(SnapshotFailed(self._key.group_id, "taking", error))
 
 
-def _forget_state(error: BaseException | None) -> None:
-    """Clear the local variables in an error's traceback, which may hold a view of the whole state.
-    """
+def _clear_frames(error: BaseException | None) -> None:
+    """Clear the locals in an error's traceback, which may hold a view of the whole state."""
     # The chain may contain a cycle: `raise error from error`.
     chain = list[BaseException]()
     # A custom exception class can make any operation raise, even a truth test.
@@ -556,7 +556,7 @@ def _forget_state(error: BaseException | None) -> None:
             error = error.__context__ if cause is None else cause
 
 
-class Place:
+class LimiterSlot:
     """A slot of a `trio.CapacityLimiter` that can be released before its context exits."""
 
     def __init__(self, limiter: trio.CapacityLimiter) -> None:
@@ -569,9 +569,9 @@ class Place:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self.give_back()
+        self.release()
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Release the slot if it is still held."""
         if self._is_held:
             self._is_held = False
