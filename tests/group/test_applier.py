@@ -1,4 +1,4 @@
-"""The applier: commands, and what else is done with a machine between them."""
+"""The applier: commands, and the restores and views that run between them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a slow machine keeps out of the log: on a clock and with a pace that the test sets."""
+"""Admission control for a slow state machine, with a simulated clock and apply rate."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_who_found_no_room_for_five_seconds_hears_why() -> None:
     assert [type(error) for error in refused] == [BusyError, BusyError]
     assert (
         str(refused[0])
-        == "the machine of group 7 is 18 commands behind, for 1.8 s: ask again later"
+        == "the state machine of group 7 is 18 commands behind, about 1.8 s: retry later"
     )
     assert error_of(late) is None
     assert bench.backlog.deadline == 200 + HOLD_TIMEOUT

@@ -1,4 +1,4 @@
-"""Changes of a role as streams, and those who wait for a leader."""
+"""Streams of role changes, and callers that wait for a leader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the digests of several replicas say, and what of a machine's digests travels."""
+"""Comparing the digests of replicas, and converting a state machine's digests to wire form."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Entries that lost against another leader's. Callers that wait for one are told, even if the log
-never grows to its index.
-"""
+"""Callers of overwritten entries get an error, even if the log never reaches their index."""
 
 from __future__ import annotations
 

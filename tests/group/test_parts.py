@@ -1,4 +1,4 @@
-"""The small parts of a group: inbox, gate, proposals, waiter."""
+"""Small components of a group: inbox, write gate, scheduler, stepper and proposals."""
 
 from __future__ import annotations
 

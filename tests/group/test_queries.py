@@ -1,4 +1,4 @@
-"""Questions to a machine: when they are asked, where, and what they show."""
+"""When and in which thread queries run, and which index they reflect."""
 
 from __future__ import annotations
 

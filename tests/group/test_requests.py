@@ -1,6 +1,4 @@
-"""Requests by kind and bytes: what becomes of them at the leader, elsewhere, and
-when they make no sense.
-"""
+"""Routing of requests on the leader and on followers, and rejection of malformed ones."""
 
 from __future__ import annotations
 

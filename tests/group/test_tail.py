@@ -1,4 +1,4 @@
-"""The stream of what is applied, over a log whose entries are in memory, on the disk, or gone."""
+"""The stream of applied entries, whether they are in memory, on disk or compacted."""
 
 from __future__ import annotations
 

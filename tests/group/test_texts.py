@@ -1,6 +1,4 @@
-"""Objects of users whose text cannot be made: what happened is told all the same, and nothing
-hangs.
-"""
+"""Errors are still reported, and nothing hangs, when `str` or `repr` of a user object raises."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Calls of a replicated object between whole managers: they wait for a leader and for room,
-and each is applied once.
-"""
+"""Calls of a replicated object wait for a leader and for capacity, and apply exactly once."""
 
 from __future__ import annotations
 
@@ -295,16 +293,19 @@ async def test_calls_and_queries_wait_for_a_majority_and_say_so(
             assert await cluster.settle() == ["x"] * 200
 
 
-async def test_ten_thousand_calls_at_once(autojump_clock: trio.testing.MockClock) -> None:
+@pytest.mark.parametrize("count", [2_000, pytest.param(10_000, marks=pytest.mark.slow)])
+async def test_thousands_of_calls_at_once(
+    autojump_clock: trio.testing.MockClock, count: int
+) -> None:
     async with running_tallies() as cluster:
         with trio.fail_after(200):
             _, (node, *_) = await leader_and_others(cluster)
             begun = trio.current_time()
             async with trio.open_nursery() as nursery:
-                for number in range(10_000):
+                for number in range(count):
                     nursery.start_soon(tally(node).put, number)
             assert trio.current_time() - begun < 2
-            assert sorted(await cluster.settle()) == list(range(10_000))
+            assert sorted(await cluster.settle()) == list(range(count))
 
 
 async def test_more_calls_than_are_allowed_are_refused(
@@ -320,7 +321,7 @@ async def test_more_calls_than_are_allowed_are_refused(
                     nursery.start_soon(tally(node).put, "x")
                 await trio.sleep(1)
                 for call in (partial(tally(node).put, "y"), tally(node).count):
-                    with pytest.raises(BusyError, match="100 calls of group 1 have no answer yet"):
+                    with pytest.raises(BusyError, match="100 calls of group 1 are in flight"):
                         await call()
                 cluster.network.heal_all()
             assert await tally(node).put("y") == 101
@@ -524,7 +525,7 @@ class TestTheEnd:
                 with (
                     raises_in_all(OutcomeUnknownError, 1, match="group 1 has stopped") as sent,
                     raises_in_all(
-                        trioraft.GroupStoppedError, 1, match="the command is in no log"
+                        trioraft.GroupStoppedError, 1, match="the command was not logged"
                     ) as unsent,
                 ):
                     async with trio.open_nursery() as nursery:
@@ -545,7 +546,7 @@ class TestTheEnd:
                 with raises_in_all(
                     trioraft.NotLeaderError,
                     20,
-                    match="removed from the group.*the command is in no log",
+                    match="removed from the group.*the command was not logged",
                 ) as call:
                     async with trio.open_nursery() as nursery:
                         for _ in range(20):
@@ -575,7 +576,7 @@ class TestTheEnd:
                 with (
                     pytest.raises(
                         trioraft.NotLeaderError,
-                        match="removed from the group.*the command is in no log",
+                        match="removed from the group.*the command was not logged",
                     ),
                     trio.fail_after(3 * E),
                 ):

@@ -1,4 +1,4 @@
-"""Whole nodes whose replicas differ: that is noticed for any cause, and not where there is none."""
+"""Whole nodes detect and repair divergence from any cause, without false alarms."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ async def add(cluster: Cluster, count: int = 5) -> None:
         await propose_until_done(lambda: account_of(cluster, 1).add(1))
 
 
-@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("machine", [Account, BlockingAccount])
 @pytest.mark.parametrize("is_leader", [False, True])
 async def test_an_attribute_that_is_set_on_one_node_is_noticed_and_healed(
@@ -110,7 +110,9 @@ async def test_an_attribute_that_is_set_on_one_node_is_noticed_and_healed(
             assert told(cluster, ReplicaHealed).keys() == {node_id}
 
 
-@pytest.mark.parametrize("machine", [Account, BlockingAccount])
+@pytest.mark.parametrize(
+    "machine", [Account, pytest.param(BlockingAccount, marks=pytest.mark.slow)]
+)
 async def test_a_machine_that_is_not_deterministic_is_told_once_a_minute(
     thread_clock: trio.testing.MockClock, machine: Any
 ) -> None:
@@ -418,7 +420,7 @@ async def test_a_replica_that_cannot_be_healed_answers_nothing_and_does_not_lead
             assert await group.read("a") == 2
             assert await group.read("a", level="follower") == 2
             with pytest.raises(
-                ReplicaDiffersError, match="until the node is started anew: Tables has no restore"
+                ReplicaDiffersError, match="until the node is restarted: Tables has no restore"
             ):
                 await group.read("a", level="stale")
             with pytest.raises(trio.TooSlowError), trio.fail_after(5):

@@ -17,8 +17,6 @@ from trioraft.replicated._methods import of_library
 from ..client.kit import connect
 from .cluster import Cluster, Journal, eventually
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 
 class Levels(Replicated):
     """Records the level at which each command was applied."""
@@ -69,19 +67,19 @@ async def lead(cluster, node_id):
 
 
 @pytest.mark.parametrize("count", [1, 3])
-async def test_the_first_command_of_a_new_group_has_the_newest_level(count, seed):
+async def test_the_first_command_of_a_new_group_has_the_newest_level(thread_clock, count, seed):
     async with nodes(nodes=count, new=range(1, count + 1), seed=seed) as cluster:
         assert await machine(cluster, 1).note() == FEATURE_LEVEL
 
 
-async def test_the_log_of_a_plain_state_machine_gets_no_level_entry():
+async def test_the_log_of_a_plain_state_machine_gets_no_level_entry(thread_clock):
     async with nodes(new=[1, 2, 3], machine=Journal) as cluster:
         group = (await cluster.leader()).group()
         await group.propose("first")
         assert (group.machine.indexes, levels(cluster)) == ([2], {0})
 
 
-async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before():
+async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before(thread_clock):
     async with nodes(new=[1, 2], old=[3]) as cluster:
         await lead(cluster, 1)
         assert await machine(cluster, 2).note() == 0
@@ -97,12 +95,12 @@ async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before():
             assert node.group().machine.seen == [0, 0, FEATURE_LEVEL]
 
 
-async def test_a_member_that_was_never_met_holds_the_level_back():
+async def test_a_member_that_was_never_met_holds_the_level_back(thread_clock):
     async with nodes(new=[1, 2]) as cluster:
         assert await machine(cluster, 1).note() == 0
 
 
-async def test_a_learner_holds_the_level_back_until_it_is_removed():
+async def test_a_learner_holds_the_level_back_until_it_is_removed(thread_clock):
     async with nodes(nodes=4, members=[1, 2, 3], new=[1, 2], old=[3, 4]) as cluster:
         await cluster.join(4)
         await lead(cluster, 1)
@@ -115,7 +113,7 @@ async def test_a_learner_holds_the_level_back_until_it_is_removed():
         await eventually(lambda: group.status().feature_level == FEATURE_LEVEL)
 
 
-async def test_a_node_that_is_being_added_holds_the_level_back():
+async def test_a_node_that_is_being_added_holds_the_level_back(thread_clock):
     async with nodes(nodes=3, members=[1, 2], new=[1], old=[2, 3]) as cluster:
         await cluster.join(3)
         await lead(cluster, 1)
@@ -138,7 +136,7 @@ async def test_a_node_that_is_being_added_holds_the_level_back():
         assert await machine(cluster, 1).note() == 0
 
 
-async def test_snapshots_carry_the_level():
+async def test_snapshots_carry_the_level(thread_clock):
     config = GroupConfig(snapshot_entries=5, keep_entries=0)
     async with nodes(nodes=4, members=[1, 2, 3], new=[1, 2, 3, 4], group_config=config) as cluster:
         await machine(cluster, 1).note()
@@ -154,7 +152,7 @@ async def test_snapshots_carry_the_level():
 
 
 @pytest.mark.parametrize("asked", [1, 2])
-async def test_an_older_node_cannot_join(asked):
+async def test_an_older_node_cannot_join(thread_clock, asked):
     async with nodes(nodes=4, members=[1, 2, 3], new=[1, 2, 3], old=[4]) as cluster:
         await machine(cluster, 1).note()
         await lead(cluster, 1)
@@ -165,7 +163,7 @@ async def test_an_older_node_cannot_join(asked):
         assert not cluster.nodes[1].group().status().learners
 
 
-async def test_an_older_node_that_starts_late_gets_nothing_and_never_votes():
+async def test_an_older_node_that_starts_late_gets_nothing_and_never_votes(thread_clock):
     async with nodes(nodes=2, members=[1], new=[1]) as cluster:
         await machine(cluster, 1).note()
         group = cluster.nodes[1].group()
@@ -188,7 +186,7 @@ async def test_an_older_node_that_starts_late_gets_nothing_and_never_votes():
         await group.change_membership(voters=[1, 2])
 
 
-async def test_a_method_of_a_higher_level_is_rejected_until_the_group_has_it():
+async def test_a_method_of_a_higher_level_is_rejected_until_the_group_has_it(thread_clock):
     async with nodes(new=[1, 2], old=[3]) as cluster, connect(cluster) as client:
         for caller in (machine(cluster, 1), client.open(1, Levels)):
             with pytest.raises(VersionError, match="needs feature level 1.*Nothing is in the log"):
@@ -199,7 +197,7 @@ async def test_a_method_of_a_higher_level_is_rejected_until_the_group_has_it():
             assert await caller.added() == "library"
 
 
-async def test_a_subclass_may_reuse_the_name_of_an_added_method():
+async def test_a_subclass_may_reuse_the_name_of_an_added_method(thread_clock):
     class Own(Levels):
         @command
         def added(self, text):
@@ -209,7 +207,7 @@ async def test_a_subclass_may_reuse_the_name_of_an_added_method():
         assert await machine(cluster, 1).added("own") == "own"
 
 
-async def test_status_shows_the_software_of_each_node_and_warns_of_differences():
+async def test_status_shows_the_software_of_each_node_and_warns_of_differences(thread_clock):
     async with nodes(new=[1], old=[3]) as cluster:
         with (
             patch("sqlite3.sqlite_version_info", (3, 99, 1)),
@@ -225,7 +223,7 @@ async def test_status_shows_the_software_of_each_node_and_warns_of_differences()
         assert "3.98.2 on node 2" in texts["python-versions"]
 
 
-async def test_an_added_method_does_not_hide_that_of_a_mixin():
+async def test_an_added_method_does_not_hide_that_of_a_mixin(thread_clock):
     class Mixin(Replicated):
         @command
         def set_quota(self, text):
@@ -245,7 +243,7 @@ async def test_an_added_method_does_not_hide_that_of_a_mixin():
         assert "of the 50 bytes" in cluster.nodes[1].group().status().warnings[0]
 
 
-async def test_a_migration_waits_for_level_1():
+async def test_a_migration_waits_for_level_1(thread_clock):
     class Migrating(Levels):
         @migration(version=2)
         def _forget(self):

@@ -1,5 +1,5 @@
-"""Groups at the edge: a machine that wants to exit, a change that another leader ends, and
-callers behind a snapshot.
+"""Edge cases: a state machine that raises `SystemExit`, a membership change that another leader
+completes, and proposals that a snapshot overtakes.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""SN-13: a state that is larger than any frame, and than the memory that may be used for
-it. Real time, real disks.
+"""SN-13: a snapshot larger than any frame and than its memory budget, in real time on real disks.
 
-The state itself is generated, so that what memory is used is the library's. `nox -s bench --
---scenario snapshot` does the same with 1 GiB, over sockets.
+The state is generated on the fly, so only the library's memory is measured. `nox -s bench --
+--scenario snapshot` does the same with 1 GiB over sockets.
 """
 
 from __future__ import annotations

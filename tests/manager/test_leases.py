@@ -1,4 +1,4 @@
-"""Reads by a lease: without a round trip while no other node can lead, and never after that."""
+"""Lease reads skip the round trip only while no other node can be the leader."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ async def test_a_lease_ends_with_a_transfer(autojump_clock: trio.testing.MockClo
             )
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in (0, 2, 3))])
 async def test_no_lease_answers_with_what_is_past(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:

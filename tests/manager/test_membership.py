@@ -1,4 +1,4 @@
-"""Members come and go while the group works: whole managers in virtual time."""
+"""Membership changes in a running group, on whole nodes in virtual time."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Calls from outside of the Trio program that the nodes run in: refused before they change
-anything, and told the way in.
-"""
+"""Calls from outside the node's Trio run are rejected without side effects, with advice."""
 
 from __future__ import annotations
 

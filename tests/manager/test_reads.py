@@ -1,4 +1,4 @@
-"""Reads at every level, at the leader and elsewhere: whole managers in virtual time."""
+"""Reads at every level, on leaders and followers, with whole nodes in virtual time."""
 
 from __future__ import annotations
 

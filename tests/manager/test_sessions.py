@@ -1,6 +1,4 @@
-"""Sessions between whole managers: a command asked for again and again is in effect once, and
-its answer stays the same.
-"""
+"""On whole nodes, a retried session command is applied once and returns the same result."""
 
 from __future__ import annotations
 

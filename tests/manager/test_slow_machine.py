@@ -1,4 +1,4 @@
-"""Groups whose machine is slower than their log, or hangs: whole managers in virtual time."""
+"""Groups with a slow or hung state machine, on whole nodes in virtual time."""
 
 from __future__ import annotations
 
@@ -74,7 +74,10 @@ async def test_callers_who_ask_again_and_again_do_not_bury_a_group(
                     assert status.delay > 15
                     nursery.cancel_scope.cancel()
             # Those who are in the log, and those who never came there.
-            assert outcomes == {"committed, but not appli": 60, "the machine of group 1 i": 60}
+            assert outcomes == {
+                "committed, but not appli": 60,
+                "the state machine of group 1 i": 60,
+            }
             await group.propose("after")
             await eventually(lambda: group.status().applied_index == group.status().last_index)
             assert group.status().held == 0

@@ -1,8 +1,6 @@
-"""Snapshots between whole managers: taken, sent, installed, restored; and
-what they must never stop.
+"""Taking, sending, installing and restoring snapshots on whole nodes.
 
-Machines are snapshotted and restored in threads, which virtual time does not wait for by itself:
-`thread_clock` sees to it.
+Snapshots and restores run in threads, so these tests use `thread_clock`, which waits for them.
 """
 
 from __future__ import annotations
@@ -337,7 +335,7 @@ async def _clients(
             await trio.sleep(rng.random() * 0.05)
 
 
-@pytest.mark.parametrize("run", range(3))
+@pytest.mark.parametrize("run", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
 async def test_nothing_is_lost_with_snapshots_small_files_and_power_cuts(
     thread_clock: trio.testing.MockClock, seed: int, run: int
 ) -> None:

@@ -1,6 +1,4 @@
-"""Callers of `propose` and `read` are answered within `forward_timeout`, on any node, and hear
-what has kept them waiting.
-"""
+"""`propose` and `read` return within `forward_timeout` on any node, and explain the delay."""
 
 from __future__ import annotations
 
@@ -375,7 +373,7 @@ async def test_beside_a_leader_whose_replica_is_removed_meanwhile(
             assert answers == sorted({*answers})
             assert len(errors) <= 1
             assert all(
-                f"node {leader.node_id} was removed from group 1 meanwhile" in str(error)
+                f"node {leader.node_id} was removed from group 1 during the request" in str(error)
                 for error in errors
             )
             await eventually(lambda: leader.group().status().is_removed)
@@ -452,4 +450,4 @@ async def test_callers_that_wait_for_a_leader_are_bounded(
                 await trio.sleep(0.01)
                 error = await fail(lambda: other.group().propose("second"))
                 assert type(error) is BusyError
-                assert "callers wait for a leader of group 1" in str(error)
+                assert "callers are waiting for a leader of group 1" in str(error)

@@ -1,4 +1,4 @@
-"""Spans of OpenTelemetry: each request has one where it was asked, and one where it was led."""
+"""Each request has an OpenTelemetry span on the caller's node and one on the leader."""
 
 from __future__ import annotations
 

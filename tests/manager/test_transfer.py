@@ -1,4 +1,4 @@
-"""Leadership that is handed over: whole managers in virtual time."""
+"""Leadership transfer, on whole nodes in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Those who wait for an index: told in order, once, and gone when they leave."""
+"""Index waiters complete in order and only once, and are removed on cancellation."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""A client's session against a group of a few lines: what is asked for, in which form and
-when, and how a call ends.
-"""
+"""`Session` against a fake group: the requests that it sends, and how calls end."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""What a session keeps of its answers, and that no answer, however odd, stops
-the group or its snapshots.
-"""
+"""Cached session results. No result, however unusual, may stop the group or its snapshots."""
 
 from __future__ import annotations
 
@@ -141,5 +139,5 @@ class TestNumbers:
     ) -> None:
         async with running_cluster(nodes=1) as cluster:
             for session_id, next_sequence in ((number, 1), (1, number)):
-                with pytest.raises(ConfigError, match="is a whole number from 1"):
+                with pytest.raises(ConfigError, match="must be an integer from 1"):
                     cluster.nodes[1].group().resume_session(session_id, next_sequence)

@@ -1,4 +1,4 @@
-"""The table of sessions by itself: what is applied once, what is kept, who is forgotten."""
+"""The session table in isolation: deduplication, result caching and eviction."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of sessions in a machine that stores its state by itself."""
+"""The session table of a durable state machine."""
 
 from __future__ import annotations
 

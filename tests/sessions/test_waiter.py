@@ -1,6 +1,4 @@
-"""A caller that waits for an answer. The answer comes before, while or after the caller parks, and
-keeps nothing alive.
-"""
+"""`Waiter` gets its result before, during or after the wait, and leaves no reference cycle."""
 
 from __future__ import annotations
 

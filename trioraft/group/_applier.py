@@ -449,7 +449,7 @@ class Applier:
         """
         self._sessions = StoredSessions(self._machine.declared_errors, self._machine)
         self._has_to_wait = True
-        text = f"{error}; the group waits on this node, and tries again each second"
+        text = f"{error}; this replica is paused, and retries every second"
         self._host.announcer.log_failure(f"storing group {self._key.group_id}", text, error)
 
     def _deliver_results(self) -> None:
@@ -568,7 +568,7 @@ class Applier:
             return
         if failure is None:
             self._proposals.abandon_to(
-                at.index, f"this node got a snapshot up to {at} instead of the entry's result"
+                at.index, f"this node received a snapshot up to {at} instead of applying the entry"
             )
             self._proposals.begin_term(at.term)
             self.uses += 1

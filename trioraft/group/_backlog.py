@@ -134,9 +134,9 @@ class Backlog:
         """Describe how far the state machine is behind."""
         waiting = self._core.unapplied + len(self._held)
         return (
-            f"the machine of group {self._key.group_id} is {waiting} commands behind, for"
+            f"the state machine of group {self._key.group_id} is {waiting} commands behind, about"
             f" {self.delay:.1f} s"
         )
 
     def _reject(self, command: Propose) -> None:
-        command.token.fail(BusyError(f"{self.describe()}: ask again later"))
+        command.token.fail(BusyError(f"{self.describe()}: retry later"))

@@ -103,12 +103,12 @@ class ReplicaRepair:
         self.deadline, self._interval = 0, _RETRY_MIN
         text = (
             f"this node's replica of group {self._key.group_id} differs from the majority, and"
-            " answers nothing until"
+            " serves no requests until"
         )
         ending = (
-            "it has taken their state"
+            "it has been repaired"
             if self._is_supported
-            else f"the node is started anew: {type(self._machine).__name__} has no restore()"
+            else f"the node is restarted: {type(self._machine).__name__} has no restore()"
         )
         self._applier.halt(ReplicaDiffersError(f"{text} {ending}"))
 

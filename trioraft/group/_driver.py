@@ -309,8 +309,8 @@ class Driver:
         payload = self.codec.encode(command)
         if type(payload) is not bytes:
             raise WireError(
-                f"the codec of group {self.id} made {type(payload).__name__} of a command: it must"
-                " make bytes"
+                f"the codec of group {self.id} encoded a command as {type(payload).__name__}: it"
+                " must return bytes"
             )
         if len(payload) > self.core.config.entry_bytes_max:
             raise EntryTooLargeError(
@@ -605,7 +605,7 @@ class Driver:
         if not core.has_place and core.is_removed and (self.proposals or applier.waiting):
             # No leader replicates to this replica any more, but its uncommitted entries may still
             # be committed elsewhere.
-            reason = f"node {host.node_id} was removed from group {self.id} meanwhile"
+            reason = f"node {host.node_id} was removed from group {self.id} during the request"
             self.proposals.abandon_from(core.commit_index + 1, reason)
             applier.abandon_from(core.commit_index + 1, NotLeaderError(None, reason))
         self._next_look = (

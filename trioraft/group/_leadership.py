@@ -253,7 +253,7 @@ class OutcomeResolver:
 def why_not_applied(core: Raft, applier: Applier) -> str:
     """Describe how far this replica's state machine is behind."""
     return (
-        f"the state machine of node {core.me.node_id} has come no further than entry"
+        f"the state machine of node {core.me.node_id} has applied only up to entry"
         f" {applier.applied_index} of {core.commit_index}"
     )
 
@@ -326,8 +326,8 @@ class RequestTimeouts:
             token.fail(BusyError(self._reason(self._core.log.last_index, reasons)))
         for token in self._core.waiting():
             if token.begun <= limit:  # a forwarded request, which would otherwise get no response
-                cause = why_not_changed(self._core, self._host.now()) or "not through yet"
-                token.fail(OutcomeUnknownError(f"under way for {self._seconds:g} s: {cause}"))
+                cause = why_not_changed(self._core, self._host.now()) or "not complete yet"
+                token.fail(OutcomeUnknownError(f"in progress for {self._seconds:g} s: {cause}"))
 
     # --- reasons ----------------------------------------------------------------------------------
 
@@ -343,14 +343,14 @@ class RequestTimeouts:
         elif index > applied:
             stage = f"committed, but not applied on node {me}"
         else:
-            stage = "not answered"
+            stage = "no result"
         if stage in known:
             return known[stage]
         if index > core.commit_index:
             stopped = self._leadership.why_members_stopped()
             cause = stopped or why_not_committed(core, index, self._host.now())
         elif index > core.log.persisted_index:
-            cause = "the disk is full" if not core.has_space else "a write does not end"
+            cause = "the disk is full" if not core.has_space else "a disk write is stalled"
         else:
             cause = why_not_applied(core, self._applier)
         reason = known[stage] = f"{stage} within {self._seconds:g} s: {cause}"
@@ -364,5 +364,5 @@ class RequestTimeouts:
             refusal = self._host.why_refused(self._core.configuration.members())
             return reason if refusal is None else f"{reason}; {refusal}"
         if leader != self._host.node_id and not self._host.reaches(leader):
-            return f"node {leader} leads, and this node has no connection to it"
+            return f"node {leader} is the leader, but this node has no connection to it"
         return None

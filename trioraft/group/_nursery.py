@@ -1,9 +1,8 @@
 """The nursery that runs a group's background tasks.
 
-A nursery and its host task take about 5 KiB, and a node may host many thousands of idle groups, so
+A nursery and its host task take several KiB, and a node may host many thousands of idle groups, so
 a group has one only while it has background work. Trio nurseries have no names of their own: the
-host task is named ``trioraft group 7``, and its children ``trioraft group 7: take snapshot`` and so
-on.
+host task is named ``trioraft group 7``, and a child ``trioraft group 7: take snapshot``.
 """
 
 from __future__ import annotations

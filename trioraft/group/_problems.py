@@ -138,7 +138,8 @@ def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
         code = check.changed_by or f"{check.changed_near}, or other code outside of a command,"
         text = (
             f"{code} changed the state on node {driver.core.me.node_id}, but a query must not: the"
-            " change is in no log. Make it a command or remove the change, and restart the node"
+            " change is not replicated. Make it a command or remove the change, and restart the"
+            " node"
         )
         yield Trouble.STATE, text
     if (usage := machine._trioraft_usage()) is not None:
@@ -194,16 +195,16 @@ def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
             text = why_not_committed(core, core.commit_index + 1, now)
         case Trouble.MACHINE if driver.applier.is_restoring:
             text = (
-                f"the state machine of node {core.me.node_id} restores a snapshot, for"
-                f" {driver.applier.stalled:.1f} s: the group answers when that is done"
+                f"the state machine of node {core.me.node_id} has been restoring a snapshot for"
+                f" {driver.applier.stalled:.1f} s: the group resumes when that is done"
             )
         case Trouble.MACHINE if driver.applier.stalled * 1000 >= core.timing.election_timeout:
             text = (
-                f"{why_not_applied(core, driver.applier)}, for {driver.applier.stalled:.1f} s: find"
-                " out what it waits for"
+                f"{why_not_applied(core, driver.applier)}, for {driver.applier.stalled:.1f} s:"
+                " find out what is blocking it"
             )
         case Trouble.MACHINE:
-            text = f"{driver.backlog.describe()}: ask more slowly"
+            text = f"{driver.backlog.describe()}: reduce the request rate"
         case Trouble.MEMBER_DIFFERS if agreement is not None:
             found = agreement.disagreement or next(iter(agreement.astray.values()), None)
             text = None if found is None else str(found)
@@ -211,11 +212,14 @@ def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
             found_texts = (core.mismatch_with(node_id, now) for node_id in core.mismatches)
             text = next(filter(None, found_texts), None)
         case Trouble.CHANGE_WAITS:
-            text = f"a change of members waits: {why_not_changed(core, now)}"
+            text = f"a membership change is stalled: {why_not_changed(core, now)}"
         case Trouble.MEMBER_BEHIND:
             text = _why_too_old(driver) or why_behind(core, now)
         case Trouble.SNAPSHOT if driver.taker.failure is not None:
-            text = f"a snapshot failed, and the log grows: {explain_error(driver.taker.failure)}"
+            text = (
+                "a snapshot failed, so the log is not compacted:"
+                f" {explain_error(driver.taker.failure)}"
+            )
         case _ if trouble.is_warning:
             text = next((text for kind, text in find_warnings(driver) if kind is trouble), None)
     return text or "it has just recovered"
@@ -223,8 +227,10 @@ def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
 
 def _why_stopped(driver: Driver) -> str:
     if driver.failure is None:
-        return "it has stopped on this node, which stops or has removed it: ask another node"
-    text = f"{driver.stopped_error()}; remove the cause, and start the node again"
+        return (
+            "it has stopped because this node is shutting down or has removed it: use another node"
+        )
+    text = f"{driver.stopped_error()}; remove the cause, and restart the node"
     if isinstance(driver.failure, StateMachineError):
         return (
             f"{text}. The entry stays in the log: if other replicas stopped at it too, fix the"

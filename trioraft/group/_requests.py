@@ -144,8 +144,8 @@ class Requests:
         if leadership.waiting >= WAITING_MAX:
             await pause(host)
             raise BusyError(
-                f"{WAITING_MAX} callers wait for a leader of group {group_id} on node"
-                f" {host.node_id}: ask again later"
+                f"{WAITING_MAX} callers are waiting for a leader of group {group_id} on node"
+                f" {host.node_id}: retry later"
             )
         patience = LEADER_WAIT_TIMEOUTS * host.election_timeout_max / 1000
         with trio.move_on_at(min(trio.current_time() + patience, begun + host.forward_timeout)):
@@ -171,10 +171,10 @@ class Requests:
 
     def no_leader(self, refusal: str | None = None) -> NotLeaderError:
         """Return the error that explains why no leader is reachable."""
-        reason = self._timeouts.why_no_leader() or refusal or "an election is under way"
+        reason = self._timeouts.why_no_leader() or refusal or "an election is in progress"
         return NotLeaderError(
             self._leadership.leader,
-            f"no leader of group {self._key.group_id} can be asked: {reason}",
+            f"no leader of group {self._key.group_id} is reachable: {reason}",
         )
 
     def hand_over(
@@ -249,16 +249,15 @@ class Requests:
             request.token.fail(self._inbox_full())
 
     def _inbox_full(self) -> BusyError:
-        text = (
-            f"too much waits for the driver of group {self._key.group_id} on node"
-            f" {self._host.node_id}"
+        text = f"the inbox of group {self._key.group_id} on node {self._host.node_id} is full"
+        return BusyError(
+            f"{text}: reduce the request rate, or raise inbox_events_max and inbox_bytes_max"
         )
-        return BusyError(f"{text}: ask more slowly, or raise inbox_events_max and inbox_bytes_max")
 
     def _change(self, value: Any, token: Token) -> ChangeMembers:
         if type(value) is not list or len(value) != 3:
             raise ConfigError(
-                "a change of membership is [voters, learners, expected index or null]"
+                "a membership change must be [voters, learners, expected index or null]"
             )
         voters, learners, expect = _node_set(value[0]), _node_set(value[1]), value[2]
         if expect is not None:
@@ -269,8 +268,8 @@ class Requests:
         )
         if unknown:
             text = (
-                f"the leader, node {self._host.node_id}, knows no address of nodes {unknown}:"
-                " tell it by set_address"
+                f"the leader, node {self._host.node_id}, has no address for nodes {unknown}: call"
+                " set_address"
             )
             raise ChangeRefusedError("unknown_node", text)
         return ChangeMembers(_ChangeToken(token, voters | learners, self.levels), target, expect)
@@ -296,7 +295,7 @@ class Requests:
             case "lease":
                 return await self._read_by_lease(query)
         raise ConfigError(
-            f"a level of reads is linearizable, lease, follower or stale, not {repr_of(level)}"
+            f"the read level must be linearizable, lease, follower or stale, not {repr_of(level)}"
         )
 
     async def wait_barrier(self) -> Index:
@@ -395,8 +394,8 @@ class _ChangeToken:
                 error = levels.rejection(self._nodes) or error  # nothing was sent to it
         if isinstance(error, ProposalDroppedError):
             error = OutcomeUnknownError(
-                "leadership was lost while members were changing",
-                advice="look at who is in the group",
+                "leadership was lost during a membership change",
+                advice="check the current membership",
             )
         self._token.fail(error)
 
@@ -428,13 +427,13 @@ def encode_target(target: NodeId | None) -> bytes:
 def _check_index(value: Any) -> None:
     if type(value) is not int or not 0 <= value < 1 << 63:
         raise ConfigError(
-            f"the expected index of a configuration is a whole number from 0, not {repr_of(value)}"
+            f"the expected configuration index must be a non-negative integer, not {repr_of(value)}"
         )
 
 
 def _node_set(value: Any) -> frozenset[NodeId]:
     if type(value) is not list:
-        raise ConfigError(f"members are a list of node ids, not {repr_of(value)}")
+        raise ConfigError(f"members must be a list of node ids, not {repr_of(value)}")
     return frozenset(map(checked_node, value))
 
 

@@ -155,12 +155,12 @@ class Retries:
         if self.calls >= self._calls_max:
             await pause(self._host)
             text = (
-                f"{self.calls} calls of group {self._group_id} have no answer yet on this node, and"
+                f"{self.calls} calls of group {self._group_id} are in flight on this node, and"
                 " calls_max allows no more"
             )
             raise BusyError(
-                f"{text}: call more"
-                f" slowly{self.reason and f'. They wait because of this: {self.reason}'}"
+                f"{text}: reduce the call"
+                f" rate{self.reason and f'. They are delayed because: {self.reason}'}"
             )
         self.calls += 1
         asked = self._leadership.present
@@ -266,7 +266,7 @@ class Retries:
                 if sent is not leadership.present:
                     waiter.fail(
                         OutcomeUnknownError(
-                            f"node {sent.leader} leads no longer, and has not answered since"
+                            f"node {sent.leader} is no longer the leader, and has not responded"
                         )
                     )
         if now < leadership.next_retry:

@@ -41,14 +41,14 @@ def find_start(
     stored, terms, snapshot = machine.stored_index(), durable.outline, durable.snapshot
     if stored > terms.last_index:
         text = (
-            f"the machine has stored everything up to index {stored}, but the log of the group ends"
-            f" with {terms.last}"
+            f"the state machine has stored everything up to index {stored}, but the log of the"
+            f" group ends with {terms.last}"
         )
         raise StorageError(
             "mismatch",
             str(key),
-            f"{text}: one of them is an older copy; put the one back that belongs to the other. If"
-            " the log was recovered or joined anew, move away what the machine has stored",
+            f"{text}: one of them is an older copy; restore the matching one. If the group was"
+            " recovered or rejoined, move the state machine's files away",
         )
     if stored > 0 and stored >= terms.start.index:
         return stored, None
@@ -56,13 +56,13 @@ def find_start(
         return 0, None
     if snapshot.index < terms.start.index:
         text = (
-            f"the log begins behind {terms.start}, the machine has stored up to index {stored}, and"
-            f" the newest snapshot is at {snapshot}"
+            f"the log starts after {terms.start}, the state machine has stored up to index"
+            f" {stored}, and the newest snapshot is at {snapshot}"
         )
         raise StorageError(
             "mismatch",
             str(key),
-            f"{text}: what lies between is lost; {REPLACE_REPLICA}",
+            f"{text}: the entries in between are lost; {REPLACE_REPLICA}",
         )
     return snapshot.index, snapshot
 
@@ -91,7 +91,7 @@ async def check_limit(
             if len(entry.payload) > limit and entry.kind is not EntryKind.CONFIGURATION:
                 raise ConfigError(
                     f"entry_bytes_max of group {key.group_id} is {limit}, but entry {entry} of its"
-                    f" log has {len(entry.payload)} bytes: allow as much until a snapshot has taken"
-                    " the place of that entry"
+                    f" log has {len(entry.payload)} bytes: allow that size until the entry has"
+                    " been compacted"
                 )
         following += len(entries) or NEVER

@@ -218,9 +218,7 @@ class Tail:
         self, first: Index, core: Raft, log: LogStorage, codec: Codec, applier: Applier
     ) -> None:
         if type(first) is not int or first < 1:
-            raise ConfigError(
-                f"the index of an entry is a whole number from 1, not {repr_of(first)}"
-            )
+            raise ConfigError(f"an entry index must be a positive integer, not {repr_of(first)}")
         self._next = first
         self._core, self._log, self._codec, self._applier = core, log, codec, applier
         self._piece: deque[Tailed] = deque()

@@ -80,7 +80,7 @@ class Ports(Protocol):
         install: InstallSnapshot | None = None,
         me: Member | None = None,
     ) -> None:
-        """Start this step's log write (`LogStorage.write`). `Persisted` follows when it is synced."""
+        """Start this step's log write (`LogStorage.write`). `Persisted` follows once synced."""
 
     def send(self, messages: Sequence[Message]) -> None:
         """Send messages, in order."""

@@ -77,7 +77,7 @@ _CACHE_BYTES: Final = 32 << 20
 _SMALL: Final = _CACHE_BYTES // WINDOW_MAX
 """The result size at which the window reaches its maximum. Smaller results count as this size."""
 
-_IN_NO_LOG: Final = "the command is in no log"
+_IN_NO_LOG: Final = "the command was not logged"
 
 _SMALL_TYPES: Final = frozenset({type(None), bool, int, float})
 
@@ -319,4 +319,4 @@ def check_number(name: str, value: Any) -> None:
     """
     # A session would continue counting from an invalid number, and could send no further command.
     if type(value) is not int or not 1 <= value < 1 << 63:
-        raise ConfigError(f"{name} is a whole number from 1 to 2**63 - 1, not {repr_of(value)}")
+        raise ConfigError(f"{name} must be an integer from 1 to 2**63 - 1, not {repr_of(value)}")

@@ -202,7 +202,7 @@ def check_entry(payload: bytes) -> None:
         (size >= _CALL.size and payload[0] == _CALLS)
         or (size == _OPEN.size and payload[0] in (_OPENS, _CLOSES))
     ):
-        raise WireError(f"{size} bytes that are no entry of a session")
+        raise WireError(f"{size} bytes that are not a session entry")
 
 
 def is_opening(payload: bytes) -> bool:

@@ -72,11 +72,11 @@ class LoopGuard:
             return
         call = call or sys._getframe(1).f_code.co_qualname
         raise RuntimeError(
-            f"{call}() was called outside of the Trio program that its node runs in: begin the"
-            " program with trio.run(main), not with asyncio.run; or call it on the object that"
-            " manager.open(...) returns on asyncio and to blocking code; from another thread, call"
+            f"{call}() was called outside of the Trio program that its node runs in: start the"
+            " program with trio.run(main), not with asyncio.run; in asyncio or blocking code,"
+            " call it on the object that manager.open(...) returns; from another thread, call"
             f" trio.from_thread.run(x.{call.rpartition('.')[2]}, ..., trio_token=token), with the"
-            " token that trio.lowlevel.current_trio_token() returns inside"
+            " token from trio.lowlevel.current_trio_token()"
         )
 
 
@@ -249,8 +249,7 @@ class Proposals:
 
 def _dropped(index: Index, term: Term) -> ProposalDroppedError:
     return ProposalDroppedError(
-        f"another leader's entries were committed in the place of {EntryId(term, index)}: propose"
-        " again"
+        f"another leader's entries were committed instead of {EntryId(term, index)}: propose again"
     )
 
 

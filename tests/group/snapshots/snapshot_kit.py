@@ -1,5 +1,4 @@
-"""One group's sending and receiving end without anything below: a disk of a few lines, a core that
-says what the test says, and a wire on which everything can go wrong."""
+"""A snapshot sender and receiver with a fake disk, a scripted core and a faulty network."""
 
 from __future__ import annotations
 

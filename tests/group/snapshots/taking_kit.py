@@ -1,6 +1,4 @@
-"""What tests of taking and restoring snapshots share: machines, a shelf for snapshots that fails as
-told, and a group without its core.
-"""
+"""Shared fakes: state machines, a snapshot store with injected faults, a group without a core."""
 
 from __future__ import annotations
 

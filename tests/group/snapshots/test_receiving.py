@@ -1,4 +1,4 @@
-"""The receiving end of a snapshot: any pieces, in any order, from any sender."""
+"""Receiving a snapshot from arbitrary chunks, in any order and from any sender."""
 
 from __future__ import annotations
 
@@ -558,7 +558,7 @@ class TestBadFiles:
             await feed(end, *cut(data, offer(data)))
             await settle()
             assert end.answers == [("REFUSED", 0)]
-            assert "announced was that of g7 at 100@2" in end.replies[0].text
+            assert "announced the snapshot of g7 at 100@2" in end.replies[0].text
             assert (end.files.whole, end.installs) == ({}, [])
             assert_nothing_left(end)
 

@@ -1,6 +1,4 @@
-"""Restoring a machine from a snapshot: all of it as it was written, or a refusal that says where;
-and never anything after a stop.
-"""
+"""A restore is exact or fails with the position of the corruption, and stops when cancelled."""
 
 from __future__ import annotations
 

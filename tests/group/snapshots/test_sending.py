@@ -1,4 +1,4 @@
-"""The sending end of a snapshot, alone and joined to a receiving end."""
+"""The snapshot sender, alone and connected to a receiver."""
 
 from __future__ import annotations
 
@@ -443,7 +443,7 @@ class TestPatience:
                 assert (await end.wait_sent(count))[-1] == SnapshotSent(FOLLOWER, AT, False)
                 assert trio.current_time() - start == pytest.approx(seconds, abs=0.1)
             assert len(offers(end)) == 3
-            assert "does not take the snapshot 100@2 of g7: no" in str(end.log.failures[0].error)
+            assert "rejected the snapshot 100@2 of g7: no" in str(end.log.failures[0].error)
             end.traffic.deliver = answering(end, SnapshotAnswer.ARRIVED)
             end.send()
             await end.wait_sent(4)

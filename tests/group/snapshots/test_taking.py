@@ -1,8 +1,7 @@
-"""Taking snapshots while a group goes on; and everything that users' code and the disk can do to
-it, of which nothing may stop the group.
+"""Taking snapshots while a group runs. No failure of user code or the disk may stop the group.
 
-Machines are snapshotted in threads, which virtual time does not wait for: where it matters, the
-clock moves on only when nothing has happened for a moment.
+Snapshots run in threads, which virtual time does not wait for, so some tests advance the clock only
+after a moment of inactivity.
 """
 
 from __future__ import annotations

@@ -213,8 +213,8 @@ class InboundStream:
             )
             raise self._corrupt(
                 0,
-                f"announced was that of {self._key} at {self.at}, sha256 {self.sha256.hex()}; what"
-                f" came is {found}",
+                f"the sender announced the snapshot of {self._key} at {self.at}, sha256"
+                f" {self.sha256.hex()}, but sent {found}",
             )
         return manifest
 

@@ -64,8 +64,8 @@ def refuse_generator(machine: StateMachine, method: Literal["snapshot", "save"])
     """
     if inspect.isgeneratorfunction(getattr(machine, method)):
         text = (
-            "is a generator function, so nothing in it runs before the first record is pulled, and"
-            " the state has changed by then"
+            "is a generator function, so it would not run until the first record is read, when"
+            " the state may have changed"
         )
         raise SnapshotError(
             f"{type(machine).__name__}.{method} {text}: copy what changes, and return an iterator"
@@ -213,7 +213,7 @@ async def read_manifest_of(reader: SnapshotReader, key: GroupKey, at: EntryId) -
         raise CorruptSnapshotError(reader.path, error.offset, str(error)) from error
     if (manifest.group, manifest.at) != (key, at):
         text = (
-            f"this is the snapshot at {manifest.at} of group {manifest.group}, in the place of that"
+            f"this is the snapshot at {manifest.at} of group {manifest.group}, instead of the one"
             f" at {at} of group {key}"
         )
         raise CorruptSnapshotError(reader.path, manifest.stored_bytes, text)
@@ -251,8 +251,8 @@ async def restore_machine(
     """
     if not defines(machine, "restore"):
         raise SnapshotError(
-            f"{type(machine).__name__} must define restore(): group {key} goes on from the snapshot"
-            f" at {at}"
+            f"{type(machine).__name__} must define restore(): group {key} has to resume from the"
+            f" snapshot at {at}"
         )
     reader = await snapshots.open(at)
     file = _File(reader)

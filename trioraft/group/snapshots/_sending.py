@@ -135,14 +135,14 @@ class OutboundStream:
             raise TransportError(
                 REFUSED,
                 node_id,
-                f"node {node_id} does not take the snapshot {self.at} of {self._key}: {reply.text}",
+                f"node {node_id} rejected the snapshot {self.at} of {self._key}: {reply.text}",
             )
         if reply is not None:
             self._traffic.peer_is_busy(node_id)
             self._last_error = TransportError(
                 "busy",
                 node_id,
-                f"node {node_id} has no room for the snapshot {self.at} of {self._key}",
+                f"node {node_id} has no capacity for the snapshot {self.at} of {self._key}",
             )
         if not self._offset:
             self._close_reader()  # a transfer that has not started keeps no file open
@@ -167,7 +167,7 @@ class OutboundStream:
                 reply = await self._send_from(reader, reply.offset, send)
         if reply is None:
             text = (
-                f"node {node_id} did not answer the snapshot {self.at} of {self._key} for"
+                f"node {node_id} did not respond to the snapshot {self.at} of {self._key} for"
                 f" {self._traffic.reply_timeout} s"
             )
             self._last_error = TransportError(SILENT, node_id, text)
@@ -223,8 +223,8 @@ class OutboundStream:
         if self._reader is not None and start.index > self.at.index:
             node_id = self.target.node_id
             text = (
-                f"the snapshot {self.at} was so long on its way to node {node_id} that the log was"
-                f" cut behind it, at {start}"
+                f"sending the snapshot {self.at} to node {node_id} took so long that the log was"
+                f" compacted past it, to {start}"
             )
             raise StreamUselessError(
                 TransportError("overtaken", node_id, f"{text}: a newer one must follow")
@@ -259,7 +259,7 @@ class OutboundStream:
         """
         self._spent += cost
         if self._spent >= _RETRY_BUDGET:
-            text = f"the snapshot {self.at} of {self._key} does not come forward"
+            text = f"sending the snapshot {self.at} of {self._key} makes no progress"
             raise self._last_error or TransportError("stuck", self.target.node_id, text)
 
     async def _wait(self) -> None:

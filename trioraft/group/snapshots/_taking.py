@@ -179,7 +179,7 @@ class ViewEncoder:
 
     def _slice(self) -> bytes:
         if self._is_closed:
-            raise InvariantError("a view that was closed is not read")
+            raise InvariantError("a closed view must not be read")
         if self._records is None:
             self._records = iter(self._view)
         deadline = time.monotonic() + _SLICE_SECONDS
