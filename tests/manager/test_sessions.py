@@ -237,7 +237,7 @@ async def test_a_machine_that_stores_by_itself_has_no_sessions(
         with trio.fail_after(60):
             group = (await cluster.leader()).group()
             last = group.status().last_index
-            with pytest.raises(trioraft.ConfigError, match="Storing stores its state by itself"):
+            with pytest.raises(trioraft.ConfigError, match="Storing stores its own state"):
                 await group.open_session()
             assert group.status().last_index == last
 

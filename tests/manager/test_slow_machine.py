@@ -76,7 +76,7 @@ async def test_callers_who_ask_again_and_again_do_not_bury_a_group(
             # Those who are in the log, and those who never came there.
             assert outcomes == {
                 "committed, but not appli": 60,
-                "the state machine of group 1 i": 60,
+                "the state machine of gro": 60,
             }
             await group.propose("after")
             await eventually(lambda: group.status().applied_index == group.status().last_index)

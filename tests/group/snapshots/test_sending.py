@@ -371,7 +371,7 @@ class TestPatience:
             assert await end.wait_sent() == [SnapshotSent(FOLLOWER, AT, False)]
             assert len(offers(end)) == 64
             assert end.traffic.busy == [2] * 64
-            assert "no room" in str(end.log.failures[0].error)
+            assert "no capacity" in str(end.log.failures[0].error)
 
     async def test_a_member_that_is_busy_and_then_is_not(
         self, autojump_clock: trio.testing.MockClock
