@@ -121,7 +121,7 @@ async def test_a_failed_disk(autojump_clock: trio.testing.MockClock) -> None:
         with pytest.raises(trioraft.RaftError):
             await leader.group().propose("x")
         await is_named(leader, f"The log of node {leader.node_id} has failed")
-        assert "remove the cause, and start the node again" in str(leader.group().explain())
+        assert "remove the cause, and restart the node" in str(leader.group().explain())
         (other, *_) = set(cluster.node_ids) - {leader.node_id}
         await is_named(cluster.nodes[other], f"The log of node {leader.node_id} has failed")
 
@@ -142,8 +142,10 @@ async def test_a_machine_that_hangs() -> None:
             leader = await cluster.leader()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(leader.group().propose, "hang")
-                why = rf"state machine of node {leader.node_id} has come no further than entry \d"
-                await is_named(leader, "Group 1 is unavailable", f"{why}.*find out what it waits")
+                why = rf"state machine of node {leader.node_id} has applied only up to entry \d"
+                await is_named(
+                    leader, "Group 1 is unavailable", f"{why}.*find out what is blocking"
+                )
                 Hanging.released.set()
             await is_well(leader)
 
@@ -173,7 +175,9 @@ async def test_a_change_that_waits(autojump_clock: trio.testing.MockClock) -> No
             change = leader.group().change_membership
             nursery.start_soon(lambda: change(voters={1, 2, 3, 4}))  # node 4 has not joined
             await is_named(
-                leader, "Group 1 is degraded", "A change of members waits|group 1: a change"
+                leader,
+                "Group 1 is degraded",
+                "A membership change is stalled|group 1: a membership change",
             )
             await cluster.join(4)
         await is_well(leader)
@@ -188,7 +192,7 @@ async def test_replicas_that_are_no_members(autojump_clock: trio.testing.MockClo
         assert group_rows(newcomer.up, troubled=True) == [], "it may wait"
         removed = newcomer.group()
         await newcomer.up.remove_group(1)
-        assert "ask another node" in str(removed.explain())
+        assert "use another node" in str(removed.explain())
 
 
 async def test_a_group_that_was_begun_twice(autojump_clock: trio.testing.MockClock) -> None:
@@ -212,7 +216,7 @@ async def test_a_snapshot_that_fails(autojump_clock: trio.testing.MockClock) -> 
         for _ in range(10):
             await leader.group().propose("x")
         await is_named(
-            leader, "Group 1 is degraded", "A snapshot failed, and the log grows: .*today"
+            leader, "Group 1 is degraded", "A snapshot failed, so the log is not compacted: .*today"
         )
 
 
@@ -224,7 +228,7 @@ async def test_a_machine_that_is_too_slow(autojump_clock: trio.testing.MockClock
         for _ in range(40):
             leader.group().hand_over(RequestKind.COMMAND, encode_value("x"), Waiter())
         leader.group().driver.turn(leader.up._parts.clock.now())
-        assert "commands behind, for" in str(leader.group().explain())
+        assert "commands behind, about" in str(leader.group().explain())
 
 
 async def test_a_group_that_cannot_be_opened(autojump_clock: trio.testing.MockClock) -> None:
