@@ -110,7 +110,7 @@ async def test_bound_the_wait(
             await run("bound-the-wait", counter=counter)
         assert trio.current_time() - began == pytest.approx(5, abs=0.1)
         assert capsys.readouterr().out == "no result yet\n"
-        assert "no leader of group 7 can be asked" in reasons[0]
+        assert "no leader of group 7 is reachable" in reasons[0]
         cluster.network.heal_all()
         assert await counter.add(1) in (2, 3)  # what was given up may be applied, once
 
