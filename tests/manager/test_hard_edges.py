@@ -524,6 +524,6 @@ async def test_a_codec_that_makes_no_bytes_is_told_so_and_stops_nobody(
     async with running_cluster(machine=SloppyJournal) as cluster:
         with trio.fail_after(60):
             group = (await cluster.leader()).group()
-            with pytest.raises(trioraft.WireError, match="must make bytes"):
+            with pytest.raises(trioraft.WireError, match="must return bytes"):
                 await group.propose(command)
             assert await group.propose(b"fine") == 1
