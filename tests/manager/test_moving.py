@@ -548,6 +548,6 @@ async def test_an_address_of_a_node_that_shall_be_no_member_is_refused(
         with trio.fail_after(30):
             node = await cluster.leader()
             before = dict(node.up.addresses)
-            with pytest.raises(trioraft.ConfigError, match=r"no members: \[5\]"):
+            with pytest.raises(trioraft.ConfigError, match=r"new members: \[5\]"):
                 await node.group().change_membership(voters={1, 2, 3}, addresses={5: "127.0.0.1:9"})
             assert node.up.addresses == before
