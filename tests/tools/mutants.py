@@ -10,6 +10,8 @@ one fails:
 5. all other tests that are not slow;
 6. the slow tests.
 
+A failure counts only if the same test passes without the mutant.
+
 Run it from the project root::
 
     python -m tests.tools.mutants                # all mutants
@@ -853,6 +855,7 @@ class Outcome:
     found_by: str
     """The first test that failed, or empty if the mutant survived."""
     stage: str
+    """The stage that found the mutant, or the reason why it counts as not found."""
     seconds: float
 
 
@@ -897,10 +900,14 @@ def try_mutant(mutant: Mutant, tree: Path, found_by: Mapping[str, str]) -> Outco
     try:
         for stage, arguments in stages(mutant, found_by):
             if found := first_failure(tree, arguments, may_be_gone=stage == "recorded"):
-                return Outcome(mutant, found, stage, time.monotonic() - started)
+                break
     finally:
         file.write_text(original)
-    return Outcome(mutant, "", "", time.monotonic() - started)
+    if found and first_failure(tree, [found]):
+        found, stage = "", f"{found} also fails without the mutant"
+    elif not found:
+        stage = "all tests pass"
+    return Outcome(mutant, found, stage, time.monotonic() - started)
 
 
 def first_failure(tree: Path, arguments: Sequence[str], *, may_be_gone: bool = False) -> str:
@@ -962,7 +969,7 @@ def run_all(mutants: Sequence[Mutant], jobs: int, found_by: Mapping[str, str]) -
 
         for outcome in pool.map(run, mutants):
             outcomes.append(outcome)
-            found = f"{outcome.stage}: {outcome.found_by}" if outcome.found_by else "NOT FOUND"
+            found = f"{outcome.stage}: {outcome.found_by or 'NOT FOUND'}"
             print(f"{outcome.mutant.name:42} {outcome.seconds:5.0f} s  {found}", flush=True)
     return outcomes
 

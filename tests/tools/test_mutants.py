@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from .mutants import MUTANTS, ROOT, Mutant, first_failure, stages
+from .mutants import MUTANTS, ROOT, Mutant, first_failure, stages, try_mutant
 
 
 @functools.cache
@@ -46,3 +46,20 @@ def test_only_a_failing_test_counts_as_a_find(
     assert first_failure(tmp_path, ["tests/test_it.py::test_gone"], may_be_gone=True) == ""
     with pytest.raises(RuntimeError, match="status 4"):
         first_failure(tmp_path, ["tests/gone"])
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("claim, is_found", [("LIMIT == 1", True), ("False", False)])
+def test_a_test_that_always_fails_finds_no_mutant(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, claim: str, is_found: bool
+) -> None:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    for name, text in {
+        "trioraft/__init__.py": "LIMIT = 1",
+        "tests/test_it.py": f"from trioraft import LIMIT\ndef test_it(): assert {claim}",
+    }.items():
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text(text)
+    mutant = Mutant("limit", "", "__init__.py", "1", "22")
+    outcome = try_mutant(mutant, tmp_path, {"limit": "tests/test_it.py"})
+    assert bool(outcome.found_by) is is_found
