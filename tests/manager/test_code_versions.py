@@ -24,8 +24,6 @@ from trioraft.replicated._methods import UPGRADE
 from ..client.kit import connect
 from .cluster import eventually, running_cluster, slow
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 
 def shop(version, name="Shop"):
     """Return the class as a release of that version has it."""
@@ -68,7 +66,7 @@ async def deploy(cluster, classes, node_id, kind):
 
 
 @pytest.mark.parametrize("old_name", ["Shop", "FormerName"])
-async def test_an_upgrade_is_rejected_while_members_run_older_code(old_name):
+async def test_an_upgrade_is_rejected_while_members_run_older_code(thread_clock, old_name):
     classes = {1: shop(2), 2: shop(1, old_name), 3: shop(1, old_name)}
     with trio.fail_after(60):
         async with releases(classes) as cluster:
@@ -85,7 +83,7 @@ async def test_an_upgrade_is_rejected_while_members_run_older_code(old_name):
             assert [node.group().failure for node in cluster.running()] == [None] * 3
 
 
-async def test_a_member_that_is_down_counts_as_it_was_last_seen_and_force_overrides():
+async def test_a_member_that_is_down_counts_as_it_was_last_seen_and_force_overrides(thread_clock):
     classes = {1: shop(2), 2: shop(2), 3: shop(1)}
     with trio.fail_after(60):
         async with releases(classes) as cluster:
@@ -101,7 +99,7 @@ async def test_a_member_that_is_down_counts_as_it_was_last_seen_and_force_overri
             assert await new.upgrade(force=True) == 2
 
 
-async def test_a_member_whose_code_is_unknown_does_not_stand_in_the_way():
+async def test_a_member_whose_code_is_unknown_does_not_stand_in_the_way(thread_clock):
     classes = {1: shop(2), 2: shop(2), 3: shop(2)}
     with trio.fail_after(60):
         async with releases(classes) as cluster:
@@ -113,7 +111,7 @@ async def test_a_member_whose_code_is_unknown_does_not_stand_in_the_way():
             assert await group.machine.upgrade() == 2
 
 
-async def test_clients_are_checked_too():
+async def test_clients_are_checked_too(thread_clock):
     classes = {1: shop(2), 2: shop(2), 3: shop(1)}
     with trio.fail_after(60):
         async with releases(classes) as cluster, connect(cluster) as client:
@@ -129,7 +127,7 @@ async def test_clients_are_checked_too():
             await eventually(lambda: cluster.nodes[3].group().failure is not None)
 
 
-async def test_errors_mention_a_missing_upgrade():
+async def test_errors_mention_a_missing_upgrade(thread_clock):
     classes = dict.fromkeys((1, 2, 3), shop(2))
     with trio.fail_after(60):
         async with releases(classes) as cluster, connect(cluster) as client:
@@ -155,7 +153,7 @@ async def test_errors_mention_a_missing_upgrade():
     ("versions", "expected"), [((3, 3, 3, 2), 2), *slow(((3, 3, 3, 3), 3), ((3, 3, 3, None), 3))]
 )
 async def test_a_new_group_starts_at_the_version_that_all_hosts_of_its_class_have(
-    versions, expected
+    thread_clock, versions, expected
 ):
     def settings(node_id):
         version = versions[node_id - 1]
@@ -171,7 +169,7 @@ async def test_a_new_group_starts_at_the_version_that_all_hosts_of_its_class_hav
         assert created.version_in_use == expected
 
 
-async def test_a_node_with_older_code_cannot_join_an_upgraded_group():
+async def test_a_node_with_older_code_cannot_join_an_upgraded_group(thread_clock):
     classes = {1: shop(2), 2: shop(1)}
     with trio.fail_after(60):
         async with running_cluster(

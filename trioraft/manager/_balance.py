@@ -42,11 +42,11 @@ async def hand_over(moves: Mapping[Driver, NodeId | None]) -> list[GroupId]:
     return done
 
 
-async def transfer_before_shutdown(groups: Iterable[Driver], timeout: float) -> None:
+async def transfer_before_shutdown(groups: Iterable[Driver], seconds_max: float) -> None:
     """Transfer this node's leaderships to live peers at shutdown. Shielded from cancellation for up
-    to `timeout` seconds.
+    to `seconds_max`.
     """
-    with trio.move_on_after(timeout, shield=True):
+    with trio.move_on_after(seconds_max, shield=True):
         await hand_over(
             {group: None for group in groups if group.is_leader and len(group.status().voters) > 1}
         )
