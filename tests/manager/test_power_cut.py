@@ -114,7 +114,7 @@ def plant_early_completion(monkeypatch: pytest.MonkeyPatch) -> None:
         self: committer_module.Committer, group_id: int, data: Any, sequence: int = 0, **more: Any
     ) -> None:
         submit(self, group_id, data, sequence, **more)
-        listener: WriteListener | None = self._common.listeners.get(group_id)
+        listener: WriteListener | None = self._shared_state.listeners.get(group_id)
         if listener is not None and sequence:
             listener.persisted(sequence)
 

@@ -193,7 +193,7 @@ async def test_a_command_that_a_member_does_not_allow_is_refused_by_name(
         with trio.fail_after(60):
             await restart(cluster, 1, 3, entry_bytes_max=4 * MIB)
             await trio.sleep(3)
-            text = rf"node 2 \({MIB}\); node 1, which leads, allows {4 * MIB}"
+            text = rf"node 2 \({MIB}\); the leader, node 1, allows {4 * MIB}"
             await lead(cluster, 1)
             await trio.sleep(0.5)  # node 2 tells the new leader what it allows
             for node_id in (1, 3):

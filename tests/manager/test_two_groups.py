@@ -46,7 +46,7 @@ async def test_both_sides_say_how_each_was_begun(
             text = told(cluster, node_id)[0]
             assert f"members {first}, and this one was bootstrapped with {second}" in text
             assert "add_group with join=True" in text
-        records = [record for record in caplog.records if "another group" in record.message]
+        records = [record for record in caplog.records if "different group" in record.message]
         assert {record.levelno for record in records} == {logging.ERROR}
         # Both go on, and neither takes anything from the other. Either may lead.
         for _ in range(3):
@@ -145,7 +145,7 @@ async def test_a_group_does_not_take_a_replica_that_joined_the_other(
         await one.propose("one")
         await one.change_membership(voters={1, 3})
         await two.propose("two")
-        with pytest.raises(trioraft.ChangeRefusedError, match="another group"):
+        with pytest.raises(trioraft.ChangeRefusedError, match="different group"):
             await two.change_membership(voters={2, 3})
         assert await cluster.nodes[3].group().propose("more") == 2
         assert cluster.nodes[1].machines[1].commands == ["one", "more"]
