@@ -8,8 +8,9 @@ from typing import Any
 
 import attrs
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from trioraft._errors import ConfigError, RaftError
 from trioraft._types import NOTHING, EntryId, Member, NodeId
 from trioraft.core import Configuration
@@ -114,7 +115,7 @@ def test_a_group_begins_with_a_voter() -> None:
         Configuration.bootstrap([])
 
 
-@given(settled(), targets())
+@for_all(settled(), targets())
 def test_a_configuration_survives_being_taken_apart(
     configuration: Configuration, target: Target
 ) -> None:
@@ -128,7 +129,7 @@ def test_a_configuration_survives_being_taken_apart(
         assert Configuration(**lists, replicas=each.replicas) == each
 
 
-@given(settled(), targets())
+@for_all(settled(), targets())
 def test_a_target_is_reached_in_at_most_two_steps(
     configuration: Configuration, target: Target
 ) -> None:
@@ -140,7 +141,7 @@ def test_a_target_is_reached_in_at_most_two_steps(
     assert next_configuration(steps[-1], target, ADDED_BY) == steps[-1]
 
 
-@given(settled(), targets())
+@for_all(settled(), targets())
 def test_quorums_overlap_from_step_to_step(configuration: Configuration, target: Target) -> None:
     """Dissertation 4.1, 4.3: at no moment can two disjoint majorities decide, with the old and the
     new configuration in force at once.
@@ -163,7 +164,7 @@ def quorums(configuration: Configuration) -> list[frozenset[NodeId]]:
     ]
 
 
-@given(settled(), targets())
+@for_all(settled(), targets())
 def test_a_life_has_one_replica_number(configuration: Configuration, target: Target) -> None:
     """Who stays keeps its number through promotion and demotion; who is new gets the position of
     the entry that added it.
@@ -177,7 +178,7 @@ def test_a_life_has_one_replica_number(configuration: Configuration, target: Tar
     assert set(left.members()) == target.voters | target.learners
 
 
-@given(settled(), targets())
+@for_all(settled(), targets())
 def test_a_small_change_ends_where_joint_consensus_would(
     configuration: Configuration, target: Target
 ) -> None:
@@ -191,7 +192,7 @@ def test_a_small_change_ends_where_joint_consensus_would(
         )
 
 
-@given(settled(), targets())
+@for_all(settled(), targets())
 def test_a_voter_that_shall_learn_votes_until_the_old_half_is_dropped(
     configuration: Configuration, target: Target
 ) -> None:

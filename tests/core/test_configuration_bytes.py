@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from trioraft._types import EntryId
 from trioraft.core import (
     BadConfigurationError,
@@ -25,7 +26,7 @@ JOINT = Configuration(
 nodes = st.sets(st.integers(1, (1 << 32) - 1), max_size=6)
 
 
-@given(nodes, nodes, nodes, st.data())
+@for_all(nodes, nodes, nodes, st.data())
 def test_what_is_encoded_is_decoded(
     voters: set[int], outgoing: set[int], learners: set[int], data: st.DataObject
 ) -> None:

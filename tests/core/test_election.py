@@ -108,13 +108,17 @@ def test_EL_4_stale_log_cannot_win() -> None:
         assert ask(raft, PreVote(N2, N1, 6, last)) == [answer]
 
 
-@pytest.mark.parametrize("batch", range(4))
-def test_EL_5_split_votes_end(batch: int) -> None:
+@pytest.mark.parametrize(
+    "seeds",
+    [range(100), pytest.param(range(100, 1000), marks=pytest.mark.slow)],
+    ids=["short", "full"],
+)
+def test_EL_5_split_votes_end(seeds: range) -> None:
     """All four deadlines fire at the same moment; in at least 99.9 % of 1,000 seeds there
     is a leader within 10 E.
     """
     late = 0
-    for seed in range(batch * 250, batch * 250 + 250):
+    for seed in seeds:
         network = Network((1, 2, 3, 4), seed=seed)
         for node_id in network.nodes:
             network.campaign(node_id)

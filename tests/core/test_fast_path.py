@@ -39,7 +39,7 @@ from trioraft.core import (
     take,
 )
 from trioraft.core._progress import Progress
-from trioraft.group import _scheduler as _turn
+from trioraft.group import _stepper
 from trioraft.group._stepper import Stepper
 
 N1, N2, N3 = (Member(node_id, genesis=make_raft().me.genesis) for node_id in (1, 2, 3))
@@ -68,17 +68,17 @@ class Driven:
         """For each event that came alone, whether it was taken without a turn. None: no event
         is.
         """
-        self._turn = Stepper(raft, self.noted)
+        self._stepper = Stepper(raft, self.noted)
 
     def take(self, *events: Event, now: int) -> None:
         if not self.is_short:
             self.raft.is_steady = False
         if self.took_at_once is not None and len(events) == 1:
-            self.took_at_once.append(self._turn.take(events[0], now))  # type: ignore[arg-type]  # any event
+            self.took_at_once.append(self._stepper.take(events[0], now))  # type: ignore[arg-type]  # any event
             if self.took_at_once[-1]:
                 return
-        self._turn.step(events, now)
-        self._turn.finish()
+        self._stepper.step(events, now)
+        self._stepper.finish()
 
     def settle(self, now: int) -> None:
         """Write and apply everything that there is."""
@@ -187,7 +187,7 @@ def taken(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
         taken.append(count == len(events) and raft.is_steady)
         return count
 
-    monkeypatch.setattr(_turn, "take", offer)
+    monkeypatch.setattr(_stepper, "take", offer)
     return taken
 
 
@@ -343,7 +343,7 @@ def test_a_write_that_commits_is_told_although_the_machine_takes_no_more() -> No
     does not tell members what is committed.
     """
     driven = leader(is_short=True, config=GroupConfig(apply_entries_max=1))
-    raft, noted, turn = driven.raft, driven.noted, driven._turn
+    raft, noted, turn = driven.raft, driven.noted, driven._stepper
     driven.take(Propose(None, b"1"), now=4000)
     driven.take(Persisted(noted.sequence), acknowledge(N2, 2), now=4000)
     assert raft.applying.handed_index == 2, "the machine is busy with it from here on"

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import strategies as st
 
 from tests.core.harness import entries_of
+from tests.core.properties import for_all
 from trioraft._errors import InvariantError
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import Entry, EntryKind
@@ -255,8 +256,7 @@ def test_uncommitted_bytes() -> None:
     assert log.uncommitted_bytes == 1
 
 
-@settings(max_examples=200, deadline=None)
-@given(st.data())
+@for_all(st.data(), examples=200)
 def test_persisted_is_what_a_disk_that_is_cut_off_anywhere_would_hold(data: st.DataObject) -> None:
     """Against a model: a disk that executes writes in order, and loses
     those that are not complete.

@@ -6,9 +6,10 @@ from __future__ import annotations
 
 import random
 
-from hypothesis import given, settings, strategies as st
+from hypothesis import strategies as st
 
 from tests.core.harness import entries_of
+from tests.core.properties import for_all
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import Configuration, Entry, EntryKind, Outline
 from trioraft.core._log import _MARKS_MAX, _STEP, _STEPS, UNBOUNDED, Log
@@ -64,8 +65,7 @@ steps = st.lists(
 )
 
 
-@settings(deadline=None)
-@given(steps, st.floats(0, 1), st.integers(0, 3000 * KIB))
+@for_all(steps, st.floats(0, 1), st.integers(0, 3000 * KIB))
 def test_any_log_is_measured_to_a_step(
     acts: list[tuple[str, object]], place: float, bytes_max: int
 ) -> None:
@@ -176,7 +176,7 @@ def test_what_a_start_found_counts_as_spread_evenly() -> None:
     assert [log.bytes_after(index) for index in (0, 60, 110)] == [2570, 2570, 70]
 
 
-@given(
+@for_all(
     st.integers(0, 1000),
     st.integers(1, 1000),
     st.integers(0, 1 << 30),

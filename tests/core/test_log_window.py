@@ -8,9 +8,10 @@ from collections import deque
 
 import attrs
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import strategies as st
 
 from tests.core.harness import Disk, cut, entries_of, voters_of
+from tests.core.properties import for_all
 from trioraft._errors import InvariantError
 from trioraft._types import NOTHING, EntryId, Member
 from trioraft.core import (
@@ -193,8 +194,7 @@ class Model:
             del self.entries[:count]
 
 
-@settings(max_examples=200, deadline=None)
-@given(st.data())
+@for_all(st.data(), examples=200)
 def test_against_a_plain_list(data: st.DataObject) -> None:
     log, model, term, sequence = Log(first=BASE), Model(), 1, 0
     applying = Applying(log, 0)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from trioraft._errors import InvariantError
 from trioraft._types import NOTHING, EntryId
 from trioraft.core import Outline
@@ -63,8 +64,7 @@ def test_equal_and_shown() -> None:
     assert repr(terms) == "Outline(3@2, ((5, 4),), 5, ())"
 
 
-@settings(max_examples=150, deadline=None)
-@given(st.data())
+@for_all(st.data(), examples=150)
 def test_against_a_plain_list(data: st.DataObject) -> None:
     # The model: the position before the first, and the term of each entry.
     start, model = NOTHING, list[int]()

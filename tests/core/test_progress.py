@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis import settings, strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 from tests.core.harness import E, H, make_progress
+from tests.core.properties import for_all, short_and_full
 from trioraft._errors import InvariantError
 from trioraft._types import NEVER
 from trioraft.core._progress import Progress, ProgressState, Window
@@ -144,7 +151,7 @@ def test_a_rejection_of_what_was_acknowledged_is_late() -> None:
     assert (progress.match, progress.next, progress.waiting) == (5, 6, True)
 
 
-@given(st.integers(1, 1000), st.integers(0, 1100))
+@for_all(st.integers(1, 1000), st.integers(0, 1100))
 def test_lr_6_each_genuine_rejection_gets_somewhere(first: int, hint: int) -> None:
     """LR-6: for any hint, a probe goes back by at least one, and never below 1."""
     progress = make_progress(first)
@@ -206,7 +213,7 @@ def test_a_window_holds_its_appends_in_order() -> None:
         window.add(5, 1)
 
 
-@given(
+@for_all(
     st.lists(st.tuples(st.booleans(), st.integers(1, 9), st.integers(0, 50)), max_size=60),
     st.integers(1, 6),
     st.integers(0, 120),
@@ -330,4 +337,6 @@ class AnyEvents(RuleBasedStateMachine):
         assert not progress.is_streaming or progress.state is ProgressState.SNAPSHOT
 
 
-TestAnyEvents = AnyEvents.TestCase
+@short_and_full(100)
+def test_invariants_hold_under_any_events(examples: int) -> None:
+    run_state_machine_as_test(AnyEvents, settings=settings(max_examples=examples))

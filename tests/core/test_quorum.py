@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from itertools import combinations
 
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from trioraft._types import NEVER, NodeId
 from trioraft.core import Configuration
 from trioraft.core._configuration import VoteResult, joint_index, majority_index, vote_result
@@ -68,7 +69,7 @@ def test_mb_2_a_majority_of_both_halves_is_a_joint_quorum(nodes: set[NodeId]) ->
     )
 
 
-@given(VOTERS, VALUES)
+@for_all(VOTERS, VALUES)
 def test_a_majority_holds_what_counting_by_hand_says(
     voters: frozenset[NodeId], values: dict[NodeId, int]
 ) -> None:
@@ -77,13 +78,13 @@ def test_a_majority_holds_what_counting_by_hand_says(
 
 
 @pytest.mark.parametrize("voters", [1, 3, 5])
-@given(data=st.data())
+@for_all(data=st.data())
 def test_the_common_sizes_agree_with_sorting(voters: int, data: st.DataObject) -> None:
     held = data.draw(st.lists(st.integers(0, 4), min_size=voters, max_size=voters))
     assert majority_index(range(voters), dict(enumerate(held))) == sorted(held)[voters // 2]
 
 
-@given(CONFIGURATIONS, VALUES)
+@for_all(CONFIGURATIONS, VALUES)
 def test_the_halves_of_a_joint_quorum_are_equals(
     configuration: Configuration, values: dict[NodeId, int]
 ) -> None:
@@ -95,7 +96,7 @@ def test_the_halves_of_a_joint_quorum_are_equals(
     assert vote_result(swapped, votes) is vote_result(configuration, votes)
 
 
-@given(CONFIGURATIONS, VALUES, NODE_IDS, st.integers(1, 20))
+@for_all(CONFIGURATIONS, VALUES, NODE_IDS, st.integers(1, 20))
 def test_an_acknowledgement_never_takes_a_commit_back(
     configuration: Configuration, values: dict[NodeId, int], node_id: NodeId, more: int
 ) -> None:
@@ -103,7 +104,7 @@ def test_an_acknowledgement_never_takes_a_commit_back(
     assert joint_index(configuration, values | {node_id: values.get(node_id, 0) + more}) >= before
 
 
-@given(CONFIGURATIONS, VALUES)
+@for_all(CONFIGURATIONS, VALUES)
 def test_a_joint_index_is_held_by_a_quorum_and_no_higher_one_is(
     configuration: Configuration, values: dict[NodeId, int]
 ) -> None:
@@ -113,7 +114,7 @@ def test_a_joint_index_is_held_by_a_quorum_and_no_higher_one_is(
     assert not is_quorum(configuration, {node for node, value in held.items() if value > index})
 
 
-@given(CONFIGURATIONS, VOTES)
+@for_all(CONFIGURATIONS, VOTES)
 def test_a_vote_is_won_by_a_quorum_and_lost_when_none_can_come(
     configuration: Configuration, votes: dict[NodeId, bool]
 ) -> None:
@@ -126,7 +127,7 @@ def test_a_vote_is_won_by_a_quorum_and_lost_when_none_can_come(
     assert (result is VoteResult.LOST) == (not is_quorum(configuration, not_refused))
 
 
-@given(CONFIGURATIONS, VOTES, NODE_IDS, st.booleans())
+@for_all(CONFIGURATIONS, VOTES, NODE_IDS, st.booleans())
 def test_a_decided_vote_stays_decided(
     configuration: Configuration, votes: dict[NodeId, bool], node_id: NodeId, vote: bool
 ) -> None:
@@ -135,7 +136,7 @@ def test_a_decided_vote_stays_decided(
     assert before is VoteResult.PENDING or after is before
 
 
-@given(CONFIGURATIONS)
+@for_all(CONFIGURATIONS)
 def test_two_quorums_always_overlap(configuration: Configuration) -> None:
     voters = configuration.voter_ids()
     minimal = [
@@ -147,7 +148,7 @@ def test_two_quorums_always_overlap(configuration: Configuration) -> None:
     assert all(one & other for one in minimal for other in minimal)
 
 
-@given(SOME_VOTERS, VOTES)
+@for_all(SOME_VOTERS, VOTES)
 def test_strangers_and_learners_have_no_say(
     voters: frozenset[NodeId], votes: dict[NodeId, bool]
 ) -> None:

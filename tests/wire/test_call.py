@@ -6,9 +6,10 @@ import inspect
 from typing import Any
 
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
 import trioraft
+from tests.core.properties import for_all
 from tests.wire.samples import values
 from trioraft import RaftError, WireError
 from trioraft.wire import (
@@ -47,7 +48,7 @@ def body_of(message: CallMessage) -> bytes:
     return encode_call(message)[FRAME_HEADER_SIZE:]
 
 
-@given(messages)
+@for_all(messages)
 def test_what_is_said_is_heard(message: CallMessage) -> None:
     heard = decode_call(body_of(message))
     assert type(heard) is type(message)

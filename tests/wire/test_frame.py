@@ -7,8 +7,9 @@ import struct
 import tracemalloc
 
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from tests.wire.samples import (
     GROUP,
     HELLO,
@@ -60,7 +61,7 @@ def test_golden_bytes() -> None:
     assert FRAME_HEADER_SIZE == 8
 
 
-@given(
+@for_all(
     st.lists(st.binary(min_size=1, max_size=40), max_size=6),
     st.lists(st.integers(0, 300), max_size=12),
 )
@@ -148,7 +149,7 @@ def test_TP_6_with_any_bit_flipped_nothing_of_the_frame_is_delivered(name: str) 
         assert read_all(bytes(damaged) + encode_frame([b"what follows"])) == []
 
 
-@given(st.sampled_from(sorted(SAMPLES)), st.integers(0, 2**16), st.binary(min_size=1, max_size=8))
+@for_all(st.sampled_from(sorted(SAMPLES)), st.integers(0, 2**16), st.binary(min_size=1, max_size=8))
 def test_TP_6_with_any_burst_of_damage_nothing_but_whole_frames_is_delivered(
     name: str, where: int, damage: bytes
 ) -> None:
@@ -158,7 +159,7 @@ def test_TP_6_with_any_burst_of_damage_nothing_but_whole_frames_is_delivered(
     assert read_all(damaged) == ([frame[FRAME_HEADER_SIZE:]] if damaged.startswith(frame) else [])
 
 
-@given(st.binary(max_size=100))
+@for_all(st.binary(max_size=100))
 def test_random_bytes_deliver_nothing_that_was_not_framed(data: bytes) -> None:
     assert (
         b"".join(encode_frame([body]) for body in read_all(data))

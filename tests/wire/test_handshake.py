@@ -8,8 +8,9 @@ from typing import Any
 import attrs
 import cbor2
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from tests.wire.samples import CALLER, HELLO, REFUSAL, STORE, WELCOME, hellos, welcomes
 from trioraft._errors import WireError
 from trioraft.wire import (
@@ -47,13 +48,13 @@ def welcome_of(fields: Any) -> bytes:
     return b"trioraft\x01\x02" + cbor2.dumps(fields)
 
 
-@given(hellos)
+@for_all(hellos)
 def test_hello_round_trip(hello: Hello) -> None:
     assert decode_hello(encode_hello(hello)) == hello
     assert len(encode_hello(hello)) <= HELLO_BYTES_MAX
 
 
-@given(welcomes)
+@for_all(welcomes)
 def test_welcome_round_trip(welcome: Welcome) -> None:
     assert decode_welcome(encode_welcome(welcome)) == welcome
     assert len(encode_welcome(welcome)) <= HELLO_BYTES_MAX
@@ -240,7 +241,7 @@ def test_bytes_behind_the_array_are_refused() -> None:
         decode_hello(hello_of(HELLO_FIELDS) + b"\x00")
 
 
-@given(st.binary(max_size=80))
+@for_all(st.binary(max_size=80))
 def test_random_bytes_give_a_wire_error_at_most(data: bytes) -> None:
     for body in (data, b"trioraft" + data, b"trioraft\x01\x01" + data, b"trioraft\x01\x02" + data):
         for decode in (decode_hello, decode_welcome):
@@ -250,7 +251,7 @@ def test_random_bytes_give_a_wire_error_at_most(data: bytes) -> None:
                 pass
 
 
-@given(hellos, st.data())
+@for_all(hellos, st.data())
 def test_damaged_hellos_give_a_wire_error_at_most(hello: Hello, data: st.DataObject) -> None:
     body = bytearray(encode_hello(hello))
     body[data.draw(st.integers(0, len(body) - 1))] ^= 1 << data.draw(st.integers(0, 7))

@@ -8,8 +8,9 @@ from typing import Any, get_args, get_type_hints
 
 import attrs
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from tests.wire.samples import (
     CONFIGURATION,
     GROUP,
@@ -105,7 +106,7 @@ def decode(body: bytes, payload_bytes_max: int = PAYLOAD_MAX) -> DecodedFrame:
     return decode_messages(body, SOURCE, TARGET, payload_bytes_max=payload_bytes_max)
 
 
-@given(st.lists(envelopes, max_size=5))
+@for_all(st.lists(envelopes, max_size=5))
 def test_round_trip(sent: list[Envelope]) -> None:
     body = encode_messages(sent, SOURCE, TARGET)
     received = decode(body)
@@ -454,7 +455,7 @@ def test_a_frame_is_hardly_larger_than_the_command_or_the_answer_in_it() -> None
         assert len(body) <= 1000 + FRAME_OVERHEAD_MAX
 
 
-@given(st.binary(max_size=80))
+@for_all(st.binary(max_size=80))
 def test_random_bytes_give_messages_or_a_wire_error(data: bytes) -> None:
     try:
         decode(body_of(data))
@@ -462,14 +463,14 @@ def test_random_bytes_give_messages_or_a_wire_error(data: bytes) -> None:
         pass
 
 
-@given(st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=90)), max_size=4))
+@for_all(st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=90)), max_size=4))
 def test_random_fields_fail_their_own_message_only(parts: list[tuple[int, bytes]]) -> None:
     frame = decode(body_of(HEARTBEAT, *(message(*part) for part in parts), HEARTBEAT))
     assert len(frame.envelopes) + frame.bad == len(parts) + 2
     assert frame.envelopes[0] == frame.envelopes[-1] == Envelope(GROUP, MESSAGES["Heartbeat"])
 
 
-@given(st.lists(envelopes, min_size=1, max_size=3), st.data())
+@for_all(st.lists(envelopes, min_size=1, max_size=3), st.data())
 def test_damaged_bodies_give_messages_or_a_wire_error(
     sent: list[Envelope], data: st.DataObject
 ) -> None:

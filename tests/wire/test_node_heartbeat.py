@@ -7,8 +7,9 @@ from typing import Any
 import attrs
 import cbor2
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from tests.wire.samples import GROUP, PULSE, pulses
 from trioraft._errors import InvariantError, WireError
 from trioraft._types import EntryId, GroupKey
@@ -21,7 +22,7 @@ def body_of(fields: Any) -> bytes:
     return b"\x02" + cbor2.dumps(fields)
 
 
-@given(pulses)
+@for_all(pulses)
 def test_round_trip(pulse: Pulse) -> None:
     found = decode_pulse(encode_pulse(pulse))
     assert found == pulse
@@ -134,7 +135,7 @@ def test_the_good_pulse_of_these_tests_is_good() -> None:
     assert decode_pulse(body_of(HEAD)).sequence == 1000
 
 
-@given(st.binary(max_size=60))
+@for_all(st.binary(max_size=60))
 def test_random_bytes_give_a_pulse_or_a_wire_error(data: bytes) -> None:
     for body in (data, b"\x02" + data, b"\x02\x87\x01\x01\x00\x00\x00\x00\x00" + data):
         try:
@@ -143,7 +144,7 @@ def test_random_bytes_give_a_pulse_or_a_wire_error(data: bytes) -> None:
             pass
 
 
-@given(pulses, st.data())
+@for_all(pulses, st.data())
 def test_damaged_bodies_give_a_pulse_or_a_wire_error(pulse: Pulse, data: st.DataObject) -> None:
     body = bytearray(encode_pulse(pulse))
     body[data.draw(st.integers(0, len(body) - 1))] = data.draw(st.integers(0, 255))

@@ -7,8 +7,9 @@ from typing import Any
 from zlib import crc32
 
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from tests.wire.samples import (
     CONFIGURATION,
     GROUP,
@@ -33,7 +34,7 @@ def resealed(fields: tuple[int, ...], payload: bytes = b"") -> bytes:
     return struct.pack("<I", crc32(sealed)) + sealed
 
 
-@given(groups, entries, st.binary(max_size=9))
+@for_all(groups, entries, st.binary(max_size=9))
 def test_round_trip(group: GroupKey, entry: Entry, before: bytes) -> None:
     sealed = seal(group, entry)
     for data in (before + sealed + b"behind", memoryview(before + sealed)):
@@ -63,7 +64,7 @@ def test_an_entry_is_sealed_once() -> None:
     assert seal(GROUP, entry) is first
 
 
-@given(groups, st.lists(entries, max_size=5))
+@for_all(groups, st.lists(entries, max_size=5))
 def test_a_run_of_records(group: GroupKey, run: list[Entry]) -> None:
     data = b"?" + b"".join(seal(group, entry) for entry in run)
     found = open_records(data, 1, len(data), group=group, payload_bytes_max=PAYLOAD_MAX)

@@ -17,8 +17,9 @@ from zlib import crc32
 
 import cbor2
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from tests.wire.samples import CONFIGURATION, GROUP, values
 from trioraft._errors import ConfigError, InvariantError, WireError
 from trioraft._types import EntryId
@@ -135,8 +136,7 @@ RECORDS = [
 
 
 @every_compression
-@given(records=st.lists(values, max_size=8), piece=st.integers(1, 40))
-@settings(max_examples=30)
+@for_all(records=st.lists(values, max_size=8), piece=st.integers(1, 40), examples=30)
 def test_round_trip(compression: Compression, records: list[Any], piece: int) -> None:
     data = encode(records, compression)
     found, manifest = decode(data, piece)
@@ -258,7 +258,11 @@ def test_a_configuration_that_no_manifest_can_hold_is_refused() -> None:
     encoder = SnapshotEncoder(GROUP, AT, crowd, compression="none")
     with pytest.raises(InvariantError, match="does not fit"):
         encoder.finish()
-    some = Configuration(range(1, 65_001))
+
+
+@pytest.mark.parametrize("voters", [1000, pytest.param(65_000, marks=pytest.mark.slow)])
+def test_a_large_configuration_fits_in_the_manifest(voters: int) -> None:
+    some = Configuration(range(1, voters + 1))
     data = encode([], configuration=some)
     assert decode(data)[1].configuration == some
     assert read_manifest(data[-SNAPSHOT_TAIL_BYTES:], len(data)).configuration == some
@@ -276,13 +280,23 @@ SMALL = [{"key": "a", "value": [1, 2.5, None]}, "text" * 8, b"bytes"]
 
 
 @every_compression
-def test_every_flipped_byte_is_noticed_and_its_part_named(compression: Compression) -> None:
+@pytest.mark.parametrize(
+    "masks",
+    [
+        pytest.param([0x01], id="short"),
+        pytest.param([0x80, 0xFF, None], id="full", marks=pytest.mark.slow),
+    ],
+)
+def test_every_flipped_byte_is_noticed_and_its_part_named(
+    compression: Compression, masks: list[int | None]
+) -> None:
+    """A mask of None zeroes the byte."""
     data = encode([*SMALL, noise(BLOCK - 5), *SMALL], compression)
     large = range(sections(data)[1] + SECTION_SIZE + 64, sections(data)[2] - 64)
     for offset in range(len(data)):
         if offset in large and offset % 40_001:
             continue  # inside the large record all bytes are alike
-        for mask in (0x01, 0x80, 0xFF, data[offset]):
+        for mask in (each or data[offset] for each in masks):
             if not mask:
                 continue
             damaged = bytearray(data)
@@ -598,14 +612,14 @@ def test_the_manifest_needs_only_the_end_of_the_file() -> None:
         read_manifest(data, 3)
 
 
-@given(st.binary(max_size=200), st.integers(0, 300), st.integers(0, 2**64 - 1))
+@for_all(st.binary(max_size=200), st.integers(0, 300), st.integers(0, 2**64 - 1))
 def test_random_ends_are_no_snapshot(tail: bytes, more: int, manifest_at: int) -> None:
     for data in (tail, tail + trailer(manifest_at), tail + trailer(manifest_at % 200)):
         with pytest.raises(SnapshotBytesError):
             read_manifest(data, len(data) + more)
 
 
-@given(
+@for_all(
     st.lists(st.tuples(st.binary(max_size=30), st.integers(0, 40)), max_size=3), st.integers(0, 2)
 )
 def test_random_blocks_give_records_or_a_refusal(

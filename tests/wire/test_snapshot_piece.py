@@ -9,8 +9,9 @@ from typing import Any
 import attrs
 import cbor2
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from tests.wire.samples import HASH, PIECE, SOURCE, TARGET, pieces
 from trioraft._errors import WireError
 from trioraft._types import EntryId, GroupKey, Member
@@ -25,7 +26,7 @@ def body_of(fields: Any, data: bytes = b"end") -> bytes:
     return bytes((5, len(header))) + header + data
 
 
-@given(pieces)
+@for_all(pieces)
 def test_round_trip(piece: SnapshotPiece) -> None:
     received = decode_piece(encode_piece(piece), SOURCE, TARGET)
     assert received == piece
@@ -150,13 +151,13 @@ def test_what_is_no_piece_is_refused(body: bytes) -> None:
         decode_piece(body, SOURCE, TARGET)
 
 
-@given(st.binary(max_size=80))
+@for_all(st.binary(max_size=80))
 def test_random_bytes_are_no_piece(noise: bytes) -> None:
     with pytest.raises(WireError):
         decode_piece(b"\x05" + noise, SOURCE, TARGET)
 
 
-@given(pieces, st.data())
+@for_all(pieces, st.data())
 def test_damaged_pieces_give_a_piece_or_a_wire_error(
     piece: SnapshotPiece, data: st.DataObject
 ) -> None:

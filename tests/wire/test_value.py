@@ -13,15 +13,16 @@ from typing import Any
 
 import cbor2
 import pytest
-from hypothesis import given, strategies as st
+from hypothesis import strategies as st
 
+from tests.core.properties import for_all
 from tests.wire.samples import values
 from trioraft._errors import WireError
 from trioraft.wire import VALUE_DEPTH_MAX, decode_value, encode_value
 from trioraft.wire._value import _check, decode_strict
 
 
-@given(values)
+@for_all(values)
 def test_round_trip(value: Any) -> None:
     assert decode_value(encode_value(value)) == value
 
@@ -170,7 +171,7 @@ def outcome(decode: Callable[[bytes], Any], data: bytes) -> str:
         return f"refused: {error}"
 
 
-@given(
+@for_all(
     st.binary(max_size=300) | st.text(max_size=100),
     st.sampled_from([0, 1, 2, 4, 8]),
     st.lists(st.tuples(st.integers(0, 12), st.integers(0, 255)), max_size=2),
@@ -220,7 +221,7 @@ def test_errors_do_not_show_what_was_in_the_value() -> None:
     assert caught.value.__suppress_context__
 
 
-@given(st.binary(max_size=64))
+@for_all(st.binary(max_size=64))
 def test_random_bytes_give_a_value_or_a_wire_error(data: bytes) -> None:
     try:
         value = decode_value(data)
