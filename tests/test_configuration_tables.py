@@ -1,6 +1,4 @@
-"""Each configuration field has a row in the docs, with its default; each
-row of the docs is a field.
-"""
+"""The tables in docs/configuration.md match the fields and defaults of the config classes."""
 
 from __future__ import annotations
 

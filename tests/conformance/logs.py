@@ -1,4 +1,4 @@
-"""Logs as the tables give them: by the terms of their entries."""
+"""Build logs from the lists of terms in the conformance tables."""
 
 from __future__ import annotations
 

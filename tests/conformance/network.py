@@ -1,7 +1,6 @@
-"""A few cores and a network that delivers at once and in order, unless it is cut.
+"""A few cores on a network that delivers immediately and in order, unless it is partitioned.
 
-What the pulse between two nodes carries is never lost for good: the newest line of each way
-arrives when the cut is mended.
+Heartbeat lines are reliable: the latest one in each direction arrives when the partition heals.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One core, with its disk and all its peers in the hands of the test."""
+"""One core whose disk and peers are controlled by the test."""
 
 from __future__ import annotations
 

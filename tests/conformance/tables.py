@@ -1,9 +1,8 @@
-"""The conformance tables: cases as data, and which test runs which of them.
+"""Load the conformance tables, and record which test runs which cases.
 
-A test takes its cases with `@table(file, group)`; the case arrives as the argument `case`. A case
-that does not apply is named there by its number, with the reason in one sentence; a group that no
-test takes is listed in `test_registry`. So that nothing is left out in silence, `test_registry`
-compares both with what is in the files.
+A test selects cases with `@table(file, group)` and receives each as `case`. Cases that do not apply
+are listed there by number, with a reason. Groups that no test runs are listed in `test_registry`,
+which checks both lists against the files so that no case is skipped silently.
 """
 
 from __future__ import annotations

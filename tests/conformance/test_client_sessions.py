@@ -1,4 +1,4 @@
-"""Sessions: which answers a group keeps, and what it does with a command that comes again."""
+"""Client sessions: result caching and deduplication of retried commands."""
 
 from __future__ import annotations
 

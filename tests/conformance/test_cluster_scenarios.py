@@ -1,10 +1,8 @@
-"""Scripts of small groups: elections, pre-votes, the loss of a quorum, writes that overtake each
-other.
+"""Scenarios for small groups: elections, pre-votes, quorum loss and reordered writes.
 
-The tables' peers may or may not have PreVote, CheckQuorum and leases; here all of them are always
-on. So where a script lets a replica win against a leader that is heard, the leader is deposed first
-(`Network.depose`). Where a term is higher than a pre-vote would allow, the script says how that
-came about.
+PreVote, CheckQuorum and leader stickiness are optional in the tables, but always enabled here. So
+where a scenario elects a replica despite a live leader, the test first deposes that leader
+(`Network.depose`). Where a term is higher than PreVote would allow, the test explains how it arose.
 """
 
 from __future__ import annotations

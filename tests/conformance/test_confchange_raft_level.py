@@ -1,6 +1,4 @@
-"""Membership changes at the level of a running group: which configuration follows, and
-how a leader gets there.
-"""
+"""Membership changes in a running group: the resulting configuration and the leader's steps."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Sequences of membership changes, as the algebra of configurations sees them.
+"""Sequences of configuration transitions.
 
-The tables speak of single changes (``v2``: make 2 a voter), we of targets; the translation is here,
-in `target_after`. Compared are the sets only: a leader begins to probe a new member at its last
-index plus one, not where the table's own tracker does.
+The tables use single changes (``v2`` makes node 2 a voter), which `target_after` translates to
+targets. Only the member sets are compared: this leader starts probing a new member at its last
+index plus one, unlike the tables' tracker.
 """
 
 from __future__ import annotations

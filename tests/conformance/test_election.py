@@ -1,4 +1,4 @@
-"""Who gets a vote, and what comes of an election."""
+"""Vote granting and election outcomes."""
 
 from __future__ import annotations
 

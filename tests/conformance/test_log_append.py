@@ -1,4 +1,4 @@
-"""AppendEntries: matching, conflicts, hints, figure 7, and what is no message at all."""
+"""AppendEntries: matching, conflicts, hints, figure 7 of the paper, and malformed messages."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The rules for the administration of a group's members. Addresses are no part of ours: they belong
-to nodes.
-"""
+"""Rules for membership administration. Addresses are not covered, because they belong to nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a leader knows of a follower, and the window of what is on its way there."""
+"""The leader's per-follower progress and in-flight window."""
 
 from __future__ import annotations
 

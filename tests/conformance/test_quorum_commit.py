@@ -1,4 +1,4 @@
-"""What a majority and a joint quorum have committed."""
+"""The commit index of simple and joint quorums."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Quorums as sets: who is one, and which configurations may follow each other."""
+"""Which sets are quorums, and which configurations may follow each other."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How a vote stands, of a majority and of a joint quorum."""
+"""Vote tallies of simple and joint quorums."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Nothing of the tables is left out in silence: each group is taken by a test, or listed here with
-the reason why not (yet).
-"""
+"""Every group of cases in the tables is either run by a test or listed here with a reason."""
 
 from __future__ import annotations
 

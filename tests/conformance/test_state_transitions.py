@@ -1,4 +1,4 @@
-"""Changes of role and term, and the clock."""
+"""Role and term transitions, and timers."""
 
 from __future__ import annotations
 

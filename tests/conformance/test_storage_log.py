@@ -1,6 +1,4 @@
-"""The log in memory: reads, what is pending on its way to the disk, what is handed out
-to be applied, and limits.
-"""
+"""The in-memory log: reads, pending writes, entries to apply, and limits."""
 
 from __future__ import annotations
 

@@ -1,12 +1,13 @@
-"""A small deterministic network of cores in memory, for tests that tell a story.
+"""A small deterministic in-memory network of Raft cores, for scenario tests.
 
-Messages arrive at once and in order, unless a link is cut; disks are durable at once, unless
-stalled, and are read at once; snapshots arrive in one piece. Reads and snapshots can be held back.
-Time stands still until `wait` is called. Pulses are not simulated message by message: two nodes
-that reach each other are live to each other, and stop being so one election timeout after they do
-not. Once in H, leaders say what the pulse has to tell. Lines are repeated as a pulse would do it:
-what was lost is delivered when the link is back, and a node that restarts is told all attachments
-anew.
+Messages arrive immediately and in order unless a link is partitioned. Writes are durable
+immediately unless the disk is stalled, and snapshots arrive in one piece. Disk reads and snapshots
+can be held back. Time advances only in `wait`.
+
+Node heartbeats are modeled, not sent. Two connected nodes see each other as live, until one
+election timeout after they are partitioned. Leaders send commit notifications once per heartbeat
+interval. Heartbeat lines are reliable: lost ones are delivered when the link heals, and a restarted
+node receives all attachments again.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
-"""Random schedules of a network of five nodes: faults and proposals; then calm,
-in which all must recover.
+"""Random schedules for five nodes: faults and proposals, then a fault-free period in which all must
+recover.
 """
 
 from __future__ import annotations

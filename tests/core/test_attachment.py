@@ -1,4 +1,4 @@
-"""Attachments: who counts on whose node, and what happens when that ends."""
+"""Attaching followers to their leader's node heartbeats, and detaching them."""
 
 from __future__ import annotations
 

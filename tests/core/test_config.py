@@ -1,4 +1,4 @@
-"""Limits are checked when they are stated, by name."""
+"""Invalid settings are rejected on construction, with the field's name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Configurations as values, and the algebra of their changes."""
+"""Configurations and the transitions between them."""
 
 from __future__ import annotations
 

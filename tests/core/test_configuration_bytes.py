@@ -1,4 +1,4 @@
-"""A configuration as bytes: one encoding of each, and nothing else is accepted."""
+"""The encoding of configurations is canonical."""
 
 from __future__ import annotations
 

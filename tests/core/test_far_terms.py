@@ -1,4 +1,4 @@
-"""A term that no elections can have led to: one replica is damaged, and the group goes on."""
+"""A replica with an implausibly high term is isolated, and the group keeps working."""
 
 from __future__ import annotations
 

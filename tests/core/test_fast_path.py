@@ -1,4 +1,4 @@
-"""The short way through the core comes to the same as the long one, and closes where it must."""
+"""The fast path is equivalent to the slow path, and is disabled when it must be."""
 
 from __future__ import annotations
 

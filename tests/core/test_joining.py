@@ -1,6 +1,4 @@
-"""Replicas that join with nothing, and nodes that come back: by number,
-each life is another member.
-"""
+"""Replicas that join empty, and nodes that rejoin under a new replica number."""
 
 from __future__ import annotations
 

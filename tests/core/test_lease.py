@@ -1,6 +1,4 @@
-"""Leases: when a leader may answer reads by itself, and what its followers leave undone for
-that (dissertation 6.4.1).
-"""
+"""Lease reads, and the promises that followers make for them (dissertation 6.4.1)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The log alone: agreeing with a leader's, what is on disk, what is handed out."""
+"""The log: matching a leader's, tracking durability, and handing out entries."""
 
 from __future__ import annotations
 

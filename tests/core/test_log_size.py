@@ -1,6 +1,4 @@
-"""How large the part of a log is that is not in memory: never too small, and too
-large by no more than a step.
-"""
+"""Size estimates for evicted entries are never too small, and at most one step too large."""
 
 from __future__ import annotations
 

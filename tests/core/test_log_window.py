@@ -1,6 +1,4 @@
-"""The log as a window over its disk, against a plain list of entries and a disk that
-executes writes in order.
-"""
+"""The log's entry cache, checked against a plain list and a disk that writes in order."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Configurations in the log: in force when appended, rolled back when
-truncated, one step at a time.
-"""
+"""Configuration entries: effective on append, rolled back on truncation, one at a time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The outline of a whole log, against a plain list of its terms."""
+"""A log's outline, checked against a plain list of its terms."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Quorums: what a majority holds, compared with counting by hand."""
+"""Quorum calculations, checked against naive counting."""
 
 from __future__ import annotations
 

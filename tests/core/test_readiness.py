@@ -1,4 +1,4 @@
-"""Who leads can answer: how members tell how far their machines are, and who goes first."""
+"""Members report their applied index, and those that have caught up are preferred as leader."""
 
 from __future__ import annotations
 

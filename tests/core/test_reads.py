@@ -1,4 +1,4 @@
-"""Linearizable reads: rounds that confirm a leader, and what does not count for them."""
+"""Linearizable reads: which heartbeat responses confirm a leader, and which do not."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What callers are told of a group without a leader, and of an entry that is not committed."""
+"""Diagnostic messages for a group without a leader and for an uncommitted entry."""
 
 from __future__ import annotations
 

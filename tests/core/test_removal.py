@@ -1,4 +1,4 @@
-"""Replicas that are removed from the group: they are told of what is committed, and go quiet."""
+"""Removed replicas are notified once the removal commits, and stop sending requests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replication and commitment: what a leader sends, counts, repeats; what a follower takes."""
+"""Log replication, retransmission and commitment."""
 
 from __future__ import annotations
 

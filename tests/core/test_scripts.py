@@ -1,9 +1,8 @@
-"""Runs the golden scripts: a sentence of intent, commands, and what comes of them.
+"""Run the golden scripts, which list commands and their expected output.
 
-A line that starts with ``#`` says why, ``>`` is a command, anything else is the outcome of the
-command above; ``>>`` is a command whose outcome is of no interest. To write the outcomes anew
-after a deliberate change, run ``python tests/core/test_scripts.py`` from the project's folder
-and read the difference.
+A line that starts with ``#`` is a comment, ``>`` is a command, and ``>>`` is a command whose output
+is ignored. Any other line is expected output. After a deliberate change, run ``python
+tests/core/test_scripts.py`` from the project root to regenerate the output, and review the diff.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""Logs that are shorter in memory than on disk, and cut behind snapshots: reading back, compaction,
-streams, installs, restarts.
-"""
+"""Eviction and reloading of entries, log compaction, and snapshot transfer and installation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The time of entries never falls, even if the clocks of the leaders differ."""
+"""Entry timestamps never decrease, even if the leaders' clocks differ."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Leadership that is handed over: to whom, how long that takes, and what comes in between."""
+"""Leadership transfer: choice of target, timeouts, and concurrent events."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""What the tests of the wire send: strategies for random messages, and one
-fixed sample of everything.
-"""
+"""Hypothesis strategies and fixed samples for every wire message."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The bytes of a backup: what is written is read, and nothing else is."""
+"""Backup files round-trip, and invalid ones are rejected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What callers that are no nodes send, and what they get."""
+"""The encoding of client requests and responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Frames: cut out of any stream of bytes, or refused."""
+"""Splitting a byte stream into frames, and rejecting invalid ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hello and welcome: the only bytes that a stranger is heard with."""
+"""Hello and welcome, the only input that is read from an unauthenticated connection."""
 
 from __future__ import annotations
 

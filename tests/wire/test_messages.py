@@ -1,4 +1,4 @@
-"""Message frames: every class there and back, and one bad message costs only itself."""
+"""Every message class round-trips, and an invalid message does not affect its frame."""
 
 from __future__ import annotations
 

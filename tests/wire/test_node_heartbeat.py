@@ -1,4 +1,4 @@
-"""Pulses: there and back, all or nothing."""
+"""Node heartbeats round-trip, and an invalid one is rejected as a whole."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Snapshot files: all records and what they are, or a refusal that names the damaged
-part; in bounded memory.
-"""
+"""Snapshot files round-trip in bounded memory, and corruption is reported with its offset."""
 
 from __future__ import annotations
 

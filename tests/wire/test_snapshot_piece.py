@@ -1,6 +1,4 @@
-"""Pieces of a snapshot between two nodes: what goes in comes out, and
-everything else is refused.
-"""
+"""Snapshot chunks round-trip, and invalid ones are rejected."""
 
 from __future__ import annotations
 

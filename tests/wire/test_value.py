@@ -1,4 +1,4 @@
-"""Users' values: what goes in comes out, and nothing else gets through."""
+"""Serializable values round-trip, and all others are rejected."""
 
 from __future__ import annotations
 
