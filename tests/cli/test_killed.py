@@ -148,12 +148,12 @@ def test_a_restore_that_was_killed_is_finished(tmp_path: Path, eighths: tuple[in
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("eighths", [(3,), pytest.param((3, 7), marks=pytest.mark.slow)])
-def test_a_backup_that_was_killed_is_finished(tmp_path: Path, eighths: tuple[int, ...]) -> None:
+@pytest.mark.slow
+def test_a_backup_that_was_killed_is_finished(tmp_path: Path) -> None:
     with four_nodes() as addresses:
         words = ["backup", addresses[1], "--group", "7", "--group", "8"]
         total = steps_of(*words, tmp_path / "whole", program=BACKUP)
-        for number in some_of(total, *eighths):
+        for number in some_of(total, 3, 7):
             path = tmp_path / str(number)
             assert run_until(number, *words, path, program=BACKUP).returncode == -9
             assert not path.exists()

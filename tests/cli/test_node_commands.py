@@ -167,6 +167,14 @@ def test_what_cannot_be_done_is_told(
     assert text in ran.err
 
 
+def test_a_member_is_not_forgotten(here: dict[int, str]) -> None:
+    for name in "forget-store", "forget-node":
+        ran = run(name, "2")
+        assert ran.code == 2
+        assert "node 2 is a member of 30 groups" in ran.err
+
+
+@pytest.mark.slow
 def test_a_disk_and_a_node_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     with four_nodes() as addresses:
         monkeypatch.setenv("TRIORAFT_NODE", addresses[1])

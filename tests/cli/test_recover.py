@@ -242,12 +242,15 @@ def test_a_machine_that_stores_its_state_goes_on(tmp_path: Path) -> None:
     assert last > 5
 
 
-def test_what_answers_without_a_greeting_may_be_a_node(tmp_path: Path) -> None:
+def test_what_answers_without_a_greeting_may_be_a_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A node with TLS says nothing to a plain greeting. A node of another cluster is none."""
     home = make_node(tmp_path / "1", 1, made_of((1, 3)))
     with answering(2, "another") as address:
         plan = run("recover", home, "--as-only-voter", "--dry-run", "--address", f"2={address}")
         assert (plan.code, "node 2: no response" in plan.out) == (0, True)
+    monkeypatch.setattr("trioraft.cli._recover.PROBE_TIMEOUT", 1.0)
     with socket.create_server(("127.0.0.1", 0)) as mute:
         address = f"127.0.0.1:{mute.getsockname()[1]}"
         ran = run("recover", home, *ALONE, "--address", f"2={address}")
@@ -333,6 +336,7 @@ async def node(
         storage=WalStorage(StorageConfig(base_dir=base_dir / str(node_id))),
         transport=trioraft.MemoryTransport(network),
         addresses={each: f"127.0.0.1:{5000 + each}" for each in (1, 2, 3)},
+        config=trioraft.MultiRaftConfig(heartbeat_interval=0.05, election_timeout=0.5),
     ) as manager:
         notes = Notes()
         yield notes, await manager.add_group(1, notes, members={1, 2, 3})
