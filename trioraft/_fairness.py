@@ -147,7 +147,7 @@ _IDLE_POLLS: Final = 100
 
 
 class _GivingWay(trio.abc.Instrument):
-    """Counts working threads and pauses the loop for them. Created on first use in each Trio run."""
+    """Counts working threads and pauses the loop for them. There is one per Trio run."""
 
     def __init__(self) -> None:
         self._threads = 0

@@ -244,24 +244,24 @@ def does_not_count_what_is_for_nobody(patch: Patch) -> None:
 
 @found_by("test_other_cluster_is_refused")
 def lets_other_clusters_in(patch: Patch) -> None:
-    judge = _handshake.judge
+    check_peer_hello = _handshake.check_peer_hello
     patch.setattr(
         _server,
-        "judge",
+        "check_peer_hello",
         lambda hello, me, receiver: (
-            None if hello.cluster_id != me.cluster_id else judge(hello, me, receiver)
+            None if hello.cluster_id != me.cluster_id else check_peer_hello(hello, me, receiver)
         ),
     )
 
 
 @found_by("test_other_node_at_the_address_is_refused")
 def takes_whoever_answers(patch: Patch) -> None:
-    judge, introduce = _handshake.judge, _handshake.introduce
+    check_peer_hello, introduce = _handshake.check_peer_hello, _handshake.introduce
     patch.setattr(
         _server,
-        "judge",
+        "check_peer_hello",
         lambda hello, me, receiver: (
-            None if hello.receiver != me.node_id else judge(hello, me, receiver)
+            None if hello.receiver != me.node_id else check_peer_hello(hello, me, receiver)
         ),
     )
 
@@ -278,7 +278,7 @@ def takes_whoever_answers(patch: Patch) -> None:
     "test_both_sides_judge_each_other_and_hear_of_it",
 )
 def does_not_ask_where_it_accepts(patch: Patch) -> None:
-    patch.setattr(_server, "judge", lambda hello, me, receiver: None)
+    patch.setattr(_server, "check_peer_hello", lambda hello, me, receiver: None)
 
 
 @found_by("test_refusal_of_who_accepts_is_seen_by_who_dials")

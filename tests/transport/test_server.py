@@ -27,7 +27,7 @@ from trioraft.transport import (
     TcpTransportConfig,
     warn_of_low_limit,
 )
-from trioraft.transport._inbound import STRETCH_SECONDS
+from trioraft.transport._inbound import YIELD_AFTER_SECONDS
 from trioraft.transport._server import DESCRIPTORS_RESERVED
 from trioraft.wire import (
     PING,
@@ -559,7 +559,7 @@ async def test_other_tasks_have_their_turn_between_frames_that_have_piled_up() -
 
     def take(peer: int, envelopes: object) -> None:
         taken.append(passes)
-        time.sleep(STRETCH_SECONDS / 2)
+        time.sleep(YIELD_AFTER_SECONDS / 2)
 
     async def count() -> None:
         nonlocal passes

@@ -372,7 +372,7 @@ class Slow:
         from trioraft.transport._server import _Caller
 
         caller = _Caller("test")
-        server._strangers[caller] = None
+        server._unauthenticated[caller] = None
         assert await server._greet(stream, caller) is not None
 
 

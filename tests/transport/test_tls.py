@@ -549,7 +549,7 @@ async def test_a_certificate_that_expires_while_its_node_runs(
     mint: Mint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The node was started when the certificate was still good.
-    monkeypatch.setattr("trioraft.transport._tls._shake_hands", _let_pass)
+    monkeypatch.setattr("trioraft.transport._tls._self_handshake", _let_pass)
     told, noted = await _refused(node(1, mint.make(1, begin=-9, end=-1)), node(2, mint.make(2)))
     assert told.startswith("refused-certificate: ")
     assert "certificate expired" in told

@@ -46,7 +46,7 @@ class PeerRecords:
 
     def __init__(self, storage: MultiRaftStorage) -> None:
         self._storage = storage
-        self._turn = trio.Lock()
+        self._lock = trio.Lock()
 
     def find(self, node_id: NodeId) -> PeerRecord:
         return self._storage.peers.get(node_id, PeerRecord(node_id))
@@ -64,7 +64,7 @@ class PeerRecords:
 
         *Cancellation:* either record may be on disk.
         """
-        async with self._turn:
+        async with self._lock:
             before = self.find(node_id)
             if (record := change(before)) != before:
                 await self._storage.remember_peer(record)
@@ -73,7 +73,7 @@ class PeerRecords:
 ADDRESSES_MAX: Final = 4096
 """The limit on known addresses. A peer can name any number of nodes."""
 
-TELL_SECONDS: Final = 0.1
+GOSSIP_SECONDS: Final = 0.1
 """Delay for batching announcements. A connecting peer opens several connections in quick
 succession.
 """
@@ -82,7 +82,7 @@ RETRY_SECONDS: Final = 1.0
 """Delay before retrying a failed write of an address or store id."""
 
 # Addresses per call of the transport. Even the longest then fit into one frame's header.
-_PORTION: Final = 256
+_CHUNK: Final = 256
 
 _VERSION_MAX: Final = 1 << 62
 """The highest version accepted from a peer. No real clock reaches it, and it leaves room for later
@@ -95,7 +95,7 @@ _SHOWN_MAX: Final = 10
 _log = logging.getLogger("trioraft.node")
 
 
-class Place(NamedTuple):
+class VersionedAddress(NamedTuple):
     """A versioned address. The newer of two compares greater."""
 
     version: int
@@ -106,7 +106,7 @@ class Place(NamedTuple):
     """Empty if the node is forgotten or unknown."""
 
 
-_NOWHERE: Final = Place(0, "")
+_NO_ADDRESS: Final = VersionedAddress(0, "")
 
 
 def check_addresses(
@@ -150,36 +150,38 @@ class AddressBook:
         self._counters, self._warn = given.announcer.counters, given.announcer.warn
         self._records, self._peers, self._nursery = records, peers, nursery
         self._configured = given.addresses
-        self._places = {peer: Place(0, address) for peer, address in given.addresses.items()}
-        self._heard: dict[NodeId, Place] = {}  # not yet durable
+        self._entries = {
+            peer: VersionedAddress(0, address) for peer, address in given.addresses.items()
+        }
+        self._pending: dict[NodeId, VersionedAddress] = {}  # not yet durable
         self._setting = trio.Lock()
         self._met: set[NodeId] = set()
-        self._news: set[NodeId] = set()
-        self._to_tell = trio.Event()
-        self._recall()
+        self._changed: set[NodeId] = set()
+        self._gossip_due = trio.Event()
+        self._load()
         for node_id in self.addresses().keys() - {given.node_id}:
             peers.add(node_id)
 
-    def _recall(self) -> None:
+    def _load(self) -> None:
         """Load the stored announcements."""
         overruled = list[str]()
         for node_id in self._records.node_ids():
-            place = _place_of(self._records.find(node_id))
-            if not place.version:
+            entry = _address_of(self._records.find(node_id))
+            if not entry.version:
                 continue
             try:
-                if place.address:
-                    self._transport.check_address(place.address)
+                if entry.address:
+                    self._transport.check_address(entry.address)
             except ConfigError as error:
                 _log.warning(
                     "the address that is remembered of node %d is not used: %s", node_id, error
                 )
                 continue
-            self._places[node_id] = place
-            configured = self._configured.get(node_id, place.address)
-            if configured != place.address and not (node_id == self._node_id and self._has_moved):
+            self._entries[node_id] = entry
+            configured = self._configured.get(node_id, entry.address)
+            if configured != entry.address and not (node_id == self._node_id and self._has_moved):
                 overruled.append(
-                    f"node {node_id} ({place.address or 'forgotten'}, not {configured})"
+                    f"node {node_id} ({entry.address or 'forgotten'}, not {configured})"
                 )
         if overruled:
             _log.warning(
@@ -193,19 +195,19 @@ class AddressBook:
 
     def __getitem__(self, node_id: NodeId) -> list[str]:
         """Return the addresses to dial for a peer: the current one, then the configured one."""
-        address = self._places[node_id].address
+        address = self._entries[node_id].address
         return list(dict.fromkeys((address, self._configured.get(node_id, address))))
 
     def addresses(self) -> dict[NodeId, str]:
         return {
-            node_id: place.address
-            for node_id, place in sorted(self._places.items())
-            if place.address
+            node_id: entry.address
+            for node_id, entry in sorted(self._entries.items())
+            if entry.address
         }
 
     def has_forgotten(self, node_id: NodeId) -> bool:
-        place = self._newest(node_id)
-        return place.version > 0 and not place.address
+        entry = self._newest(node_id)
+        return entry.version > 0 and not entry.address
 
     def dial(self) -> None:
         """Give the transport all peer addresses. Call this only after its `serve` has started, so
@@ -213,7 +215,7 @@ class AddressBook:
         """
         for peer in self._peers:
             self._transport.set_address(peer, *self[peer])
-        self._claim()
+        self._announce_own()
 
     # Local changes.
 
@@ -223,7 +225,7 @@ class AddressBook:
         address = self._configured.get(self._node_id)
         return address is not None and address != self._records.find(self._node_id).configured
 
-    def _claim(self) -> None:
+    def _announce_own(self) -> None:
         """Announce this node's address if it has changed."""
         if not self._has_moved:
             return
@@ -236,7 +238,7 @@ class AddressBook:
                 address,
             )
             return
-        self._heard[self._node_id] = self._next(self._node_id, address)
+        self._pending[self._node_id] = self._next(self._node_id, address)
         self._nursery.start_soon(self._take, self._node_id)
 
     async def set(self, node_id: NodeId, address: str) -> None:
@@ -245,52 +247,52 @@ class AddressBook:
         address = _checked(address, self._transport)
         async with self._setting:
             newest = self._newest(node_id)
-            if node_id not in self._places and len(self._places) >= ADDRESSES_MAX:
+            if node_id not in self._entries and len(self._entries) >= ADDRESSES_MAX:
                 raise ConfigError(
-                    f"node {self._node_id} knows the addresses of {len(self._places)} nodes"
+                    f"node {self._node_id} knows the addresses of {len(self._entries)} nodes"
                     " already: no room for more"
                 )
             # NB: write even a known address, because it may not be durable yet.
             is_known = newest.version and newest.address == address
             await self._adopt(node_id, newest if is_known else self._next(node_id, address))
-        self._news.add(node_id)
-        self._to_tell.set()
+        self._changed.add(node_id)
+        self._gossip_due.set()
 
     async def forget(self, node_id: NodeId) -> None:
         """See `MultiRaftManager.forget_node`, which has checked that the node may be forgotten."""
         async with self._setting:
             await self._adopt(node_id, self._next(node_id, ""))
 
-    def _next(self, node_id: NodeId, address: str) -> Place:
+    def _next(self, node_id: NodeId, address: str) -> VersionedAddress:
         """Create an announcement that supersedes all known ones."""
         known = max(self._newest(node_id).version, self._records.find(node_id).address_version)
-        return Place(max(known + 1, time.time_ns() // 1000), address)
+        return VersionedAddress(max(known + 1, time.time_ns() // 1000), address)
 
-    def _newest(self, node_id: NodeId) -> Place:
-        return max(self._places.get(node_id, _NOWHERE), self._heard.get(node_id, _NOWHERE))
+    def _newest(self, node_id: NodeId) -> VersionedAddress:
+        return max(self._entries.get(node_id, _NO_ADDRESS), self._pending.get(node_id, _NO_ADDRESS))
 
     # Incoming announcements.
 
     def hear(self, peer: NodeId, told: NodeAddress) -> None:
         """Handle an announcement from a peer."""
-        node_id, place = told.node_id, Place(told.version, told.address)
-        if place.version > _VERSION_MAX:
+        node_id, entry = told.node_id, VersionedAddress(told.version, told.address)
+        if entry.version > _VERSION_MAX:
             text = "the address that node %d told of node %d is not taken: its time cannot be right"
             self._warn(f"told time {peer}", text, peer, node_id)
             return
         newest = self._newest(node_id)
-        if place.address and node_id == peer and self.has_forgotten(node_id):
-            place = max(place, self._next(node_id, place.address))  # a forgotten node has returned
-        if place <= newest:
+        if entry.address and node_id == peer and self.has_forgotten(node_id):
+            entry = max(entry, self._next(node_id, entry.address))  # a forgotten node has returned
+        if entry <= newest:
             return
         is_in_use = self._peers.is_live(node_id) and self._peers.is_watched(node_id)
-        if not place.address and newest.address and (is_in_use or node_id == self._node_id):
+        if not entry.address and newest.address and (is_in_use or node_id == self._node_id):
             # It was forgotten by mistake, on a node that shares no group with it. Announce it
             # again.
-            place = Place(place.version + 1, newest.address)
+            entry = VersionedAddress(entry.version + 1, newest.address)
         if (
-            node_id not in self._places
-            and len(self._places.keys() | self._heard.keys()) >= ADDRESSES_MAX
+            node_id not in self._entries
+            and len(self._entries.keys() | self._pending.keys()) >= ADDRESSES_MAX
         ):
             self._warn(
                 "addresses",
@@ -300,21 +302,21 @@ class AddressBook:
             )
             return
         try:
-            if place.address:
-                _checked(place.address, self._transport)
+            if entry.address:
+                _checked(entry.address, self._transport)
         except ConfigError as error:
             text = "the address that a peer told of node %d is not taken: %s"
             self._warn(f"told address {node_id}", text, node_id, error)
             return
-        is_being_taken = node_id in self._heard
-        self._heard[node_id] = place
+        is_being_taken = node_id in self._pending
+        self._pending[node_id] = entry
         if not is_being_taken:
             self._nursery.start_soon(self._take, node_id)
 
     async def _take(self, node_id: NodeId) -> None:
-        while (place := self._heard[node_id]) > self._places.get(node_id, _NOWHERE):
+        while (entry := self._pending[node_id]) > self._entries.get(node_id, _NO_ADDRESS):
             try:
-                await self._adopt(node_id, place)
+                await self._adopt(node_id, entry)
             except StorageError as error:
                 self._warn(
                     f"new address {node_id}",
@@ -324,42 +326,42 @@ class AddressBook:
                     error,
                 )
                 await trio.sleep(RETRY_SECONDS)
-        del self._heard[node_id]
+        del self._pending[node_id]
 
-    async def _adopt(self, node_id: NodeId, place: Place) -> None:
+    async def _adopt(self, node_id: NodeId, entry: VersionedAddress) -> None:
         """Persist an address, start using it, and schedule its gossip."""
         own = self._configured.get(node_id) if node_id == self._node_id else None
-        await self._records.change(node_id, lambda record: _with_place(record, place, own))
-        before = self._places.get(node_id, _NOWHERE)
-        if place <= before:
+        await self._records.change(node_id, lambda record: _with_address(record, entry, own))
+        before = self._entries.get(node_id, _NO_ADDRESS)
+        if entry <= before:
             return  # a newer address was adopted in the meantime
-        self._places[node_id] = place
-        if place.address != before.address:
+        self._entries[node_id] = entry
+        if entry.address != before.address:
             _log.info(
                 "node %d is at %s from now on; it was at %s",
                 node_id,
-                place.address or "no known place",
-                before.address or "no known place",
+                entry.address or "no known entry",
+                before.address or "no known entry",
             )
         if node_id == self._node_id:
             pass
-        elif place.address:
+        elif entry.address:
             if node_id not in self._peers:
                 self._peers.add(node_id)
             self._transport.set_address(node_id, *self[node_id])
         elif node_id in self._peers:
             self._peers.remove(node_id)
             self._transport.remove_peer(node_id)
-        self._news.add(node_id)
-        self._to_tell.set()
+        self._changed.add(node_id)
+        self._gossip_due.set()
 
     # Outgoing announcements.
 
     def greet(self, peer: NodeId) -> None:
         """Schedule sending all announcements to a newly connected peer."""
-        if any(place.version for place in self._places.values()):
+        if any(entry.version for entry in self._entries.values()):
             self._met.add(peer)
-            self._to_tell.set()
+            self._gossip_due.set()
 
     async def tell(self) -> None:
         """Gossip announcements until cancelled.
@@ -368,50 +370,52 @@ class AddressBook:
         be started.
         """
         while True:
-            await self._to_tell.wait()
-            await trio.sleep(TELL_SECONDS)
-            self._to_tell = trio.Event()
-            await self._tell_news()
+            await self._gossip_due.wait()
+            await trio.sleep(GOSSIP_SECONDS)
+            self._gossip_due = trio.Event()
+            await self._gossip()
 
-    async def _tell_news(self) -> None:
+    async def _gossip(self) -> None:
         met, self._met = self._met, set()
-        news, self._news = self._news, set()
-        book = [node_id for node_id, place in sorted(self._places.items()) if place.version]
+        news, self._changed = self._changed, set()
+        book = [node_id for node_id, entry in sorted(self._entries.items()) if entry.version]
         for peer in sorted(self._peers):
-            self._say(
+            self._send(
                 peer, book if peer in met else [node_id for node_id in book if node_id in news]
             )
             await trio.lowlevel.checkpoint()
 
-    def _say(self, peer: NodeId, node_ids: list[NodeId]) -> None:
+    def _send(self, peer: NodeId, node_ids: list[NodeId]) -> None:
         self._counters.messages_out += len(node_ids)
-        for start in range(0, len(node_ids), _PORTION):
+        for start in range(0, len(node_ids), _CHUNK):
             told = (
-                NodeAddress(node_id, *self._places[node_id])
-                for node_id in node_ids[start : start + _PORTION]
+                NodeAddress(node_id, *self._entries[node_id])
+                for node_id in node_ids[start : start + _CHUNK]
             )
             self._transport.send_vote(peer, [Envelope(NO_GROUP, address) for address in told])
 
 
 def _is_local(address: str) -> bool:
-    """Return whether an address is reachable only from this host. False for custom address formats."""
+    """Return whether an address is local to this host. False for custom address formats."""
     try:
         return parse_address(address).is_loopback
     except ConfigError:
         return False
 
 
-def _place_of(record: PeerRecord) -> Place:
-    return Place(record.address_version, record.address or "")
+def _address_of(record: PeerRecord) -> VersionedAddress:
+    return VersionedAddress(record.address_version, record.address or "")
 
 
-def _with_place(record: PeerRecord, place: Place, configured: str | None) -> PeerRecord:
-    """Return `record` updated with `place`, unless it already has a newer address."""
+def _with_address(
+    record: PeerRecord, entry: VersionedAddress, configured: str | None
+) -> PeerRecord:
+    """Return `record` updated with `entry`, unless it already has a newer address."""
     if configured is not None:
         record = attrs.evolve(record, configured=configured)
-    if _place_of(record) >= place:
+    if _address_of(record) >= entry:
         return record
-    return attrs.evolve(record, address=place.address or None, address_version=place.version)
+    return attrs.evolve(record, address=entry.address or None, address_version=entry.version)
 
 
 class KnownStores:

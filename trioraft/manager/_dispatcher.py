@@ -63,7 +63,7 @@ class Dispatcher:
             else:
                 lane[message.target.node_id].append(_new(Envelope, (key, message)))
         if not self._is_in_round:
-            self._hand_over()
+            self._flush()
 
     def begin_round(self) -> None:
         self._is_in_round = True
@@ -71,10 +71,10 @@ class Dispatcher:
 
     def end_round(self, *, at_once: bool) -> None:
         self._is_in_round = False
-        self._hand_over()
+        self._flush()
         self._transport.end_round(at_once=at_once and self._load.is_nearly_idle())
 
-    def _hand_over(self) -> None:
+    def _flush(self) -> None:
         while self._appends:
             peer, batch = self._appends.popitem()
             self._load.record(batch)

@@ -282,7 +282,7 @@ class Forwards:
             pending.token.fail(outcome)
 
     def lost(self, peer: NodeId) -> None:
-        """Fail the requests to `peer` with an unknown outcome, because messages may have been lost."""
+        """Fail the requests to `peer` with an unknown outcome, after a loss of messages."""
         self._abandon(
             peer,
             f"the connection with node {peer} broke, or too much waited for it, while it had the"

@@ -80,12 +80,12 @@ class PulseLink:
         self._heard = 0
         self._acknowledged = 0
         self._sent: deque[tuple[int, Millis]] = deque(maxlen=SENT_KEPT)
-        self._standing: dict[GroupKey, PulseLine] = {}
+        self._attachments: dict[GroupKey, PulseLine] = {}
         self._changes: _Lines = {}  # attachment changes
         self._commits: _Lines = {}
-        self._told: dict[GroupKey, PulseLine] = {}  # the peer's last line for each group
-        # Groups in `_told` that this node has since declared detached. The peer's next line for
-        # such a group counts as new even if it is identical. The old line stays in `_told`, because
+        self._received: dict[GroupKey, PulseLine] = {}  # the peer's last line for each group
+        # Groups in `_received` that this node has since declared detached. The peer's next line for
+        # such a group counts as new even if it is identical. The old line stays in `_received`, because
         # this node may only have retracted its own earlier leadership and still follow the peer,
         # and a restart of the peer must end that attachment too.
         self._left: set[GroupKey] = set()
@@ -99,10 +99,10 @@ class PulseLink:
             return
         self._commits.pop(line.group, None)
         if line.kind is PulseKind.ATTACH:
-            self._standing[line.group] = line
+            self._attachments[line.group] = line
         else:
-            self._standing.pop(line.group, None)
-            if line.group in self._told:
+            self._attachments.pop(line.group, None)
+            if line.group in self._received:
                 self._left.add(line.group)
         self._changes.pop(line.group, None)
         self._changes[line.group] = (line, 0)
@@ -124,15 +124,15 @@ class PulseLink:
 
     def forget(self, line: PulseLine) -> None:
         """Forget the peer's last line for an unknown group, so that its next line counts as new."""
-        self._told.pop(line.group, None)
+        self._received.pop(line.group, None)
         self._left.discard(line.group)
 
     def leave(self, group: GroupKey) -> None:
         """Tell the peer to stop relying on a group that has stopped here, as leader or follower."""
-        told = self._told.pop(group, None)
+        told = self._received.pop(group, None)
         self._left.discard(group)
         self._commits.pop(group, None)
-        if (standing := self._standing.get(group)) is not None:
+        if (standing := self._attachments.get(group)) is not None:
             self.put(attrs.evolve(standing, kind=PulseKind.DETACH))
         elif told is not None and told.kind is PulseKind.ATTACH:
             self.put(
@@ -193,7 +193,7 @@ class PulseLink:
             return []  # from an earlier incarnation
         news: list[PulseLine] = []
         if pulse.incarnation > self.peer_incarnation:
-            news += self._meet(pulse.incarnation)
+            news += self._reset_for(pulse.incarnation)
         if pulse.sequence <= self._heard:
             return news
         self.heard_at, self.sync_age = now, pulse.sync_age
@@ -204,20 +204,20 @@ class PulseLink:
             self._heard = 0
             return news + self._detach_all()
         self._heard = pulse.sequence
-        return news + [line for line in pulse.lines if self._is_news(line)]
+        return news + [line for line in pulse.lines if self._is_new(line)]
 
-    def _is_news(self, line: PulseLine) -> bool:
+    def _is_new(self, line: PulseLine) -> bool:
         if line.kind is PulseKind.COMMITTED:
             return True
-        if self._told.get(line.group) == line and line.group not in self._left:
+        if self._received.get(line.group) == line and line.group not in self._left:
             return False
         self._left.discard(line.group)
-        self._told[line.group] = line
+        self._received[line.group] = line
         if line.kind is PulseKind.ATTACH:
-            self._unsay_detach(line)
+            self._retract_detach(line)
         return True
 
-    def _unsay_detach(self, attach: PulseLine) -> None:
+    def _retract_detach(self, attach: PulseLine) -> None:
         """Drop an unacknowledged detach whose term is not above that of `attach`. This node is
         about to reattach, and the peer would act on the stale detach if it arrived later.
         """
@@ -225,23 +225,23 @@ class PulseLink:
         if said.kind is PulseKind.DETACH and said.term <= attach.term:
             del self._changes[attach.group]
 
-    def _meet(self, incarnation: int) -> list[PulseLine]:
+    def _reset_for(self, incarnation: int) -> list[PulseLine]:
         """Reset for a new incarnation of the peer, which knows none of our lines."""
         self.peer_incarnation = incarnation
         self._heard = 0
         self.live_until = 0
-        self._say_all_again()
+        self._resend_all()
         return self._detach_all()
 
-    def _say_all_again(self) -> None:
+    def _resend_all(self) -> None:
         self._acknowledged = 0
         self._changes = {group: (line, 0) for group, (line, _) in self._changes.items()}
         self._commits = {group: (line, 0) for group, (line, _) in self._commits.items()}
-        for group, line in self._standing.items():
+        for group, line in self._attachments.items():
             self._changes.setdefault(group, (line, 0))
 
     def _detach_all(self) -> list[PulseLine]:
-        told, self._told = self._told, {}
+        told, self._received = self._received, {}
         self._left.clear()
         return [
             attrs.evolve(line, kind=PulseKind.DETACH)
@@ -253,13 +253,13 @@ class PulseLink:
         if pulse.heard_incarnation != self._incarnation:
             return
         if pulse.heard < self._acknowledged:
-            self._say_all_again()
+            self._resend_all()
             return
         self._acknowledged = pulse.heard
-        self._changes = _unheard(self._changes, pulse.heard)
-        self._commits = _unheard(self._commits, pulse.heard)
-        sick = pulse.sync_age < 0 or pulse.sync_age >= self._timing.election_timeout
-        if sick:
+        self._changes = _unacknowledged(self._changes, pulse.heard)
+        self._commits = _unacknowledged(self._commits, pulse.heard)
+        is_unhealthy = pulse.sync_age < 0 or pulse.sync_age >= self._timing.election_timeout
+        if is_unhealthy:
             self.live_until = min(self.live_until, now)
             return
         while self._sent and self._sent[0][0] < pulse.heard:
@@ -275,19 +275,19 @@ class PulseLink:
         """
         self.peer_incarnation = self._heard = self._acknowledged = self.heard_at = 0
         self.live_until = 0
-        self._told.clear()
+        self._received.clear()
         self._left.clear()
 
     def is_live(self, now: Millis) -> bool:
         return now < self.live_until
 
 
-def _unheard(lines: _Lines, heard: int) -> _Lines:
+def _unacknowledged(lines: _Lines, heard: int) -> _Lines:
     """Return the lines that no heartbeat up to sequence number `heard` has carried."""
     return {group: said for group, said in lines.items() if not said[1] or said[1] > heard}
 
 
-WAKE_PORTION = 256
+WAKE_CHUNK = 256
 """Groups notified per ticker iteration when a peer goes down or comes back."""
 
 
@@ -365,8 +365,8 @@ class Peers:
         # Interned member sets, since most groups have the same members.
         self._sets: dict[frozenset[NodeId], frozenset[NodeId]] = {}
         self._is_leaving = False
-        self._said = trio.Event()  # clear only while `wait_all_said` is waiting
-        self._said.set()
+        self._all_acknowledged = trio.Event()  # clear only while `wait_all_said` is waiting
+        self._all_acknowledged.set()
         self._to_wake: deque[tuple[GroupId, PeerUp | PeerDown]] = deque()
         self.liveness: dict[NodeId, Millis] = {node_id: NEVER}
         """Until when each node counts as live, this one included. The cores read it."""
@@ -386,13 +386,13 @@ class Peers:
         peer.link.forget_peer()
         peer.known = 0
         self.liveness[node_id] = 0
-        self._judge(node_id, now)
+        self._update_liveness(node_id, now)
 
     def remove(self, node_id: NodeId) -> None:
         """Stop treating a node as a peer."""
         self.forget(node_id, 0)
         self._removed[node_id] = self._peers.pop(node_id).link
-        self._look_at_settings()
+        self._combine_settings()
 
     def is_live(self, node_id: NodeId) -> bool:
         return node_id in self._live
@@ -426,12 +426,12 @@ class Peers:
             return  # a returning forgotten node is not a peer yet
         known = set(self._differences(node_id, peer.settings))
         peer.settings = settings
-        self._look_at_settings()
+        self._combine_settings()
         for difference in self._differences(node_id, settings):
             if difference not in known:
                 self._announcer.announce_rarely(difference)
 
-    def _look_at_settings(self) -> None:
+    def _combine_settings(self) -> None:
         told = [self._settings, *(peer.settings for peer in self._peers.values())]
         self.interval = min(each.heartbeat_interval or NEVER for each in told)
         self._ring()
@@ -494,11 +494,13 @@ class Peers:
         """
         age = self._sync_age()
         sync_age = -1 if self._is_leaving or math.isinf(age) else int(age * 1000)
-        is_sick = not 0 <= sync_age < self._timing.election_timeout
-        self.liveness[self._node_id] = min(now, self.liveness[self._node_id]) if is_sick else NEVER
-        self._judge(self._node_id, now)
+        is_unhealthy = not 0 <= sync_age < self._timing.election_timeout
+        self.liveness[self._node_id] = (
+            min(now, self.liveness[self._node_id]) if is_unhealthy else NEVER
+        )
+        self._update_liveness(self._node_id, now)
         for node_id, peer in self._peers.items():
-            self._judge(node_id, now)
+            self._update_liveness(node_id, now)
             self._transport.send_heartbeat_batch(
                 node_id, peer.link.next_pulse(now, sync_age, self._loop_stall(now))
             )
@@ -512,23 +514,23 @@ class Peers:
         self._counters.pulses_in += 1
         # NB: also check before `liveness` is updated. A core may already have seen the old value
         # expire, and must then be told that the peer is back.
-        self._judge(node_id, now)
+        self._update_liveness(node_id, now)
         lines = peer.link.receive(pulse, now)
         self.liveness[node_id] = peer.link.live_until
-        self._judge(node_id, now)
+        self._update_liveness(node_id, now)
         if not (
             pulse.loop_stall or self._loop_stall(now)
         ):  # a blocked event loop explains a slow round trip
-            self._complain_if_slow(node_id, peer)
+            self._warn_if_slow(node_id, peer)
         return lines
 
     def newest_incarnation(self, node_id: NodeId) -> int:
         peer = self._peers.get(node_id)
         return peer.link.peer_incarnation if peer is not None else 0
 
-    def _judge(self, node_id: NodeId, now: Millis) -> None:
-        if not self._said.is_set():
-            self._check_all_said()
+    def _update_liveness(self, node_id: NodeId, now: Millis) -> None:
+        if not self._all_acknowledged.is_set():
+            self._check_acknowledged()
         live = now < self.liveness[node_id]
         if live == (node_id in self._live):
             return
@@ -553,11 +555,11 @@ class Peers:
 
     def wake_some(self) -> bool:
         """Notify the next chunk of groups of liveness changes. Return whether more remain."""
-        for _ in range(min(WAKE_PORTION, len(self._to_wake))):
+        for _ in range(min(WAKE_CHUNK, len(self._to_wake))):
             self._wake(*self._to_wake.popleft())
         return bool(self._to_wake)
 
-    def _complain_if_slow(self, node_id: NodeId, peer: _Peer) -> None:
+    def _warn_if_slow(self, node_id: NodeId, peer: _Peer) -> None:
         limit = self._timing.election_timeout // 2
         if peer.link.round_trip - self._timing.heartbeat_interval > limit:
             self._announcer.announce_rarely(
@@ -613,15 +615,15 @@ class Peers:
 
     async def wait_all_said(self) -> None:
         """Wait until every live peer has acknowledged every line."""
-        self._said = trio.Event()
-        self._check_all_said()
-        await self._said.wait()
+        self._all_acknowledged = trio.Event()
+        self._check_acknowledged()
+        await self._all_acknowledged.wait()
 
-    def _check_all_said(self) -> None:
+    def _check_acknowledged(self) -> None:
         if not any(
             peer.link.has_news for node_id, peer in self._peers.items() if node_id in self._live
         ):
-            self._said.set()
+            self._all_acknowledged.set()
 
 
 PulseMessage: TypeAlias = Attach | Detach | AttachRefused | Committed

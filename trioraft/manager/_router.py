@@ -105,7 +105,7 @@ class Router:
         snapshot_traffic: NodeSnapshotTraffic,
         versions: CodeVersions,
         ring: Callable[[], None],
-        load: LoadGauge | None = None,
+        load: LoadGauge,
     ) -> None:
         """Args:
         ring: schedules a call of `waking.wake_some`.
@@ -121,7 +121,7 @@ class Router:
         self._snapshot_traffic, self._versions = snapshot_traffic, versions
         self._seen: dict[NodeId, SeenRequests] = {}
         self._tracing = given.tracing
-        self._load = load or LoadGauge()
+        self._load = load
         self._parents: dict[NodeId, TraceParent] = {}  # for each peer's next request
 
     # Connections.
@@ -202,7 +202,7 @@ class Router:
 
     def messages(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
         if peer not in self._stores.known:
-            self._hear_addresses(peer, envelopes)
+            self._route_unverified(peer, envelopes)
             return
         self._load.record(envelopes)
         with self._engine as (now, end):
@@ -237,7 +237,7 @@ class Router:
         elif isinstance(message, ClassVersion):
             self._versions.hear(peer, message)
         elif isinstance(message, Forward):
-            self._hand_over(peer, key, self._find(key), message)
+            self._submit_forward(peer, key, self._find(key), message)
         elif isinstance(message, TraceParent):
             if self._tracing is not None:
                 self._parents[peer] = message
@@ -264,7 +264,7 @@ class Router:
         )
         self._announcer.announce_rarely(ReplicaMismatch(key.group_id, peer, text))
 
-    def _hear_addresses(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
+    def _route_unverified(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
         """Accept only addresses and class versions from a peer whose store id is not durable yet.
         Neither depends on the peer's disk, and both are sent on first contact.
         """
@@ -321,7 +321,7 @@ class Router:
         )
         self._transport.send_vote(peer, (Envelope(piece.group, reply),))
 
-    def _hand_over(
+    def _submit_forward(
         self, peer: NodeId, key: GroupKey, group: Driver | None, request: Forward
     ) -> None:
         """Submit a forwarded request to its group. The first copy always gets a response, possibly

@@ -64,10 +64,10 @@ logger = logging.getLogger("trioraft.transport")
 _RECEIVE_BYTES: Final = 64 << 10
 _QUEUE_BYTES: Final = 256 << 10
 """`wait_room` blocks while this much is queued. Also the approximate size of one write."""
-_TURN_FRAMES: Final = 256
+_FRAMES_PER_CHECKPOINT: Final = 256
 """Frames read between checkpoints. Requests that arrive together are then replicated as one batch.
 """
-_TURN_TASKS: Final = 32
+_TASKS_PER_CHECKPOINT: Final = 32
 """Request tasks started between checkpoints, approximately."""
 _PING_BODY: Final = PING[FRAME_HEADER_SIZE:]
 _PONG_BODY: Final = PONG[FRAME_HEADER_SIZE:]
@@ -92,8 +92,8 @@ class CallLink:
         self._read_timeout, self._write_timeout = read_timeout, write_timeout
         self._queue: deque[bytes] = deque()
         self._size = 0  # of the queue, and of what is being written
-        self._news, self._drained = Wakeup(), Wakeup()
-        self._turn = trio.Lock()
+        self._wakeup, self._drained = Wakeup(), Wakeup()
+        self._lock = trio.Lock()
         self.end: TransportError | None = None
         """Why the connection ended, or None while it is open."""
 
@@ -144,7 +144,7 @@ class CallLink:
         """Queue a frame. It is dropped if the connection ends first."""
         self._queue.append(frame)
         self._size += len(frame)
-        self._news.set()
+        self._wakeup.set()
 
     @property
     def waiting_bytes(self) -> int:
@@ -155,15 +155,15 @@ class CallLink:
         """Wait, in FIFO order, until the queue has capacity or the connection has ended. Not a
         checkpoint if there is capacity.
         """
-        if self._size < _QUEUE_BYTES and not self._turn.locked():
+        if self._size < _QUEUE_BYTES and not self._lock.locked():
             return
-        async with self._turn:
+        async with self._lock:
             while self._size >= _QUEUE_BYTES and self.end is None:
                 await self._drained.wait()
 
     async def _write(self, _nursery: trio.Nursery) -> None:
         while True:
-            await self._news.wait()
+            await self._wakeup.wait()
             while self._queue:
                 data = self._take()
                 with trio.move_on_after(self._write_timeout) as scope:
@@ -195,7 +195,7 @@ class CallLink:
             trio.BrokenResourceError: the connection broke.
         """
         self._taken += 1
-        if self._taken > _TURN_FRAMES:
+        if self._taken > _FRAMES_PER_CHECKPOINT:
             self._taken = 1
             await trio.lowlevel.checkpoint()
         while (body := self._frames.next_frame()) in (None, _PONG_BODY):
@@ -238,7 +238,7 @@ class Load:
 
 
 @attrs.define(eq=False)
-class _UnderWay:
+class _InFlight:
     """A request that is being executed in a task."""
 
     room: int
@@ -272,7 +272,7 @@ class _Reply:
     def fail(self, error: Exception) -> None:
         calls, self._calls = self._calls, None
         if calls is not None:
-            calls.refuse(self._number, self._size, error)
+            calls.send_error(self._number, self._size, error)
 
 
 class InboundCalls:
@@ -295,7 +295,7 @@ class InboundCalls:
         self._link, self._caller, self._service = link, caller, service
         self._node_id, self._config, self._repeats = node_id, config, repeats
         self._total, self._own = total, Load()
-        self._under_way: dict[int, _UnderWay] = {}
+        self._in_flight: dict[int, _InFlight] = {}
         self._queries: dict[int, _Reply] = {}
         self._newest = 0
 
@@ -319,16 +319,16 @@ class InboundCalls:
                 continue
             match decode_call(body):
                 case Ask() as ask:
-                    self._pass_on(ask, len(body))
+                    self._submit(ask, len(body))
                 case Request() as request:
                     self._begin(nursery, request, len(body))
-                    if request.number % _TURN_TASKS == 0:
+                    if request.number % _TASKS_PER_CHECKPOINT == 0:
                         await trio.lowlevel.checkpoint()
-                case Taken(number, parts) if number in self._under_way:
-                    self._under_way[number].room += parts
-                    self._under_way[number].has_room.set()
-                case Cancel(number) if number in self._under_way:
-                    self._under_way[number].scope.cancel()
+                case Taken(number, parts) if number in self._in_flight:
+                    self._in_flight[number].room += parts
+                    self._in_flight[number].has_room.set()
+                case Cancel(number) if number in self._in_flight:
+                    self._in_flight[number].scope.cancel()
                 case Cancel(number) if number in self._queries:
                     self._queries[number].leave()
                 case Taken() | Cancel():
@@ -336,7 +336,7 @@ class InboundCalls:
                 case _:
                     raise WireError("a caller asks, and does not answer")
 
-    def _pass_on(self, request: Ask, size: int) -> None:
+    def _submit(self, request: Ask, size: int) -> None:
         """Give a request to its group."""
         self._note_number(request.number)
         reason = self._why_busy(size)
@@ -358,12 +358,12 @@ class InboundCalls:
             if self._link.waiting_bytes > self._config.client_bytes_max // SHARE:
                 raise OutcomeUnknownError("the caller takes its answers too slowly for this one")
         except RaftError as error:
-            self.refuse(number, size, error)
+            self.send_error(number, size, error)
             return
         self._load(-1, -size)
         self._link.put(frame)
 
-    def refuse(self, number: int, size: int, error: Exception) -> None:
+    def send_error(self, number: int, size: int, error: Exception) -> None:
         """Send an error response."""
         self._queries.pop(number, None)
         self._load(-1, -size)
@@ -386,9 +386,9 @@ class InboundCalls:
         if reason is not None:
             self._link.put(encode_call(Failure(request.number, BusyError(reason))))
             return
-        under_way = self._under_way[request.number] = _UnderWay(request.window, 0)
-        self._count(under_way, 1, size)
-        nursery.start_soon(self._carry_out, request, under_way)
+        in_flight = self._in_flight[request.number] = _InFlight(request.window, 0)
+        self._count(in_flight, 1, size)
+        nursery.start_soon(self._execute, request, in_flight)
 
     def _why_busy(self, size: int) -> str | None:
         config, whose, where = self._config, "this caller has", "under way at node"
@@ -402,25 +402,25 @@ class InboundCalls:
             whose = "callers have"
         return None
 
-    def _count(self, under_way: _UnderWay, requests: int, size: int) -> None:
-        under_way.size += size
+    def _count(self, in_flight: _InFlight, requests: int, size: int) -> None:
+        in_flight.size += size
         self._load(requests, size)
 
-    async def _carry_out(self, request: Request, under_way: _UnderWay) -> None:
+    async def _execute(self, request: Request, in_flight: _InFlight) -> None:
         try:
-            with under_way.scope:
-                frame = await self._answer(request, under_way)
-                self._count(under_way, 0, len(frame))
+            with in_flight.scope:
+                frame = await self._answer(request, in_flight)
+                self._count(in_flight, 0, len(frame))
                 await self._link.wait_room()
                 self._link.put(frame)
         finally:
-            self._count(under_way, -1, -under_way.size)
-            del self._under_way[request.number]
+            self._count(in_flight, -1, -in_flight.size)
+            del self._in_flight[request.number]
 
-    async def _answer(self, request: Request, under_way: _UnderWay) -> bytes:
+    async def _answer(self, request: Request, in_flight: _InFlight) -> bytes:
         """Execute a request and return the response frame."""
         number, method = request.number, request.method
-        send = partial(self._send_part, number, under_way) if request.window else None
+        send = partial(self._send_part, number, in_flight) if request.window else None
         try:
             value = await self._service.call(self._caller, method, request.arguments, send)
             frame = encode_call(Answer(number, value))
@@ -439,17 +439,17 @@ class InboundCalls:
         if size > limit:
             raise ResultError(f"{what} has {size} bytes; a frame takes up to {limit}")
 
-    async def _send_part(self, number: int, under_way: _UnderWay, data: bytes) -> None:
+    async def _send_part(self, number: int, in_flight: _InFlight, data: bytes) -> None:
         """Send one part of a stream, once the client has credit for it."""
         frame = encode_call(Part(number, data))
         self._check_size(frame, "a part of the stream")
-        self._count(under_way, 0, len(frame))
+        self._count(in_flight, 0, len(frame))
         try:
             await trio.lowlevel.checkpoint()
-            while not under_way.room:
-                await under_way.has_room.wait()
+            while not in_flight.room:
+                await in_flight.has_room.wait()
             await self._link.wait_room()
         finally:
-            self._count(under_way, 0, -len(frame))
-        under_way.room -= 1
+            self._count(in_flight, 0, -len(frame))
+        in_flight.room -= 1
         self._link.put(frame)

@@ -104,13 +104,13 @@ class OutgoingConnection:
     async def _write(self) -> str:
         while True:
             with self._stall:
-                await self._write_on()
+                await self._write_forever()
             if self._is_sending:
                 return "write-timeout: the peer does not read"
             # The deadline of an earlier frame expired while the writer was idle.
             self._stall = trio.CancelScope()
 
-    async def _write_on(self) -> None:
+    async def _write_forever(self) -> None:
         outbox = self._outbox
         while True:
             if self._ping_wanted and not self._rest:

@@ -1,7 +1,7 @@
 """The handshake that opens every connection.
 
 The dialling side (`introduce`, `greet`) sends a `Hello` with its identity and the node it expects.
-The accepting side (`judge`, `judge_client`, `answer`) returns a `Welcome` with its own identity or
+The accepting side (`check_peer_hello`, `check_client_hello`, `answer`) returns a `Welcome` with its own identity or
 the reason for a rejection. Nothing else is read before that, and a handshake frame is limited to
 `HELLO_BYTES_MAX`.
 """
@@ -94,9 +94,9 @@ async def introduce(
     Raises:
         TransportError: either side rejected the other; see `kind`.
     """
-    doubt = distrust(stream, me.cluster_id, peer)
-    if doubt is not None:
-        raise TransportError(doubt[0], peer, f"refused by us: {doubt[1]}")
+    mismatch = distrust(stream, me.cluster_id, peer)
+    if mismatch is not None:
+        raise TransportError(mismatch[0], peer, f"refused by us: {mismatch[1]}")
     hello = Hello(
         cluster_id=me.cluster_id,
         sender=me.node_id,
@@ -122,7 +122,7 @@ async def introduce(
     return identity
 
 
-def judge(hello: Hello, me: Identity, receiver: Receiver) -> tuple[str, str] | None:
+def check_peer_hello(hello: Hello, me: Identity, receiver: Receiver) -> tuple[str, str] | None:
     """Check a peer's `hello`. Return None to accept it, or the code and text of the rejection."""
     if hello.cluster_id != me.cluster_id:
         return _other_cluster(hello)
@@ -136,10 +136,10 @@ def judge(hello: Hello, me: Identity, receiver: Receiver) -> tuple[str, str] | N
     return None if reason is None else split_reason(reason)
 
 
-def judge_client(
+def check_client_hello(
     hello: Hello, me: Identity, who: PeerName | None, *, is_near: bool
 ) -> tuple[str, str] | None:
-    """Check a client's `hello`. Returns the same as `judge`.
+    """Check a client's `hello`. Returns the same as `check_peer_hello`.
 
     Args:
         who: the name in the client's certificate, if any.

@@ -56,7 +56,7 @@ logger = logging.getLogger("trioraft.transport")
 
 _RECEIVE_BYTES = 64 << 10
 
-STRETCH_SECONDS: Final = 0.005
+YIELD_AFTER_SECONDS: Final = 0.005
 """Delivery yields to other tasks after this long, even if more frames are waiting."""
 
 _Decoded = TypeVar("_Decoded")
@@ -184,12 +184,12 @@ class InboundReader:
 
     async def _deliver(self, batch: list[bytes]) -> None:
         """Deliver the frames of a batch in order, and empty it."""
-        end = perf_counter() + STRETCH_SECONDS
+        end = perf_counter() + YIELD_AFTER_SECONDS
         for body in batch:
             # NB: busy groups process a frame synchronously, which includes applying commands.
             if perf_counter() >= end:
                 await trio.lowlevel.checkpoint()
-                end = perf_counter() + STRETCH_SECONDS
+                end = perf_counter() + YIELD_AFTER_SECONDS
             self._counters.frames += 1
             kind = body_kind(body)
             if kind is BodyKind.MESSAGES:

@@ -41,7 +41,7 @@ from ._tls import TlsError, TlsStream
 
 logger = logging.getLogger("trioraft.transport")
 
-_REST_SECONDS: Final = 30.0
+_UNNEEDED_PEER_SECONDS: Final = 30.0
 """The longest delay between attempts to reach a peer that no group needs."""
 
 _TRIES: Final = 8
@@ -75,7 +75,7 @@ class Backoff:
 
     async def rest(self) -> None:
         """Sleep for the long delay of an unneeded peer, or until `retry_now`."""
-        await self._wait_for(_REST_SECONDS * self._random.uniform(0.5, 1.0))
+        await self._wait_for(_UNNEEDED_PEER_SECONDS * self._random.uniform(0.5, 1.0))
 
     async def _wait_for(self, seconds: float) -> bool:
         end = trio.current_time() + seconds
@@ -83,11 +83,11 @@ class Backoff:
             await trio.sleep_forever()
         return trio.current_time() >= end
 
-    def retry_now(self, *, anew: bool) -> None:
+    def retry_now(self, *, reset: bool) -> None:
         """End the current delay, but no sooner than `RETRY_SECONDS` after the last early retry.
 
         Args:
-            anew: also reset the backoff, unless this call is rate-limited.
+            reset: also reset the backoff, unless this call is rate-limited.
         """
         now = trio.current_time()
         if now < self._next_retry:
@@ -95,7 +95,7 @@ class Backoff:
             return
         self._next_retry = now + RETRY_SECONDS
         self._wait.deadline = now
-        if anew:
+        if reset:
             self.reset()
 
 
@@ -126,11 +126,11 @@ class Sender:
         self.peer, self.lane, self.outbox = peer, lane, outbox
         self.counters = LaneCounters()
         self._addresses, self.address = addresses, addresses[0]
-        self._has_missed = False  # the last attempt failed
+        self._last_attempt_failed = False  # the last attempt failed
         self._tries = _TRIES
         self._config, self._open_stream, self._backoff = config, open_stream, backoff
         self._attempt = trio.CancelScope()
-        self._was_turned_away = False
+        self._was_rejected = False
         self._repeats = repeats
         self._is_open_in_log = False  # the latest log line reports it as open
 
@@ -152,7 +152,7 @@ class Sender:
         if self.address == addresses[0]:
             return
         self.address = addresses[0]
-        self._has_missed = self._was_turned_away = False
+        self._last_attempt_failed = self._was_rejected = False
         self._tries = _TRIES
         self._backoff.reset()
         self.stop()
@@ -167,14 +167,14 @@ class Sender:
         early, keep the backoff: a running peer does not necessarily accept us.
         """
         self._tries = _TRIES
-        self._backoff.retry_now(anew=not self._was_turned_away)
+        self._backoff.retry_now(reset=not self._was_rejected)
 
     async def _run_once(self, me: Identity, receiver: Receiver) -> None:
         try:
             stream = await self.open(me, receiver)
         except TransportError as error:
             self._ended(f"{error.kind}: {error}")
-            self._was_turned_away = error.kind not in ("away", "timeout")
+            self._was_rejected = error.kind not in ("away", "timeout")
             self._tries -= 1
             return
         try:
@@ -190,10 +190,10 @@ class Sender:
             TransportError: ``away``, ``timeout``, or a rejection by either side.
         """
         self.counters.attempts += 1
-        if self._has_missed:
+        if self._last_attempt_failed:
             following = self._addresses.index(self.address) + 1
             self.address = self._addresses[following % len(self._addresses)]
-        self._has_missed = True
+        self._last_attempt_failed = True
         try:
             with trio.fail_after(self._config.connect_timeout):
                 stream = await self._open_stream(self.address)
@@ -202,7 +202,7 @@ class Sender:
                 except BaseException:
                     await trio.aclose_forcefully(stream)  # noqa: ASYNC102  # waits for nothing
                     raise
-                self._has_missed = False
+                self._last_attempt_failed = False
                 return stream
         except trio.TooSlowError as error:
             raise TransportError(
@@ -227,8 +227,8 @@ class Sender:
         opened = trio.current_time()
         connection = OutgoingConnection(stream, self.outbox, self._config, self.counters)
         self._ended(await connection.run())
-        self._was_turned_away = trio.current_time() - opened < self._config.backoff_max
-        if not self._was_turned_away:
+        self._was_rejected = trio.current_time() - opened < self._config.backoff_max
+        if not self._was_rejected:
             self._backoff.reset()
 
     def _ended(self, reason: str) -> None:
@@ -253,13 +253,13 @@ class SnapshotConnections:
     ) -> None:
         self._peer, self._open_stream, self._config = peer, open_stream, config
         self._counters = counters
-        self._places = trio.CapacityLimiter(config.max_connections_per_addr - 2)
+        self._slots = trio.CapacityLimiter(config.max_connections_per_addr - 2)
         self._scopes: set[trio.CancelScope] = set()
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[SendPiece]:
         """See `MultiplexedTransport.send_install_snapshot`. Waits for a free connection slot."""
-        async with self._places:
+        async with self._slots:
             with trio.CancelScope() as scope:
                 self._scopes.add(scope)
                 try:

@@ -54,7 +54,7 @@ from ._contract import (
     SnapshotReceiver,
 )
 from ._forking import close_in_children, socket_below
-from ._handshake import SNAPSHOT, answer, judge, judge_client, receive_greeting
+from ._handshake import SNAPSHOT, answer, check_client_hello, check_peer_hello, receive_greeting
 from ._inbound import BadFrame, InboundReader
 from ._tcp import open_listeners, remote_address, set_options
 from ._tls import Credentials, TlsError, TlsStream, distrust, peer_name
@@ -62,7 +62,7 @@ from ._tls import Credentials, TlsError, TlsStream, distrust, peer_name
 logger = logging.getLogger("trioraft.transport")
 
 
-def _is_on_this_machine(remote: str) -> bool:
+def _is_local(remote: str) -> bool:
     try:
         return parse_address(remote).is_loopback
     except ConfigError:
@@ -79,7 +79,7 @@ DESCRIPTORS_RESERVED: Final = 32
 """File descriptors reserved for log files, snapshots and peers. When only these are left, few
 unauthenticated connections are allowed.
 """
-_STRANGERS_MIN: Final = 8
+_UNAUTHENTICATED_MIN: Final = 8
 """Unauthenticated connections that are always allowed, since peers start out as such."""
 _PER_PEER: Final = 4
 """Descriptors per peer, excluding snapshots: two connections in each direction."""
@@ -100,7 +100,7 @@ def warn_of_low_limit(peers: int) -> None:
         free = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         os.close(free)
         taken = free  # the system gives the lowest free number
-    needed = taken + DESCRIPTORS_RESERVED + _STRANGERS_MIN + _PER_PEER * peers
+    needed = taken + DESCRIPTORS_RESERVED + _UNAUTHENTICATED_MIN + _PER_PEER * peers
     if needed > limit:
         logger.warning(
             "this process may open %d files and connections, and with %d peers it needs %d: raise"
@@ -173,7 +173,7 @@ class RpcServer(Acceptor):
         """
         check_protected(config.address, config, is_encrypted=credentials is not None)
         self._config, self._node, self._credentials = config, manager, credentials
-        self._strangers: dict[_Caller, None] = {}
+        self._unauthenticated: dict[_Caller, None] = {}
         self._callers: dict[NodeId, dict[_Caller, None]] = {}
         self._clients: dict[_Caller, None] = {}
         self._client_load = Load()
@@ -222,8 +222,8 @@ class RpcServer(Acceptor):
                     if error.errno not in _SHORTAGES:
                         raise
                     self._warn("accept", "no connection can be accepted: %s", error.strerror)
-                    if self._strangers:
-                        self._evict(next(iter(self._strangers)))
+                    if self._unauthenticated:
+                        self._evict(next(iter(self._unauthenticated)))
                     await trio.sleep(_SHORTAGE_SECONDS)
                 else:
                     nursery.start_soon(self._serve_socket, self._config.address, stream)
@@ -252,10 +252,10 @@ class RpcServer(Acceptor):
         """
         caller = _Caller(remote)
         close_in_children(stream)
-        self._strangers[caller] = None
-        places = self._places(stream)
-        while len(self._strangers) > places:
-            self._evict(next(iter(self._strangers)))
+        self._unauthenticated[caller] = None
+        limit = self._unauthenticated_max(stream)
+        while len(self._unauthenticated) > limit:
+            self._evict(next(iter(self._unauthenticated)))
         try:
             with caller.scope:
                 greeted = await self._greet(stream, caller)
@@ -269,20 +269,20 @@ class RpcServer(Acceptor):
 
     # Unauthenticated connections and the handshake.
 
-    def _places(self, newest: trio.abc.Stream) -> int:
+    def _unauthenticated_max(self, newest: trio.abc.Stream) -> int:
         """Return the limit on unauthenticated connections, which is lower if descriptors are
         scarce.
         """
         most = self._config.unauthenticated_connections_max
-        return min(most, _STRANGERS_MIN) if _is_reserved(newest) else most
+        return min(most, _UNAUTHENTICATED_MIN) if _is_reserved(newest) else most
 
-    def _evict(self, stranger: _Caller) -> None:
+    def _evict(self, caller: _Caller) -> None:
         self._evicted += 1
         text = "too many connections have not introduced themselves: the oldest is closed, from %s"
-        self._warn("evicted", text, stranger.remote)
+        self._warn("evicted", text, caller.remote)
         # NB: free the slot now. Another connection may arrive before the evicted task has exited.
-        self._forget(stranger)
-        stranger.close()
+        self._forget(caller)
+        caller.close()
 
     @property
     def _takes_plain_text(self) -> bool:
@@ -300,16 +300,18 @@ class RpcServer(Acceptor):
                 hello = decode_hello(await receive_greeting(stream, begun))
                 return (stream, hello) if await self._answer(stream, caller, hello) else None
             except ProtocolVersionError as error:
-                await self._send_away(stream, caller, None, ("version", str(error)))
+                await self._reject(stream, caller, None, ("version", str(error)))
             except WireError as error:
                 # NB: no response, because the other side does not speak this protocol.
-                self._refused(caller, None, ("garbage", str(error)))
+                self._log_rejection(caller, None, ("garbage", str(error)))
             except (TransportError, TlsError) as error:
-                self._refused(caller, None, (error.kind, str(error)))
+                self._log_rejection(caller, None, (error.kind, str(error)))
             except (trio.BrokenResourceError, trio.ClosedResourceError):
-                self._refused(caller, None, ("broken", "the connection broke during the handshake"))
+                self._log_rejection(
+                    caller, None, ("broken", "the connection broke during the handshake")
+                )
             return None
-        self._refused(
+        self._log_rejection(
             caller,
             None,
             ("handshake-timeout", f"no introduction within {self._config.handshake_timeout} s"),
@@ -356,18 +358,18 @@ class RpcServer(Acceptor):
         refusal = (
             self._check_encryption(stream)
             or distrust(stream, hello.cluster_id, hello.sender)
-            or judge(hello, self._node.identity, self._node.receiver)
-            or self._check_room(hello)
+            or check_peer_hello(hello, self._node.identity, self._node.receiver)
+            or self._check_limits(hello)
         )
         if refusal is not None:
-            await self._send_away(stream, caller, hello, refusal)
+            await self._reject(stream, caller, hello, refusal)
             return False
         # NB: register before the next checkpoint, so that two connections cannot take one slot.
-        self._enter(caller, hello)
+        self._register(caller, hello)
         await answer(stream, self._node.identity, None)
         return True
 
-    def _check_room(self, hello: Hello) -> tuple[str, str] | None:
+    def _check_limits(self, hello: Hello) -> tuple[str, str] | None:
         """Apply the listener's own checks: stale incarnation, unsupported connection kind and
         connection limits. Return the rejection, or None.
         """
@@ -406,13 +408,13 @@ class RpcServer(Acceptor):
             )
         ]
 
-    def _enter(self, caller: _Caller, hello: Hello) -> None:
+    def _register(self, caller: _Caller, hello: Hello) -> None:
         """Register a peer's connection and close the ones that it replaces."""
         for other in self._to_replace(hello):
             self._replaced += 1
             other.close()
             self._forget(other)
-        del self._strangers[caller]
+        del self._unauthenticated[caller]
         caller.hello = hello
         self._callers.setdefault(hello.sender, {})[caller] = None
         self._newest[hello.sender] = (hello.store_id, hello.incarnation)
@@ -427,7 +429,7 @@ class RpcServer(Acceptor):
                 del book[next(peer for peer in book if peer not in self._callers)]
 
     def _forget(self, caller: _Caller) -> None:
-        self._strangers.pop(caller, None)
+        self._unauthenticated.pop(caller, None)
         self._clients.pop(caller, None)
         if caller.hello is not None:
             callers = self._callers.get(caller.hello.sender, {})
@@ -435,25 +437,27 @@ class RpcServer(Acceptor):
             if not callers:
                 self._callers.pop(caller.hello.sender, None)
 
-    async def _send_away(
+    async def _reject(
         self,
         stream: trio.abc.Stream,
         caller: _Caller,
         hello: Hello | None,
         refusal: tuple[str, str],
     ) -> None:
-        self._refused(caller, hello, refusal)
+        self._log_rejection(caller, hello, refusal)
         with trio.move_on_after(_ANSWER_SECONDS_MAX):
             try:
                 await answer(stream, self._node.identity, refusal)
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 pass  # already closed by the other side
 
-    def _refused(self, caller: _Caller, hello: Hello | None, refusal: tuple[str, str]) -> None:
+    def _log_rejection(
+        self, caller: _Caller, hello: Hello | None, refusal: tuple[str, str]
+    ) -> None:
         kind, text = refusal
         self._refusals[kind] += 1
         who = (
-            f"a stranger at {caller.remote}"
+            f"a caller at {caller.remote}"
             if hello is None
             else f"a caller at {caller.remote}"
             if hello.lane == CLIENT
@@ -510,19 +514,19 @@ class RpcServer(Acceptor):
             except TlsError as error:
                 refusal = error.kind, str(error)
             else:
-                is_near = _is_on_this_machine(caller.remote)
-                refusal = judge_client(hello, me, who, is_near=is_near)
+                is_near = _is_local(caller.remote)
+                refusal = check_client_hello(hello, me, who, is_near=is_near)
                 caller.client = who.name if who is not None and who.kind == "client" else None
         if refusal is None and self._node.service is None:
             refusal = "unknown-lane", "this node takes no callers that are no nodes"
         elif refusal is None and len(self._clients) >= config.clients_max:
-            refusal = "busy", f"all {config.clients_max} places for callers are taken (clients_max)"
+            refusal = "busy", f"all {config.clients_max} limit for callers are taken (clients_max)"
         elif refusal is None and _is_reserved(stream):
             refusal = "busy", "this process can hardly open more connections (ulimit -n)"
         if refusal is not None:
-            await self._send_away(stream, caller, hello, refusal)
+            await self._reject(stream, caller, hello, refusal)
             return False
-        del self._strangers[caller]
+        del self._unauthenticated[caller]
         caller.hello = hello
         self._clients[caller] = None
         self._accepted += 1
@@ -561,7 +565,7 @@ class RpcServer(Acceptor):
         """Return a frozen copy of the counters."""
         return ServerStatistics(
             connections=sum(map(len, self._callers.values())),
-            unauthenticated=len(self._strangers),
+            unauthenticated=len(self._unauthenticated),
             clients=len(self._clients),
             accepted=self._accepted,
             evicted=self._evicted,

@@ -191,7 +191,7 @@ _LOOK_UP_SHARE = 0.9
 # Connect timeout for each of a name's IP addresses except the last.
 _NEXT_SECONDS = 1.0
 
-_turns: Final = trio.lowlevel.RunVar[WeakValueDictionary[str, trio.CapacityLimiter]](
+_limiters: Final = trio.lowlevel.RunVar[WeakValueDictionary[str, trio.CapacityLimiter]](
     "trioraft look-ups"
 )
 
@@ -209,13 +209,13 @@ async def _look_up(address: Address) -> list[str]:
     try:
         found = ask(flags=socket.AI_NUMERICHOST)
     except socket.gaierror:  # it is a name
-        turns = _turns.get(WeakValueDictionary())
-        _turns.set(turns)
-        turn = turns.setdefault(address.host, trio.CapacityLimiter(1))
+        limiters = _limiters.get(WeakValueDictionary())
+        _limiters.set(limiters)
+        limiter = limiters.setdefault(address.host, trio.CapacityLimiter(1))
         give_way_for(LOOK_UP_SECONDS)
-        patience = trio.current_effective_deadline() - trio.current_time()
-        with trio.move_on_after(max(0, patience * _LOOK_UP_SHARE)) as scope:
-            found = await trio.to_thread.run_sync(ask, limiter=turn, abandon_on_cancel=True)
+        timeout = trio.current_effective_deadline() - trio.current_time()
+        with trio.move_on_after(max(0, timeout * _LOOK_UP_SHARE)) as scope:
+            found = await trio.to_thread.run_sync(ask, limiter=limiter, abandon_on_cancel=True)
         if scope.cancelled_caught:
             raise OSError(
                 f"the look-up of {address.host} does not end: ask its name server"

@@ -434,10 +434,10 @@ def _load(tls: TlsConfig) -> _Loaded:
     client, server = (
         _context(tls, protocol) for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
     )
-    own = _shake_hands(tls, client, server)
+    own = _self_handshake(tls, client, server)
     name = name_in(own)
     if name is None:
-        raise ConfigError(f"the certificate in {tls.certificate} {_NAMELESS}")
+        raise ConfigError(f"the certificate in {tls.certificate} {_NO_IDENTITY}")
     validities = [
         Validity(tls.certificate, str(name), ssl.cert_time_to_seconds(own["notAfter"])),
         *(
@@ -463,7 +463,7 @@ def _check_files(tls: TlsConfig) -> None:
             raise ConfigError(f"{path} has no {kind.decode().lower()} in PEM format")
 
 
-_DAMAGED: Final = "is damaged, or of a kind that cannot be used"
+_CORRUPT: Final = "is damaged, or of a kind that cannot be used"
 
 
 def _context(tls: TlsConfig, protocol: int) -> ssl.SSLContext:
@@ -491,15 +491,17 @@ def _context(tls: TlsConfig, protocol: int) -> ssl.SSLContext:
             raise ConfigError(
                 f"the key in {tls.key} is not that of the certificate in {tls.certificate}"
             ) from error
-        raise ConfigError(f"{tls.certificate} or {tls.key} {_DAMAGED}: {_reason(error)}") from error
+        raise ConfigError(f"{tls.certificate} or {tls.key} {_CORRUPT}: {_reason(error)}") from error
     try:
         context.load_verify_locations(tls.authorities)
     except OSError as error:
-        raise ConfigError(f"{tls.authorities} {_DAMAGED}: {_reason(error)}") from error
+        raise ConfigError(f"{tls.authorities} {_CORRUPT}: {_reason(error)}") from error
     return context
 
 
-def _shake_hands(tls: TlsConfig, client: ssl.SSLContext, server: ssl.SSLContext) -> dict[str, Any]:
+def _self_handshake(
+    tls: TlsConfig, client: ssl.SSLContext, server: ssl.SSLContext
+) -> dict[str, Any]:
     """Handshake with ourselves in both roles, and return the certificate as a peer sees it.
 
     Raises:
@@ -524,7 +526,7 @@ def _subject(certificate: dict[str, Any]) -> str:
     return ", ".join(value for part in certificate["subject"] for _, value in part)
 
 
-_NAMELESS: Final = (
+_NO_IDENTITY: Final = (
     "names no node and no client: it needs one URI such as trioraft://CLUSTER/node/3 among its"
     " alternative names"
 )
@@ -547,7 +549,7 @@ def peer_name(stream: trio.abc.Stream) -> PeerName | None:
     if isinstance(stream, TlsStream):
         name = name_in(stream.peer_certificate())
         if name is None:
-            raise TlsError("wrong-certificate", f"the certificate of the other side {_NAMELESS}")
+            raise TlsError("wrong-certificate", f"the certificate of the other side {_NO_IDENTITY}")
         return name
     if (user := _user_of(stream)) not in (None, 0, os.geteuid()):
         raise TlsError(
