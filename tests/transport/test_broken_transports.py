@@ -5,7 +5,7 @@ and the test that finds it.
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -100,7 +100,12 @@ def keeps_new_appends(patch: Patch) -> None:
 
 @found_by("test_full_append_lane_drops_the_newest", "test_full_control_lane_drops_the_oldest")
 def has_no_limit(patch: Patch) -> None:
-    patch.setattr(Outbox, "_make_room", lambda self, size: True)
+    init = Outbox.__init__
+
+    def init_unbounded(self: Outbox, *args: Any, **kwargs: Any) -> None:
+        init(self, *args, **{**kwargs, "bytes_max": 1 << 60, "messages_max": 1 << 60})
+
+    patch.setattr(Outbox, "__init__", init_unbounded)
 
 
 @found_by("test_full_lane_does_not_fill_the_other")
@@ -469,9 +474,15 @@ def calls_after_the_end(patch: Patch) -> None:
 # --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    "defect, test", [(name, test) for name, (_, tests) in DEFECTS.items() for test in tests]
-)
+def cases() -> Iterator[Any]:
+    """Yield each defect with each test that finds it. Repeats and long waits are marked slow."""
+    for name, (_, tests) in DEFECTS.items():
+        for number, test in enumerate(tests):
+            is_slow = number > 0 or name in ("has_no_limit", "does_not_end")
+            yield pytest.param(name, test, marks=[pytest.mark.slow] if is_slow else [])
+
+
+@pytest.mark.parametrize("defect, test", [*cases()])
 async def test_the_suite_finds(defect: str, test: str, monkeypatch: pytest.MonkeyPatch) -> None:
     DEFECTS[defect][0](monkeypatch)
     with pytest.raises(Exception) as caught:
@@ -481,6 +492,7 @@ async def test_the_suite_finds(defect: str, test: str, monkeypatch: pytest.Monke
     )
 
 
+@pytest.mark.slow  # test_conformance.py runs the same tests on the same transport
 @pytest.mark.parametrize("test", sorted({test for _, tests in DEFECTS.values() for test in tests}))
 async def test_and_nothing_where_nothing_is_wrong(test: str) -> None:
     sound = Broken()

@@ -35,6 +35,12 @@ CONFIG = TcpTransportConfig(
 ANYWHERE = RpcServerConfig(bind_addr="127.0.0.1:0", frame_bytes_max=2 << 20)
 
 
+@pytest.fixture(autouse=True)
+def _fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Do not wait a second for each restart of a peer. test_timing.py covers the rate limit."""
+    monkeypatch.setattr("trioraft.transport._peer.RETRY_SECONDS", 0.05)
+
+
 class TestTcp(TransportSuite):
     async def make_endpoint(self, node: ServedNode) -> Endpoint:
         return Endpoint(TcpTransport(CONFIG), RpcServer(ANYWHERE, node))
