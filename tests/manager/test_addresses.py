@@ -213,18 +213,20 @@ async def test_who_was_away_hears_of_it_when_it_comes_back(
             await eventually(lambda: everybody_says(cluster, 2, NEW))
 
 
+@pytest.mark.parametrize("chunk, count", [(16, 20), pytest.param(256, 300, marks=pytest.mark.slow)])
 async def test_a_stranger_is_told_everything_before_its_disk_is_known(
-    autojump_clock: trio.testing.MockClock,
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, chunk: int, count: int
 ) -> None:
-    """More than fit into one portion, and before its store is on the other's disk."""
+    """The addresses span several chunks, and arrive before the sender's store id is durable."""
+    monkeypatch.setattr(_address_book, "_CHUNK", min(chunk, _address_book._CHUNK))
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, groups=0, nodes=2)
         with trio.fail_after(100):
             await cluster.start(1)
-            for node_id in range(3, 303):
+            for node_id in range(3, count + 3):
                 await cluster.nodes[1].up.set_address(node_id, f"{'long.' * 40}example:{node_id}")
             await cluster.start(2)
-            await eventually(lambda: len(cluster.nodes[2].up.addresses) == 302)
+            await eventually(lambda: len(cluster.nodes[2].up.addresses) == count + 2)
             nursery.cancel_scope.cancel()
 
 
@@ -250,14 +252,14 @@ async def test_nodes_that_were_told_differently_at_once_agree(
         (1 << 32, NEW, "node id"),
         (True, NEW, "node id"),
         ("2", NEW, "node id"),
-        (2, "nowhere", "no address"),
+        (2, "nowhere", "not an address"),
         (2, "127.0.0.1:0", "port"),
         (2, "host\n:80", "printable"),
-        (2, "", "no address"),
+        (2, "", "not an address"),
         (2, None, "printable"),
         (2, "x" * ADDRESS_BYTES_MAX + ":1", "printable"),
-        (2, "0.0.0.0:5001", "names no machine"),
-        (2, "[::]:5001", "names no machine"),
+        (2, "0.0.0.0:5001", "names no host"),
+        (2, "[::]:5001", "names no host"),
     ],
 )
 async def test_a_bad_address_is_refused_and_changes_nothing(
@@ -402,7 +404,7 @@ async def test_no_more_nodes_are_taken_from_others_than_the_book_holds(
             assert sorted(cluster.nodes[1].up.addresses) == [1, 2, 3, 4, 5]
             book.hear(2, NodeAddress(5, 2, NEW))
             await eventually(lambda: everybody_says(cluster, 5, NEW))
-            with pytest.raises(trioraft.ConfigError, match="no room"):
+            with pytest.raises(trioraft.ConfigError, match="is full"):
                 await cluster.nodes[1].up.set_address(20, address_of(20))
 
 
@@ -413,7 +415,7 @@ async def test_an_absurd_time_does_not_end_all_later_statements(
         await eventually(lambda: all_live(cluster))
         cluster.nodes[1].up._parts.book.hear(2, NodeAddress(3, (1 << 63) - 1, "127.0.0.1:1"))
         await trio.sleep(5)
-        assert "node 2 told of node 3 is not taken: its time cannot be right" in caplog.text
+        assert "node 2 announced for node 3: its timestamp is implausible" in caplog.text
         await cluster.nodes[1].up.set_address(3, NEW)
         await eventually(lambda: everybody_says(cluster, 3, NEW))
 

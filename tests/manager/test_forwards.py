@@ -21,7 +21,7 @@ class Refusing(StateMachine):
 
 class FakeGroup:
     machine = Refusing()
-    fates = SimpleNamespace(unknown=trioraft.OutcomeUnknownError)
+    outcomes = SimpleNamespace(unknown=trioraft.OutcomeUnknownError)
 
 
 class Caller:
@@ -145,7 +145,7 @@ def test_a_lost_answer_says_why_and_what_to_do(kind: RequestKind) -> None:
         kind, trioraft.OutcomeUnknownError("not committed within 9 s: nodes 2 and 3 are silent")
     )
     assert str(error).startswith("not committed within 9 s: nodes 2 and 3 are silent: ")
-    assert ("a read changes nothing" in str(error)) == (
+    assert ("a read has no side effects" in str(error)) == (
         kind in (RequestKind.QUERY, RequestKind.READ_INDEX)
     )
 

@@ -117,7 +117,7 @@ async def test_only_the_store_of_a_peer_can_be_forgotten(
 ) -> None:
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
-            with pytest.raises(trioraft.ConfigError, match="no peer"):
+            with pytest.raises(trioraft.ConfigError, match="not a peer"):
                 await cluster.nodes[1].up.forget_store(node_id)
 
 
@@ -202,9 +202,9 @@ async def test_what_the_former_process_asked_for_is_not_answered_to_the_next_one
             await eventually(lambda: sees(cluster, 1, 2))
             manager, tokens = (await cluster.leader()).up, list[Token]()
             monkeypatch.setattr(
-                manager.get_group(1),
-                "hand_over",
-                lambda kind, payload, token, forwarded: tokens.append(token),
+                Driver,
+                "submit",
+                lambda self, kind, payload, token, forwarded: tokens.append(token),
             )
             manager.receiver.messages(
                 2, [Envelope(GroupKey(1), Forward(1, number, b"")) for number in (1, 2)]

@@ -308,7 +308,7 @@ async def refused(text: str, tls: TlsConfig | None, **options: Any) -> None:
 
 
 async def test_SE_1_beyond_this_machine_a_node_needs_tls_or_a_word(tmp_path: Path) -> None:
-    both = r"encrypt it by tls=TlsConfig\(\.\.\.\), or accept that by insecure=True in"
+    both = r"pass tls=TlsConfig\(\.\.\.\), or set insecure=True in"
     server = RpcServerConfig(bind_addr="0.0.0.0:0")
     storage = WalStorage(StorageConfig(base_dir=tmp_path / "data"))
     await refused(f"{both} RpcServerConfig", None, server=server, storage=storage)
@@ -323,9 +323,9 @@ async def test_SE_1_beyond_this_machine_a_node_needs_tls_or_a_word(tmp_path: Pat
 
 async def test_certificates_of_others(tmp_path: Path) -> None:
     mint = Mint(tmp_path)
-    await refused("that of node 2 of cluster 'test', and this is node 1", mint.make(2))
-    await refused("cluster 'other', and this is .* 'test'", mint.make(1, cluster="other"))
-    await refused("that of client ops", mint.make("ops"))
+    await refused("belongs to node 2 of cluster 'test', but this is node 1", mint.make(2))
+    await refused("cluster 'other', but this is .* 'test'", mint.make(1, cluster="other"))
+    await refused("belongs to client ops", mint.make("ops"))
     await refused("has expired", mint.make(1, begin=-3, end=-1))
     await refused("must be a TlsConfig", {"key": "x"})  # type: ignore[arg-type]  # that is the point
 
@@ -333,7 +333,7 @@ async def test_certificates_of_others(tmp_path: Path) -> None:
 async def test_a_network_in_memory_has_no_tls(tmp_path: Path) -> None:
     transport = MemoryTransport(MemoryNetwork())
     tls = Mint(tmp_path).make(1)
-    await refused("MemoryTransport does not encrypt", tls, transport=transport, server=None)
+    await refused("MemoryTransport does not support `tls`", tls, transport=transport, server=None)
 
 
 async def test_reload_without_certificates_says_so() -> None:
@@ -359,7 +359,7 @@ async def test_changed_files_are_taken_without_a_call(
             tls.certificate.write_bytes(mint.make(2).certificate.read_bytes())
             while not events.of(CertificatesRefused):
                 await trio.sleep(0.01)
-            assert "is not that of the certificate" in events.of(CertificatesRefused)[0].reason
+            assert "does not match the certificate" in events.of(CertificatesRefused)[0].reason
             with pytest.raises(ConfigError):
                 await manager.reload_certificates()
             tls.certificate.write_bytes(good)

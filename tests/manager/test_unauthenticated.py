@@ -141,5 +141,5 @@ async def test_a_node_with_256_descriptors_outlives_3000_silent_strangers_and_a_
     assert refused["wrong-store"] > 20
     lines = Counter(re.sub(r"\d+", "N", line) for line in log.decode().splitlines())
     assert not [line for line, count in lines.items() if count > 1], log.decode()
-    assert any("not introduced themselves" in line for line in lines)
+    assert any("too many unauthenticated" in line for line in lines)
     assert any("wrong-store" in line for line in lines)

@@ -33,7 +33,7 @@ def test_what_is_no_address_is_named(text: str) -> None:
 
 
 def test_address_that_is_no_text() -> None:
-    with pytest.raises(ConfigError, match="5001 is not a text"):
+    with pytest.raises(ConfigError, match="5001 is not a string"):
         Address.parse(5001)  # type: ignore[arg-type]  # that is the point
 
 
@@ -56,7 +56,7 @@ def test_not_loopback(text: str) -> None:
 )
 def test_all_addresses_of_a_machine_are_good_to_listen_at_only(text: str) -> None:
     assert Address.parse(text, low=0).port == 1
-    with pytest.raises(ConfigError, match="names no machine"):
+    with pytest.raises(ConfigError, match="names no host"):
         Address.parse(text)
 
 

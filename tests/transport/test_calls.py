@@ -169,7 +169,7 @@ async def test_an_error_ends_its_own_call_only(
         with pytest.raises(ChangeRefusedError, match="who is that") as caught:
             await connection.call("refuse")
         assert caught.value.kind == "unknown_node"
-        with pytest.raises(RaftError, match="'fail' has failed on node 1, whose log has") as failed:
+        with pytest.raises(RaftError, match="'fail' has failed on node 1 .see its log") as failed:
             await connection.call("fail")
         assert "KeyError: 'a bug'" in str(failed.value)
         with pytest.raises(RaftError, match="AttributeError"):
@@ -238,7 +238,7 @@ async def test_an_error_of_the_block_comes_out_as_it_is(
         (encode_call(Request(1, "echo")), False),
         (encode_call(Part(1, b"x")) * 9, False),
     ],
-    ids=["closed", "cut inside a frame", "garbage", "a question", "flow-control window"],
+    ids=["closed", "in the middle of a frame", "garbage", "a question", "flow-control window"],
 )
 async def test_a_lost_connection_fails_the_calls_at_once(
     autojump_clock: object, office: Office, last_words: bytes, is_closed: bool
@@ -277,7 +277,7 @@ async def test_a_node_that_says_nothing_counts_as_lost(
         assert await connection.call("echo", 1) == 1
         begun = trio.current_time()
         lose_what_is_sent(office.ends[0][1])
-        with pytest.raises(OutcomeUnknownError, match="nothing came from the other end for 30 s"):
+        with pytest.raises(OutcomeUnknownError, match="no data from the other end for 30 s"):
             await connection.call("wait", 1)
         assert trio.current_time() - begun <= 40
 
@@ -334,7 +334,7 @@ async def test_one_caller_takes_a_quarter_and_leaves_the_rest(
         for key in range(4):
             nursery.start_soon(one.call, "wait", key)
         await wait_all_tasks_blocked()
-        with pytest.raises(BusyError, match="this caller has 4 requests under way at node 1"):
+        with pytest.raises(BusyError, match="this client has 4 requests in flight at node 1"):
             await one.call("echo", 1)
         assert await two.call("echo", 1) == 1
         office.desk.gates[0].set()
@@ -351,7 +351,7 @@ async def test_all_callers_together_are_bounded(autojump_clock: object, office: 
                 for key in range(4):
                     nursery.start_soon(caller.call, "wait", f"{number} {key}")
             await wait_all_tasks_blocked()
-            with pytest.raises(BusyError, match="callers have 16 requests under way at node 1"):
+            with pytest.raises(BusyError, match="clients have 16 requests in flight at node 1"):
                 await last.call("echo", 1)
             nursery.cancel_scope.cancel()
 
@@ -362,7 +362,7 @@ async def test_bytes_under_way_are_bounded(autojump_clock: object, office: Offic
         assert len(await connection.call("echo", bytes(400_000))) == 400_000
         nursery.start_soon(connection.call, "wait", bytes(200_000))
         await wait_all_tasks_blocked()
-        with pytest.raises(BusyError, match=r"this caller has 2000\d\d bytes under way"):
+        with pytest.raises(BusyError, match=r"this client has 2000\d\d bytes in flight"):
             await connection.call("echo", bytes(100_000))
         assert await connection.call("echo", bytes(1000)) == bytes(1000)
         nursery.cancel_scope.cancel()
@@ -372,7 +372,7 @@ async def test_parts_that_wait_count_as_well(autojump_clock: object, office: Off
     async with calling() as connection:
         async with connection.stream("stream", 20, 200_000):
             await wait_all_tasks_blocked()
-            with pytest.raises(BusyError, match=r"this caller has 2000\d\d bytes under way"):
+            with pytest.raises(BusyError, match=r"this client has 2000\d\d bytes in flight"):
                 await connection.call("echo", bytes(100_000))
         await wait_all_tasks_blocked()
         assert await connection.call("echo", bytes(100_000)) == bytes(100_000)
@@ -393,7 +393,7 @@ async def test_answers_of_groups_that_wait_are_bounded(
         for waiter in waiters[:2]:
             assert len(await waiter.wait()) == 200_000
         for waiter in waiters[2:]:
-            with pytest.raises(OutcomeUnknownError, match="takes its answers too slowly"):
+            with pytest.raises(OutcomeUnknownError, match="reads responses too slowly"):
                 await waiter.wait()
     await wait_all_tasks_blocked()
     assert office.is_at_rest()
@@ -404,10 +404,12 @@ async def test_too_large_is_told_by_name(autojump_clock: object, office: Office)
     async with calling() as connection:
         with pytest.raises(EntryTooLargeError, match=f"node 1 accepts at most {limit}"):
             await connection.call("echo", bytes(limit))
-        with pytest.raises(ResultError, match=f"a frame takes up to {limit}"):
+        with pytest.raises(ResultError, match=f"the frame limit is {limit}"):
             await connection.call("fill", limit)
         async with connection.stream("stream", 1, limit) as parts:
-            with pytest.raises(ResultError, match=f"a part of the stream .* takes up to {limit}"):
+            with pytest.raises(
+                ResultError, match=f"a part of the stream .* the frame limit is {limit}"
+            ):
                 await parts.__anext__()
         assert await connection.call("echo", 1) == 1
 
@@ -448,9 +450,9 @@ async def raw(office: Office, **fields: Any) -> Any:
     [
         ([b"\xff" * 100], "frame of 4294967295 bytes"),
         ([encode_frame([b"what?"])], "the body ends inside its header"),
-        ([encode_call(Answer(1, 1))], "a caller asks, and does not answer"),
+        ([encode_call(Answer(1, 1))], "a client must not send responses"),
         ([encode_call(Request(2, "echo", [1]))] * 2, "request 2 follows request 2"),
-        ([encode_call(Request(1, "wait", [1]))[:-1]], "cut inside a frame"),
+        ([encode_call(Request(1, "wait", [1]))[:-1]], "in the middle of a frame"),
     ],
     ids=["length", "head", "answer", "number", "cut"],
 )
@@ -518,7 +520,7 @@ async def test_a_flood_lets_others_have_their_turns(
 async def test_a_caller_of_another_cluster_is_refused(
     autojump_clock: object, office: Office
 ) -> None:
-    with pytest.raises(TransportError, match="is of cluster 'other', and this node") as caught:
+    with pytest.raises(TransportError, match="is in cluster 'other', but this node") as caught:
         async with calling(cluster_id="other"):
             pass
     assert caught.value.kind == "wrong-cluster"
@@ -531,7 +533,7 @@ async def test_the_cluster_may_be_unknown_on_the_same_machine_only(
     async with calling():
         pass
     office.remote = ELSEWHERE
-    with pytest.raises(TransportError, match="from another machine has to name the cluster"):
+    with pytest.raises(TransportError, match="on another host must name the cluster"):
         async with calling():
             pass
     async with calling(cluster_id="test") as connection:
@@ -542,7 +544,7 @@ async def test_the_cluster_may_be_unknown_on_the_same_machine_only(
 async def test_places_for_callers_are_bounded(autojump_clock: object, office: Office) -> None:
     office.server._config = RpcServerConfig(clients_max=1)
     async with calling():
-        with pytest.raises(TransportError, match="all 1 places for callers are taken") as caught:
+        with pytest.raises(TransportError, match="all 1 client slots are in use") as caught:
             async with calling():
                 pass
         assert caught.value.kind == "busy"
@@ -553,7 +555,7 @@ async def test_places_for_callers_are_bounded(autojump_clock: object, office: Of
 
 async def test_a_node_without_a_service_says_so(autojump_clock: object, office: Office) -> None:
     office.service = None  # type: ignore[assignment]  # as a transport without a node has it
-    with pytest.raises(TransportError, match="takes no callers") as caught:
+    with pytest.raises(TransportError, match="does not accept clients") as caught:
         async with calling():
             pass
     assert caught.value.kind == "unknown-lane"
@@ -586,7 +588,7 @@ HELLO_FRAME = encode_frame([encode_hello(Hello("", 0, 0, NO_STORE, 0, CLIENT))])
 @pytest.mark.parametrize(
     "answer, kind, text",
     [
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "protocol", "no node of ours"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "protocol", "not a trioraft node"),
         (b"", "closed", "closed the connection without responding: it may run an older"),
         (None, "timeout", "did not respond within 10 s"),
     ],
@@ -633,7 +635,7 @@ async def test_a_machine_that_is_off_is_away(
 
 
 async def test_an_address_that_is_none_is_refused() -> None:
-    with pytest.raises(ConfigError, match="is no address"):
+    with pytest.raises(ConfigError, match="is not an address"):
         async with connect_node("nowhere"):
             pass
 

@@ -292,8 +292,8 @@ async def test_refusals_are_those_of_a_real_handshake_and_are_tried_again_seldom
             two.transport.send_vote(3, [vote(2, 3)])
             await trio.sleep(0.1)
         assert one.peer(2).last_refusal.startswith("wrong-cluster: ")
-        assert two.peer(3).last_refusal == "wrong-store: refused by the other side: no"
-        assert three.peer(2).last_refusal == "wrong-store: refused by us: no"
+        assert two.peer(3).last_refusal == "wrong-store: rejected by the other side: no"
+        assert three.peer(2).last_refusal == "wrong-store: rejected by this node: no"
         assert one.peer(2).attempts <= 2 * 25, "for each lane"
         assert two.receiver.frames == three.receiver.frames == []
         three.receiver.refusal = None

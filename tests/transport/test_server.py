@@ -155,7 +155,7 @@ async def test_TP_8_wrong_cluster_is_named_on_both_sides(caplog: pytest.LogCaptu
         assert two.receiver.checked == []
         assert two.receiver.connected_peers == []
     texts = [record.getMessage() for record in caplog.records]
-    assert any(text.startswith("refused node 1") and "wrong-cluster" in text for text in texts)
+    assert any(text.startswith("rejected node 1") and "wrong-cluster" in text for text in texts)
     assert any("to node 2" in text and "wrong-cluster" in text for text in texts)
     assert len(texts) <= 3, "a refusal that repeats itself is not said aloud again"
 
@@ -167,7 +167,7 @@ async def test_wrong_node_behind_an_address() -> None:
         await until(lambda: one.peer(3).last_refusal is not None)
         assert (
             one.peer(3).last_refusal
-            == "wrong-node: refused by the other side: this is node 2, and the caller wants node 3"
+            == "wrong-node: rejected by the other side: this is node 2, and the caller wants node 3"
         )
         assert one.peer(3).connects == 0
 
@@ -186,7 +186,7 @@ async def test_answer_of_another_node_is_refused_by_who_dialled() -> None:
         nursery.start_soon(trio.serve_listeners, liar, listeners)
         one.transport.set_address(3, f"127.0.0.1:{listeners[0].socket.getsockname()[1]}")
         await until(lambda: one.peer(3).last_refusal is not None)
-        assert one.peer(3).last_refusal == "wrong-node: node 4 answers there"
+        assert one.peer(3).last_refusal == "wrong-node: node 4 is at that address"
 
 
 async def test_what_is_no_node_is_refused_by_who_dialled() -> None:
@@ -210,12 +210,13 @@ async def test_wrong_store_of_the_caller_and_of_the_answerer() -> None:
         await until(lambda: one.peer(2).last_refusal is not None)
         assert (
             one.peer(2).last_refusal
-            == "wrong-store: refused by the other side: node 1 was another store"
+            == "wrong-store: rejected by the other side: node 1 was another store"
         )
         two.receiver.refusal, one.receiver.refusal = None, "wrong-store: node 2 was another store"
         await until(
             lambda: (
-                one.peer(2).last_refusal == "wrong-store: refused by us: node 2 was another store"
+                one.peer(2).last_refusal
+                == "wrong-store: rejected by this node: node 2 was another store"
             )
         )
         assert one.peer(2).connects == 0
@@ -228,7 +229,7 @@ async def test_refusal_without_a_kind_still_travels() -> None:
     two.receiver.refusal = "No, THANKS"
     async with pair(Node(identity(1), config=FAST), two, wait=False) as (one, _, _nursery):
         await until(lambda: one.peer(2).last_refusal is not None)
-        assert one.peer(2).last_refusal == "refused: refused by the other side: No, THANKS"
+        assert one.peer(2).last_refusal == "refused: rejected by the other side: No, THANKS"
 
 
 async def test_caller_with_our_own_node_id_is_refused() -> None:
@@ -654,7 +655,7 @@ async def test_equal_refusals_are_logged_once_a_minute(caplog: pytest.LogCapture
             await caller.hello(10 + number, 2, cluster=f"c{number}")
             await caller.close()
         assert here.seen.refusals == {"wrong-cluster": 100}
-    (record,) = [record for record in caplog.records if "refused" in record.getMessage()]
+    (record,) = [record for record in caplog.records if "rejected" in record.getMessage()]
     assert record.levelno == logging.WARNING
 
 

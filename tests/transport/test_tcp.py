@@ -480,7 +480,7 @@ async def test_SE_1_warning_when_listening_beyond_this_machine(
             await node.listen(nursery)
             nursery.cancel_scope.cancel()
     assert any(
-        record.levelno == logging.WARNING and "plain TCP" in record.getMessage()
+        record.levelno == logging.WARNING and "without TLS" in record.getMessage()
         for record in caplog.records
     )
 
@@ -759,9 +759,7 @@ async def test_a_name_server_that_hangs_costs_its_peer_one_thread_and_the_others
             one.transport.set_address(3, "node-3.example:5001")
             await until(lambda: one.peer(3).attempts >= 4)
             assert asked == ["node-3.example"]
-            assert one.peer(3).last_refusal == (
-                "away: the look-up of node-3.example does not end: ask its name server"
-            )
+            assert one.peer(3).last_refusal == ("away: the DNS lookup of node-3.example timed out")
             one.transport.set_address(2, two.address.replace("127.0.0.1", "node-2.example"))
             await until(lambda: one.peer(2).connects == 4 and one.peer(2).connected_lanes == 2)
     finally:

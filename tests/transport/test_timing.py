@@ -83,7 +83,7 @@ async def test_half_open_peer_is_noticed_within_read_timeout_of_a_ping(
         reasons = [
             record.getMessage()
             for record in caplog.records
-            if "is not open: read-timeout" in record.getMessage()
+            if "is down: read-timeout" in record.getMessage()
         ]
         assert trio.current_time() - began == pytest.approx(12, abs=0.1)
         assert len(reasons) == 2
@@ -134,7 +134,7 @@ async def test_write_timeout_ends_a_peer_that_pings_and_never_reads(
 
 
 @pytest.mark.parametrize(
-    "answer, reason", [(b"\x01", "the answer to a ping is none"), (b"", "frame of 0 bytes")]
+    "answer, reason", [(b"\x01", "the response to a ping is not a pong"), (b"", "frame of 0 bytes")]
 )
 async def test_wrong_answer_to_a_ping_ends_the_connection(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, answer: bytes, reason: str

@@ -130,11 +130,17 @@ def _encrypt(tls: TlsConfig) -> None:
 FAULTS: dict[str, tuple[Callable[[Mint], TlsConfig], str]] = {
     "expired": (lambda mint: mint.make(begin=-9, end=-1), "has expired: renew it"),
     "not yet valid": (lambda mint: mint.make(begin=1), "not valid yet: compare the clocks"),
-    "for clients only": (lambda mint: mint.make(uses=[CLIENT]), "good for servers and for clients"),
-    "for servers only": (lambda mint: mint.make(uses=[SERVER]), "good for servers and for clients"),
+    "for clients only": (
+        lambda mint: mint.make(uses=[CLIENT]),
+        "both server and client authentication",
+    ),
+    "for servers only": (
+        lambda mint: mint.make(uses=[SERVER]),
+        "both server and client authentication",
+    ),
     "of another authority": (
         lambda mint: mint.make(authorities=[Mint(mint.directory, "other")]),
-        "the file `authorities` lacks its authority",
+        "its CA is missing from `authorities`",
     ),
     "without a name": (lambda mint: mint.make(uris=[]), "trioraft://CLUSTER/node/3"),
     "with two names": (
@@ -165,9 +171,9 @@ def _damage(path: Path) -> None:
         ("certificate", Path.unlink, "cannot be read: No such file"),
         ("authorities", lambda path: path.write_text(""), "no certificate in PEM format"),
         ("key", lambda path: path.write_text("x"), "no private key in PEM format"),
-        ("certificate", _damage, "is damaged"),
-        ("key", _damage, "is damaged"),
-        ("authorities", _damage, "is damaged"),
+        ("certificate", _damage, "is corrupt"),
+        ("key", _damage, "is corrupt"),
+        ("authorities", _damage, "is corrupt"),
     ],
 )
 def test_files_that_cannot_be_used(mint: Mint, which: str, harm: Any, text: str) -> None:
@@ -182,7 +188,7 @@ def test_files_that_cannot_be_used(mint: Mint, which: str, harm: Any, text: str)
 @pytest.mark.filterwarnings("ignore:DSA is deprecated")  # that is why it is used here
 def test_a_kind_of_key_that_tls_does_not_know(mint: Mint) -> None:
     tls = mint.make(key=dsa.generate_private_key(1024))
-    with pytest.raises(ConfigError, match="would be refused: |of a kind that cannot be used: "):
+    with pytest.raises(ConfigError, match="would be rejected: |of an unsupported type: "):
         Credentials(tls)
 
 
@@ -192,13 +198,13 @@ def test_a_file_that_is_gone_in_the_midst_of_reading(
     tls = mint.make()
     tls.key.unlink()
     monkeypatch.setattr("trioraft.transport._tls._check_files", lambda tls: None)
-    with pytest.raises(ConfigError, match="cannot be used: no such file"):
+    with pytest.raises(ConfigError, match="unsupported type: no such file"):
         Credentials(tls)
 
 
 def test_a_key_that_does_not_fit(mint: Mint) -> None:
     tls, other = mint.make(), mint.make()
-    with pytest.raises(ConfigError, match="is not that of the certificate"):
+    with pytest.raises(ConfigError, match="does not match the certificate"):
         Credentials(TlsConfig(tls.certificate, other.key, tls.authorities))
 
 
@@ -234,7 +240,7 @@ def test_new_files_are_taken_and_bad_ones_are_not(mint: Mint) -> None:
             credentials.reload()
         assert credentials.validities == second
     mint.make(2, into=tls)
-    with pytest.raises(ConfigError, match="is that of node 2 .*, and this is node 1"):
+    with pytest.raises(ConfigError, match="belongs to node 2 .*, but this is node 1"):
         credentials.reload()
     assert credentials.validities == second
 
@@ -336,7 +342,7 @@ async def test_a_handshake_that_is_cut(mint: Mint, autojump_clock: trio.testing.
     with trio.fail_after(5):
         await ours.send_all(said.read())
         await ours.aclose()
-        with pytest.raises(TlsError, match="ended the connection during the") as caught:
+        with pytest.raises(TlsError, match="closed the connection during the") as caught:
             await Credentials(mint.make()).server_stream(theirs)
     assert caught.value.kind == "closed"
 
@@ -352,14 +358,14 @@ async def test_the_refused_side_hears_the_reason_when_it_can_send_nothing(
     outsider = Credentials(other.make(1, authorities=[mint, other]))
 
     async def refuse() -> None:
-        with pytest.raises(TlsError, match="no authority that is known here"):
+        with pytest.raises(TlsError, match="not signed by a trusted authority"):
             await Credentials(mint.make(2)).server_stream(theirs)
 
     with trio.fail_after(5):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(refuse)
             stream = await outsider.client_stream(ours)
-        with pytest.raises(TlsError, match="refuses the certificate of this one.*: unknown ca"):
+        with pytest.raises(TlsError, match="rejected our certificate.*: unknown ca"):
             await stream.send_all(b"hello")
 
 
@@ -466,7 +472,7 @@ async def test_damage_on_the_way_is_named(
             wire.damages_received, wire.damages_sent = side == "dialling", side == "accepting"
         # OpenSSL 3.0, and 3.6:
         text = "tls: TLS failed: (decryption failed or bad record mac|record layer failure)"
-        about = {"dialling": "to node 2 at .* is not open", "accepting": "of node 1 has ended"}
+        about = {"dialling": "to node 2 at .* is down", "accepting": "from node 1 has ended"}
         await until(lambda: re.search(f"{about[side]}: {text}", caplog.text) is not None)
 
 
@@ -496,27 +502,29 @@ async def _refused(one: Node, two: Node) -> tuple[str, dict[str, int]]:
 
 async def test_a_stolen_certificate_of_node_3_is_not_node_1(mint: Mint) -> None:
     told, noted = await _refused(node(1, mint.make(3)), node(2, mint.make(2)))
-    assert told.startswith("wrong-node: refused by the other side: the certificate is that of node")
-    assert "node 3 of cluster 'test', not of node 1" in told
+    assert told.startswith(
+        "wrong-node: rejected by the other side: the certificate belongs to node"
+    )
+    assert "node 3 of cluster 'test', not to node 1" in told
     assert set(noted) == {"wrong-node"}
 
 
 async def test_a_node_with_the_certificate_of_another_is_not_told_who_calls(mint: Mint) -> None:
     two = node(2, mint.make(3))
     told, _ = await _refused(node(1, mint.make(1)), two)
-    assert told.startswith("wrong-node: refused by us: the certificate is that of node 3")
+    assert told.startswith("wrong-node: rejected by this node: the certificate belongs to node 3")
     assert two.receiver.checked == []
 
 
 async def test_a_client_is_no_node(mint: Mint) -> None:
     told, noted = await _refused(node(1, mint.make("1")), node(2, mint.make(2)))
-    assert "that of client 1 of cluster 'test', not of node 1" in told
+    assert "belongs to client 1 of cluster 'test', not to node 1" in told
     assert set(noted) == {"wrong-node"}
 
 
 async def test_a_node_of_another_cluster_with_the_same_authority(mint: Mint) -> None:
     told, noted = await _refused(node(1, mint.make(1, cluster="b")), node(2, mint.make(2)))
-    assert "that of node 1 of cluster 'b', not of node 1 of cluster 'test'" in told
+    assert "belongs to node 1 of cluster 'b', not to node 1 of cluster 'test'" in told
     assert set(noted) == {"wrong-cluster"}
 
 
@@ -527,10 +535,10 @@ async def test_an_unknown_authority_is_named_on_both_sides(
     other = Mint(mint.directory, "other")
     tls = other.make(1, authorities=[mint, other])
     told, noted = await _refused(node(1, tls), node(2, mint.make(2)))
-    assert told.startswith("refused-certificate: the other side refuses the certificate")
+    assert told.startswith("refused-certificate: the other side rejected our certificate")
     assert "unknown ca" in told
     assert set(noted) == {"bad-certificate"}
-    assert "the file `authorities` lacks its authority" in caplog.text
+    assert "its CA is missing from `authorities`" in caplog.text
 
 
 async def test_the_dialling_side_refuses_an_unknown_authority(
@@ -540,7 +548,7 @@ async def test_the_dialling_side_refuses_an_unknown_authority(
     tls = other.make(2, authorities=[mint, other])
     told, noted = await _refused(node(1, mint.make(1)), node(2, tls))
     assert told.startswith("bad-certificate: ")
-    assert "no authority that is known here has signed it" in told
+    assert "it is not signed by a trusted authority" in told
     await until(lambda: "unknown ca" in caplog.text)
     assert set(noted) <= {"refused-certificate"}
 
@@ -618,7 +626,7 @@ def test_no_first_frame_begins_like_tls() -> None:
 async def test_plain_text_is_refused_with_the_reason(mint: Mint) -> None:
     told, noted = await _refused(node(1, None), node(2, mint.make(2)))
     assert told == (
-        "plain-text: refused by the other side: this node accepts TLS only: give the caller"
+        "plain-text: rejected by the other side: this node accepts TLS only: give the caller"
         " certificates (`tls`)"
     )
     assert set(noted) == {"plain-text"}
@@ -627,7 +635,7 @@ async def test_plain_text_is_refused_with_the_reason(mint: Mint) -> None:
 async def test_a_node_without_certificates_says_what_it_lacks(mint: Mint) -> None:
     told, noted = await _refused(node(1, mint.make(1)), node(2, None))
     assert told.startswith("no-tls: ")
-    assert "it may accept plain text only" in told
+    assert "it may accept only plaintext" in told
     assert set(noted) == {"no-certificate"}
 
 
@@ -695,7 +703,9 @@ async def test_a_unix_socket_takes_the_same_user_only() -> None:
             await ours.aclose()
 
             ours, theirs = made_by_another_user()
-            with pytest.raises(TransportError, match="refused by us: .* belongs to user 65534"):
+            with pytest.raises(
+                TransportError, match="rejected by this node: .* belongs to user 65534"
+            ):
                 await introduce(ours, identity(1), 2, "control", two.receiver)
             await ours.aclose()
             assert await theirs.receive_some(1) == b""  # not even who calls

@@ -75,13 +75,13 @@ def test_address_is_read_and_shown_as_written() -> None:
 @pytest.mark.parametrize(
     "text, why",
     [
-        ("unix:", "no absolute path"),
-        ("unix:run/1.sock", "no absolute path"),
-        ("unix:./1.sock", "no absolute path"),
+        ("unix:", "not an absolute file path"),
+        ("unix:run/1.sock", "not an absolute file path"),
+        ("unix:./1.sock", "not an absolute file path"),
         ("unix:~no-such-user/1.sock", "home directory"),
-        ("unix://host/1.sock", "one slash"),
-        ("unix:///run/1.sock", "one slash"),
-        ("unix:/run/", "no absolute path of a file"),
+        ("unix://host/1.sock", "single leading slash"),
+        ("unix:///run/1.sock", "single leading slash"),
+        ("unix:/run/", "not an absolute file path"),
         ("unix:@name", "abstract"),
         ("unix:\0name", "abstract"),
         ("unix:/a\0b", "unprintable"),
@@ -187,7 +187,7 @@ async def test_absent_peer_is_named_by_its_path(
         await until(lambda: one.peer(3).last_refusal is not None)
         assert one.peer(3).last_refusal.startswith("away: ")
     assert any(
-        f"lane to node 3 at unix:{place}/nobody is not open: away" in record.getMessage()
+        f"connection to node 3 at unix:{place}/nobody is down: away" in record.getMessage()
         for record in caplog.records
     )
 
@@ -199,8 +199,8 @@ async def test_opened_lanes_name_peer_and_path(
     async with pair(node(place, 1), node(place, 2)):
         pass
     said = {record.getMessage() for record in caplog.records}
-    assert f"node 1 opened its append lane, from unix:{place}/2" in said
-    assert f"the append lane to node 2 is open, at unix:{place}/2" in said
+    assert f"node 1 opened its append connection, from unix:{place}/2" in said
+    assert f"the append connection to node 2 is open, at unix:{place}/2" in said
 
 
 async def test_a_lane_that_opens_again_is_told(
@@ -216,7 +216,7 @@ async def test_a_lane_that_opens_again_is_told(
                 await until(lambda: one.peer(3).connects >= connects)  # noqa: B023  # asked at once
                 nursery.cancel_scope.cancel()
     said = [record.getMessage() for record in caplog.records]
-    assert said.count(f"the append lane to node 3 is open, at unix:{place}/3") == 2
+    assert said.count(f"the append connection to node 3 is open, at unix:{place}/3") == 2
 
 
 # Limits. Callers of a Unix socket have no address, so no limit may depend on the caller's address.
@@ -282,7 +282,8 @@ async def test_strangers_are_bounded_and_the_oldest_goes(
                 await stranger.stream.aclose()
             nursery.cancel_scope.cancel()
     assert any(
-        f"refused a stranger at unix:{place}/2: garbage" in record.getMessage()
+        f"rejected an unauthenticated connection from unix:{place}/2: garbage"
+        in record.getMessage()
         for record in caplog.records
     )
 

@@ -173,9 +173,7 @@ class AddressBook:
                 if entry.address:
                     self._transport.check_address(entry.address)
             except ConfigError as error:
-                _log.warning(
-                    "the address that is remembered of node %d is not used: %s", node_id, error
-                )
+                _log.warning("ignoring the stored address of node %d: %s", node_id, error)
                 continue
             self._entries[node_id] = entry
             configured = self._configured.get(node_id, entry.address)
@@ -185,10 +183,12 @@ class AddressBook:
                 )
         if overruled:
             _log.warning(
-                "`addresses` differs from what this node was told later of %s%s. What was told"
-                " wins; a node that is not there is dialled where `addresses` has it. While nodes"
-                " move one after the other, this settles itself; otherwise correct `addresses`, or"
-                " call set_address",
+                (
+                    "`addresses` differs from the address announced later for %s%s. The"
+                    " announced address is used, with the configured one as a fallback. This"
+                    " resolves itself during a rolling move; otherwise correct `addresses` or"
+                    " call set_address"
+                ),
                 ", ".join(overruled[:_SHOWN_MAX]),
                 ", ..." if overruled[_SHOWN_MAX:] else "",
             )
@@ -232,8 +232,10 @@ class AddressBook:
         address = self._configured[self._node_id]
         if _is_local(address) and not all(map(_is_local, self._configured.values())):
             _log.warning(
-                "`addresses` has this node, %d, at %s, where no other machine can dial it, so the"
-                " others are not told. Name the address that they dial",
+                (
+                    "`addresses` has this node, %d, at %s, which other hosts cannot reach, so it"
+                    " is not announced. Use the address that they dial"
+                ),
                 self._node_id,
                 address,
             )
@@ -249,8 +251,8 @@ class AddressBook:
             newest = self._newest(node_id)
             if node_id not in self._entries and len(self._entries) >= ADDRESSES_MAX:
                 raise ConfigError(
-                    f"node {self._node_id} knows the addresses of {len(self._entries)} nodes"
-                    " already: no room for more"
+                    f"the address book of node {self._node_id} is full: it has"
+                    f" {len(self._entries)} nodes"
                 )
             # NB: write even a known address, because it may not be durable yet.
             is_known = newest.version and newest.address == address
@@ -277,7 +279,10 @@ class AddressBook:
         """Handle an announcement from a peer."""
         node_id, entry = told.node_id, VersionedAddress(told.version, told.address)
         if entry.version > _VERSION_MAX:
-            text = "the address that node %d told of node %d is not taken: its time cannot be right"
+            text = (
+                "ignoring the address that node %d announced for node %d: its timestamp is"
+                " implausible"
+            )
             self._warn(f"told time {peer}", text, peer, node_id)
             return
         newest = self._newest(node_id)
@@ -296,7 +301,7 @@ class AddressBook:
         ):
             self._warn(
                 "addresses",
-                "the address of node %d is not taken: those of %d nodes are known already",
+                "ignoring the address of node %d: the address book is full with %d nodes",
                 node_id,
                 ADDRESSES_MAX,
             )
@@ -305,7 +310,7 @@ class AddressBook:
             if entry.address:
                 _checked(entry.address, self._transport)
         except ConfigError as error:
-            text = "the address that a peer told of node %d is not taken: %s"
+            text = "ignoring the address that a peer announced for node %d: %s"
             self._warn(f"told address {node_id}", text, node_id, error)
             return
         is_being_taken = node_id in self._pending
@@ -320,8 +325,10 @@ class AddressBook:
             except StorageError as error:
                 self._warn(
                     f"new address {node_id}",
-                    "the new address of node %d cannot be remembered, so it is not used; trying"
-                    " again: %s",
+                    (
+                        "cannot store the new address of node %d, so it is not used yet;"
+                        " retrying: %s"
+                    ),
                     node_id,
                     error,
                 )
@@ -340,8 +347,8 @@ class AddressBook:
             _log.info(
                 "node %d is at %s from now on; it was at %s",
                 node_id,
-                entry.address or "no known entry",
-                before.address or "no known entry",
+                entry.address or "no known address",
+                before.address or "no known address",
             )
         if node_id == self._node_id:
             pass
@@ -439,10 +446,9 @@ class KnownStores:
             self._nursery.start_soon(self._remember, node_id, store_id)
         elif known != store_id:
             return (
-                f"wrong-store: node {node_id} has another store id than before: its disk was wiped"
-                " or replaced. Give it back its disk; without it, it is another node, and needs"
-                " another id, or to be removed from all groups and then forgotten by forget_store"
-                " on every node"
+                f"wrong-store: node {node_id} has a different store id than before: its disk"
+                " was wiped or replaced. Reattach its original disk, give it a new node id,"
+                " or remove it from all groups and call forget_store on every node"
             )
         return None
 
@@ -476,8 +482,10 @@ class KnownStores:
             except StorageError as error:
                 self._warn(
                     f"store id {node_id}",
-                    "the store id of node %d cannot be remembered, so its messages are dropped;"
-                    " trying again: %s",
+                    (
+                        "cannot store the store id of node %d, so its messages are dropped;"
+                        " retrying: %s"
+                    ),
                     node_id,
                     error,
                 )

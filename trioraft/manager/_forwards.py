@@ -47,9 +47,9 @@ _FOR_MACHINES: Final = frozenset({RequestKind.COMMAND, RequestKind.SESSION, Requ
 """Requests that the state machine handles, and that may therefore raise its declared errors."""
 
 _ADVICE: Final = {
-    RequestKind.QUERY: "ask again, a read changes nothing",
-    RequestKind.READ_INDEX: "ask again, a read changes nothing",
-    RequestKind.TRANSFER: "look at who leads the group",
+    RequestKind.QUERY: "retry, since a read has no side effects",
+    RequestKind.READ_INDEX: "retry, since a read has no side effects",
+    RequestKind.TRANSFER: "check which node is the leader",
 }
 """Advice to the caller after a lost response, for requests other than proposals."""
 
@@ -122,7 +122,7 @@ def _reply(request: Forward, outcome: ForwardOutcome, body: Any) -> ForwardReply
     try:
         return ForwardReply(request.incarnation, request.number, outcome, encode_value(body))
     except WireError:
-        return unknown_reply(request, "the answer is no value that can travel between nodes")
+        return unknown_reply(request, "the result is not serializable")
 
 
 @attrs.frozen
@@ -225,7 +225,9 @@ class Forwards:
         waiting = self._pending.setdefault(peer, {})
         if len(waiting) >= self._pending_max:
             token.fail(
-                BusyError(f"{len(waiting)} requests wait for node {peer} already: ask again later")
+                BusyError(
+                    f"{len(waiting)} requests to node {peer} are already pending: retry later"
+                )
             )
             return None
         number = self._numbers[peer] = self._numbers.get(peer, 0) + 1
@@ -274,7 +276,7 @@ class Forwards:
             outcome = decode_outcome(pending.group, pending.kind, reply)
         except Exception:  # noqa: BLE001  # a peer's bytes or a user's exception class may raise anything: only this answer is lost
             outcome = self._unknown(
-                reply.number, pending, f"the answer of node {peer} was not understood"
+                reply.number, pending, f"the response of node {peer} could not be decoded"
             )
         if isinstance(outcome, Result):
             pending.token.succeed(outcome.value)
@@ -285,13 +287,18 @@ class Forwards:
         """Fail the requests to `peer` with an unknown outcome, after a loss of messages."""
         self._abandon(
             peer,
-            f"the connection with node {peer} broke, or too much waited for it, while it had the"
-            " request",
+            (
+                f"the connection to node {peer} broke or its queue overflowed while the request"
+                " was in flight"
+            ),
         )
 
     def silent(self, peer: NodeId) -> None:
         """Fail the requests to a peer that is no longer live, and interrupt its queries."""
-        self._abandon(peer, f"node {peer} fell silent, or its disk hangs, while it had the request")
+        self._abandon(
+            peer,
+            f"node {peer} became unreachable or its disk stalled while the request was in flight",
+        )
         for (asker, _, _), token in [*self._served.items()]:
             if asker == peer:
                 token.leave()
@@ -301,7 +308,7 @@ class Forwards:
         for peer in list(self._pending):
             for pending in self._pending[peer].values():
                 pending.cancel = None  # cannot send now; the peer will see us go down
-            self._abandon(peer, f"this node stopped while node {peer} had the request")
+            self._abandon(peer, f"this node stopped while the request to node {peer} was in flight")
 
     def _abandon(self, peer: NodeId, reason: str) -> None:
         for number, pending in self._pending.pop(peer, {}).items():
@@ -321,7 +328,7 @@ class Forwards:
                 number = next(iter(waiting))
                 if waiting[number].expires > now:
                     break
-                reason = f"node {peer} did not answer within {self._timeout:g} s"
+                reason = f"node {peer} did not respond within {self._timeout:g} s"
                 self._give_up(number, waiting.pop(number), reason)
 
     def _unknown(self, number: int, pending: _Pending, reason: str) -> OutcomeUnknownError:

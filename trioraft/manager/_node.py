@@ -128,10 +128,7 @@ class Node:
 
     def why_no_room(self) -> str:
         if self._storage.is_full:
-            return (
-                f"the disk of node {self.node_id} is full: nothing is written before there is space"
-                " again"
-            )
+            return f"the disk of node {self.node_id} is full: writes resume when space is freed"
         return (
             f"more than queue_bytes_max waits for the disk of node {self.node_id}: propose more"
             " slowly"
@@ -164,8 +161,8 @@ class Node:
             )
             token.fail(
                 BusyError(
-                    f"{text}: ask more slowly, or raise queue_bytes_max and queue_messages_max of"
-                    " the transport"
+                    f"{text}: reduce the request rate, or raise queue_bytes_max and"
+                    " queue_messages_max of the transport"
                 )
             )
             return

@@ -85,7 +85,7 @@ class PulseLink:
         self._commits: _Lines = {}
         self._received: dict[GroupKey, PulseLine] = {}  # the peer's last line for each group
         # Groups in `_received` that this node has since declared detached. The peer's next line for
-        # such a group counts as new even if it is identical. The old line stays in `_received`, because
+        # such a group counts as new even if it is identical. The old line stays in `_received`:
         # this node may only have retracted its own earlier leadership and still follow the peer,
         # and a restart of the peer must end that attachment too.
         self._left: set[GroupKey] = set()
@@ -381,7 +381,7 @@ class Peers:
         self.liveness[node_id] = 0
 
     def forget(self, node_id: NodeId, now: Millis) -> None:
-        """Forget everything about a node whose disk was replaced. Its incarnations restart from 1."""
+        """Forget a node whose disk was replaced. Its incarnations restart from 1."""
         peer = self._peers[node_id]
         peer.link.forget_peer()
         peer.known = 0
@@ -484,7 +484,7 @@ class Peers:
     # Heartbeats.
 
     def leave(self, now: Millis) -> None:
-        """Send a final heartbeat that declares this node not live, after its groups have stopped."""
+        """Send a final heartbeat that declares this node not live, at shutdown."""
         self._is_leaving = True
         self.beat(now)
 
@@ -607,7 +607,7 @@ class Peers:
             peer.link.forget(line)
 
     def detach(self, key: GroupKey) -> None:
-        """Tell all peers to stop relying on a group that has stopped here, as leader or follower."""
+        """Tell all peers to stop relying on a stopped group, as leader or follower."""
         self.watch(key.group_id, frozenset())
         del self._watching[key.group_id]
         for link in (*(peer.link for peer in self._peers.values()), *self._removed.values()):

@@ -144,7 +144,7 @@ class Router:
             and not self._book.has_forgotten(peer.node_id)
         ):
             return (
-                f"unknown-node: node {peer.node_id} is in no address book here: name it in"
+                f"unknown-node: node {peer.node_id} is not in the address book: add it to"
                 " `addresses`, or call set_address"
             )
         # NB: check the store first, because an empty disk restarts its incarnations from 1.
@@ -153,8 +153,8 @@ class Router:
         newest = self._peers.newest_incarnation(peer.node_id)
         if peer.incarnation < newest:
             return (
-                f"old-incarnation: start {peer.incarnation} of node {peer.node_id} speaks, but a"
-                " newer start has been heard"
+                f"old-incarnation: incarnation {peer.incarnation} of node {peer.node_id} is"
+                " stale: a newer one has been seen"
             )
         return None
 
@@ -258,9 +258,9 @@ class Router:
             return
         old, new = (peer, self._node_id) if key < own else (self._node_id, peer)
         text = (
-            f"node {old} has this group from before it was begun anew, and node {new} from after"
-            f" that: stop node {old}, and have it join with a new directory (`trioraft recover"
-            " --new-node`). Keep the old one"
+            f"node {old} has this group from before its forced recovery or restore, and node"
+            f" {new} from after it: stop node {old} and have it join with a new directory"
+            " (`trioraft recover --new-node`). Keep the old directory"
         )
         self._announcer.announce_rarely(ReplicaMismatch(key.group_id, peer, text))
 
@@ -341,7 +341,7 @@ class Router:
                 return
             self._counters.messages_out += 1
             if len(answer.body) > self._transport.payload_bytes_max:
-                answer = unknown_reply(answer, "no frame could hold the answer")
+                answer = unknown_reply(answer, "the result is too large for a frame")
             # NB: a peer that has just started may send requests before our append connection to it
             # is open.
             send = (
@@ -356,7 +356,7 @@ class Router:
             RemoteToken(request, reply, ()).fail(stopped.stopped_error())
         elif group is None:
             RemoteToken(request, reply, ()).fail(
-                GroupNotFoundError(f"node {self._node_id} runs no {key}")
+                GroupNotFoundError(f"node {self._node_id} does not run {key}")
             )
         elif request.kind is RequestKind.CODE_VERSION:
             kind = type(group.machine)

@@ -204,11 +204,11 @@ class CallLink:
             with trio.move_on_after(self._read_timeout) as scope:
                 data = await self._stream.receive_some(_RECEIVE_BYTES)
             if scope.cancelled_caught:
-                text = f"nothing came from the other end for {self._read_timeout:g} s"
+                text = f"no data from the other end for {self._read_timeout:g} s"
                 raise TransportError("read-timeout", None, text)
             if not data:
                 if self._frames.buffered:
-                    raise WireError("the connection was cut inside a frame")
+                    raise WireError("the connection closed in the middle of a frame")
                 return None
             self._frames.feed(data)
             self._taken = 1
@@ -227,7 +227,7 @@ SHARE: Final = 4
 
 @attrs.define
 class Load:
-    """The number of in-flight client requests, and the bytes of those requests and their responses."""
+    """The number of in-flight client requests, and the bytes of requests and responses."""
 
     requests: int = 0
     size: int = 0
@@ -334,7 +334,7 @@ class InboundCalls:
                 case Taken() | Cancel():
                     pass  # the response has already been sent
                 case _:
-                    raise WireError("a caller asks, and does not answer")
+                    raise WireError("a client must not send responses")
 
     def _submit(self, request: Ask, size: int) -> None:
         """Give a request to its group."""
@@ -354,9 +354,11 @@ class InboundCalls:
         self._queries.pop(number, None)
         try:
             frame = encode_call(Answer(number, result))
-            self._check_size(frame, "the answer")
+            self._check_size(frame, "the result")
             if self._link.waiting_bytes > self._config.client_bytes_max // SHARE:
-                raise OutcomeUnknownError("the caller takes its answers too slowly for this one")
+                raise OutcomeUnknownError(
+                    "the client reads responses too slowly, so this result was dropped"
+                )
         except RaftError as error:
             self.send_error(number, size, error)
             return
@@ -391,15 +393,15 @@ class InboundCalls:
         nursery.start_soon(self._execute, request, in_flight)
 
     def _why_busy(self, size: int) -> str | None:
-        config, whose, where = self._config, "this caller has", "under way at node"
+        config, whose, where = self._config, "this client has", "in flight at node"
         for load, share in ((self._own, SHARE), (self._total, 1)):
             if load.requests >= config.client_requests_max // share:
                 text = f"{whose} {load.requests} requests {where}"
-                return f"{text} {self._node_id}: ask again later"
+                return f"{text} {self._node_id}: retry later"
             # NB: an oversized request is accepted if nothing else is in flight.
             if load.size and load.size + size > config.client_bytes_max // share:
-                return f"{whose} {load.size} bytes {where} {self._node_id}: ask again later"
-            whose = "callers have"
+                return f"{whose} {load.size} bytes {where} {self._node_id}: retry later"
+            whose = "clients have"
         return None
 
     def _count(self, in_flight: _InFlight, requests: int, size: int) -> None:
@@ -424,20 +426,20 @@ class InboundCalls:
         try:
             value = await self._service.call(self._caller, method, request.arguments, send)
             frame = encode_call(Answer(number, value))
-            self._check_size(frame, f"the answer to {method!r}")
+            self._check_size(frame, f"the result of {method!r}")
             return frame
         except RaftError as error:
             failure = error
         except Exception as error:  # noqa: BLE001  # the fault of one request must not end others
             text = f"{method!r} has failed on node {self._node_id}"
             self._repeats.log(logger, logging.ERROR, f"call {method}", "%s", text, exc_info=error)
-            failure = RaftError(f"{text}, whose log has the traceback: {explain(error)}")
+            failure = RaftError(f"{text} (see its log for the traceback): {explain(error)}")
         return encode_call(Failure(number, failure))
 
     def _check_size(self, frame: bytes, what: str) -> None:
         size, limit = len(frame) - FRAME_HEADER_SIZE, self._link.frame_bytes_max
         if size > limit:
-            raise ResultError(f"{what} has {size} bytes; a frame takes up to {limit}")
+            raise ResultError(f"{what} has {size} bytes; the frame limit is {limit}")
 
     async def _send_part(self, number: int, in_flight: _InFlight, data: bytes) -> None:
         """Send one part of a stream, once the client has credit for it."""

@@ -51,7 +51,7 @@ class Address:
         """
         forms = _FORMS.format(low=low)
         if not isinstance(text, str):
-            raise ConfigError(f"{repr_of(text)} is not a text; {forms}")
+            raise ConfigError(f"{repr_of(text)} is not a string; {forms}")
         host, port = _split(text, forms)
         # NB: isdecimal() also accepts the digits of other scripts, and int() reads them.
         if not (
@@ -60,8 +60,8 @@ class Address:
             raise ConfigError(f"{text!r} has no valid port; {forms}")
         if low and _is_everywhere(host):
             raise ConfigError(
-                f"{text!r} is good to listen at, but names no machine: give the address at which"
-                " the other nodes reach this one"
+                f"{text!r} is a bind address that names no host: use the address at which"
+                " other nodes reach this one"
             )
         return cls(host.lower(), int(port))
 
@@ -109,8 +109,7 @@ class UnixAddress:
         if not path.startswith("/") or path.startswith("//") or path.endswith("/"):
             # NB: a relative path would mean a different file in each process.
             raise ConfigError(
-                f"{text!r} has no absolute path of a file, with one slash at its beginning;"
-                f" {_UNIX_FORM}"
+                f"{text!r} is not an absolute file path with a single leading slash; {_UNIX_FORM}"
             )
         if not path.isprintable():
             raise ConfigError(f"{text!r} has unprintable characters in its path; {_UNIX_FORM}")
@@ -189,7 +188,7 @@ def _split(text: str, forms: str) -> tuple[str, str]:
     if text.startswith("["):
         host, bracket, rest = text[1:].partition("]")
         if not bracket or not rest.startswith(":"):
-            raise ConfigError(f"{text!r} is no address; {forms}")
+            raise ConfigError(f"{text!r} is not an address; {forms}")
         return _ipv6(host, text, forms), rest[1:]
     host, colon, port = text.rpartition(":")
     if (
@@ -198,7 +197,7 @@ def _split(text: str, forms: str) -> tuple[str, str]:
         or ":" in host
         or any(letter.isspace() or letter in "[]/@,;=\"'" for letter in host)
     ):
-        raise ConfigError(f"{text!r} is no address; {forms}")
+        raise ConfigError(f"{text!r} is not an address; {forms}")
     if re.fullmatch(r"[0-9.]+", host) and re.search(r"\b0+([89]|[1-9][0-9])", host):
         raise ConfigError(
             f"{text!r} has a number with a leading zero, which the system reads as octal: remove"
@@ -226,7 +225,7 @@ def _ipv6(host: str, text: str, forms: str) -> str:
     try:
         return str(ipaddress.IPv6Address(host))
     except ValueError:
-        raise ConfigError(f"{text!r} holds no IPv6 address in its brackets; {forms}") from None
+        raise ConfigError(f"{text!r} has no IPv6 address in its brackets; {forms}") from None
 
 
 _MIB = 1 << 20
@@ -300,8 +299,7 @@ def _check_ping(config: TcpTransportConfig) -> None:
     if config.ping_interval >= config.read_timeout:
         raise ConfigError(
             f"ping_interval ({config.ping_interval}) must be below read_timeout"
-            f" ({config.read_timeout}): peers close a connection on which they hear nothing for"
-            " that long"
+            f" ({config.read_timeout}): peers close a connection that is silent for that long"
         )
 
 
@@ -389,6 +387,6 @@ def check_protected(
     """
     if not (is_encrypted or config.insecure or address.is_loopback):
         raise ConfigError(
-            f"{address} is no loopback address, and plain TCP protects nothing: encrypt it by"
-            f" tls=TlsConfig(...), or accept that by insecure=True in {type(config).__name__}"
+            f"{address} is not a loopback address, and plain TCP is unprotected: pass"
+            f" tls=TlsConfig(...), or set insecure=True in {type(config).__name__}"
         )

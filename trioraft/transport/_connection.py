@@ -86,7 +86,7 @@ class OutgoingConnection:
         return self._reason
 
     async def _part(self, part: Callable[[], Awaitable[str]], scope: trio.CancelScope) -> None:
-        """Run the writer or the reader. The first to finish sets the reason and cancels the other."""
+        """Run the writer or the reader. The first to finish sets the reason and ends both."""
         try:
             reason = await part()
         except trio.EndOfChannel:
@@ -182,14 +182,14 @@ class OutgoingConnection:
             while True:
                 with trio.move_on_after(self._config.ping_interval):
                     unasked = await self._stream.receive_some(_ANSWER_BYTES_MAX)
-                    return "protocol: the peer talks without being asked" if unasked else _CLOSED
+                    return "protocol: the peer sent unexpected data" if unasked else _CLOSED
                 self._ping_wanted = True
                 self._outbox.wake()
                 body = await self._read_frame(answers)
                 if body is None:
                     return _CLOSED
                 if body != _PONG_BODY:
-                    return "protocol: the answer to a ping is none"
+                    return "protocol: the response to a ping is not a pong"
                 self._silence.deadline = math.inf
         return "read-timeout: a ping was not answered"
 

@@ -130,7 +130,7 @@ class Service(Protocol):
     """The interface that a node offers to clients."""
 
     def ask(self, caller: Caller, request: Ask, reply: Reply) -> None:
-        """Pass a request to its group without blocking. `reply` receives the result or the error."""
+        """Pass a request to its group without blocking. `reply` gets the result or error."""
 
     async def call(
         self, caller: Caller, method: str, arguments: Sequence[Any], send: SendPiece | None
@@ -214,8 +214,8 @@ class MultiplexedTransport(ABC):
         """
         if credentials is not None:
             raise ConfigError(
-                f"{type(self).__name__} does not encrypt by `tls`: leave it out, and let the"
-                " transport protect its connections itself"
+                f"{type(self).__name__} does not support `tls`: omit it, and let the"
+                " transport secure its own connections"
             )
 
     def serve_clients(self, service: Service) -> None:  # noqa: B027  # most need not do anything

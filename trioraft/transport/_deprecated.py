@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from .._types import NodeId
 
 if TYPE_CHECKING:
-    from ._memory import MemoryTransport, Weather
+    from ._memory import Conditions, MemoryTransport
 
 
 def adapt_subclass(cls: type) -> None:
@@ -44,15 +44,15 @@ class DeprecatedNetworkMembers:
         _nodes: dict[NodeId, MemoryTransport]
         _cuts: set[tuple[NodeId, NodeId]]
 
-        def _weather_between(self, source: NodeId, target: NodeId) -> Weather: ...
+        def _conditions_between(self, source: NodeId, target: NodeId) -> Conditions: ...
 
     def reach(self, source: NodeId, target: NodeId) -> MemoryTransport | None:
         """Return the transport that `source` reaches when it dials `target`, if any."""
         return None if (source, target) in self._cuts else self._nodes.get(target)
 
-    def weather(self, source: NodeId, target: NodeId) -> Weather:
+    def weather(self, source: NodeId, target: NodeId) -> Conditions:
         """Return the delay, jitter and loss that are set from `source` to `target`."""
-        return self._weather_between(source, target)
+        return self._conditions_between(source, target)
 
 
 class DeprecatedTransportMembers:

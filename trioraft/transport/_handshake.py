@@ -1,9 +1,9 @@
 """The handshake that opens every connection.
 
 The dialling side (`introduce`, `greet`) sends a `Hello` with its identity and the node it expects.
-The accepting side (`check_peer_hello`, `check_client_hello`, `answer`) returns a `Welcome` with its own identity or
-the reason for a rejection. Nothing else is read before that, and a handshake frame is limited to
-`HELLO_BYTES_MAX`.
+The accepting side (`check_peer_hello`, `check_client_hello`, `answer`) returns a `Welcome` with its
+own identity or the reason for a rejection. Nothing else is read before that, and a handshake frame
+is limited to `HELLO_BYTES_MAX`.
 """
 
 from __future__ import annotations
@@ -75,13 +75,13 @@ async def greet(stream: trio.abc.Stream, hello: Hello) -> Welcome:
         raise TransportError("version", peer, str(error)) from error
     except WireError as error:
         raise TransportError(
-            "protocol", peer, f"what answers there is no node of ours: {error}"
+            "protocol", peer, f"the other side is not a trioraft node: {error}"
         ) from error
     if welcome.refusal is not None:
         raise TransportError(
             printable(welcome.refusal),
             peer,
-            f"refused by the other side: {printable(welcome.detail)}",
+            f"rejected by the other side: {printable(welcome.detail)}",
         )
     return welcome
 
@@ -96,7 +96,7 @@ async def introduce(
     """
     mismatch = distrust(stream, me.cluster_id, peer)
     if mismatch is not None:
-        raise TransportError(mismatch[0], peer, f"refused by us: {mismatch[1]}")
+        raise TransportError(mismatch[0], peer, f"rejected by this node: {mismatch[1]}")
     hello = Hello(
         cluster_id=me.cluster_id,
         sender=me.node_id,
@@ -108,7 +108,7 @@ async def introduce(
     )
     welcome = await greet(stream, hello)
     if welcome.sender != peer:
-        raise TransportError("wrong-node", peer, f"node {welcome.sender} answers there")
+        raise TransportError("wrong-node", peer, f"node {welcome.sender} is at that address")
     identity = Identity(
         me.cluster_id, welcome.sender, welcome.store_id, welcome.incarnation, welcome.settings
     )
@@ -118,7 +118,7 @@ async def introduce(
     reason = receiver.check_peer(identity)
     if reason is not None:
         kind, text = split_reason(reason)
-        raise TransportError(kind, peer, f"refused by us: {text}")
+        raise TransportError(kind, peer, f"rejected by this node: {text}")
     return identity
 
 
@@ -129,7 +129,7 @@ def check_peer_hello(hello: Hello, me: Identity, receiver: Receiver) -> tuple[st
     if hello.receiver != me.node_id:
         return _other_node(hello, me)
     if hello.sender == me.node_id:
-        return "wrong-node", f"the caller says that it is node {me.node_id}, and so is this one"
+        return "wrong-node", f"the caller claims this node's own id, {me.node_id}"
     reason = receiver.check_peer(
         Identity(hello.cluster_id, hello.sender, hello.store_id, hello.incarnation, hello.settings)
     )
@@ -146,10 +146,10 @@ def check_client_hello(
         is_near: whether the client is on this host.
     """
     if who is not None and who.cluster != me.cluster_id:
-        text = f"the certificate is that of {who}, and this node is of another cluster"
+        text = f"the certificate belongs to {who}, but this node is in another cluster"
         return "wrong-cluster", text
     if not (hello.cluster_id or who or is_near):
-        return "wrong-cluster", "a caller from another machine has to name the cluster"
+        return "wrong-cluster", "a client on another host must name the cluster"
     if hello.cluster_id not in ("", me.cluster_id):
         return _other_cluster(hello)
     return None if hello.receiver in (0, me.node_id) else _other_node(hello, me)
@@ -157,7 +157,7 @@ def check_client_hello(
 
 def _other_cluster(hello: Hello) -> tuple[str, str]:
     # NB: do not reveal this node's cluster id to an unauthenticated connection.
-    text = f"the caller is of cluster {printable(hello.cluster_id)!r}, and this node is not"
+    text = f"the caller is in cluster {printable(hello.cluster_id)!r}, but this node is not"
     return "wrong-cluster", text
 
 

@@ -113,7 +113,7 @@ class InboundReader:
                 else:
                     await self._read_frames()
                 if self._frames.buffered:
-                    raise BadFrame("the connection was cut inside a frame")
+                    raise BadFrame("the connection closed in the middle of a frame")
                 return "closed: by the peer"
         except WireError as error:
             raise BadFrame(str(error)) from error
@@ -121,7 +121,7 @@ class InboundReader:
             return f"{error.kind}: {error}"
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return "broken: the connection broke"
-        return f"read-timeout: nothing came for {self._config.read_timeout} s"
+        return f"read-timeout: no data for {self._config.read_timeout} s"
 
     async def _receive(self) -> bool:
         """Read from the stream into the frame reader. Return False at the end of the stream."""
@@ -199,7 +199,7 @@ class InboundReader:
             elif kind is BodyKind.PING:
                 await self._answer_ping()
             else:
-                raise BadFrame("a body that does not belong on this connection")
+                raise BadFrame("this kind of frame is not allowed on this connection")
         batch.clear()  # a task that waits for the next batch must not keep this one in memory
 
     async def _read_pieces(self) -> None:
@@ -208,7 +208,7 @@ class InboundReader:
         """
         receiver = self._receiver
         if not isinstance(receiver, SnapshotReceiver):
-            raise BadFrame("this node takes no snapshots")
+            raise BadFrame("this node does not accept snapshots")
         while await self._receive():
             while (body := self._frames.next_frame()) is not None:
                 self._counters.frames += 1
@@ -219,7 +219,7 @@ class InboundReader:
         with trio.CancelScope(deadline=trio.current_time() + self._config.write_timeout) as scope:
             await self._stream.send_all(PONG)
         if scope.cancelled_caught:
-            raise trio.BrokenResourceError("the peer asks for answers and does not take them")
+            raise trio.BrokenResourceError("the peer sends pings but does not read the pongs")
 
     def _take_messages(self, body: bytes) -> None:
         bytes_max = self._frames.frame_bytes_max
@@ -237,7 +237,7 @@ class InboundReader:
                 logger,
                 logging.WARNING,
                 f"bad-message {self._peer}",
-                "%d messages of node %d were skipped: not understood",
+                "skipped %d undecodable messages from node %d",
                 frame.bad,
                 self._peer,
             )
@@ -246,7 +246,7 @@ class InboundReader:
             self._receiver.messages(self._peer, frame.envelopes)
 
     def _take_pulse(self, body: bytes) -> None:
-        self._receiver.pulse(self._peer, self._guarded("pulse", decode_pulse, body))
+        self._receiver.pulse(self._peer, self._guarded("node heartbeat", decode_pulse, body))
 
     def _guarded(
         self, what: str, decode: Callable[..., _Decoded], *arguments: Any, **options: Any

@@ -143,7 +143,7 @@ class MemoryStream(trio.abc.Stream):
 
 
 @attrs.frozen
-class Weather:
+class Conditions:
     """The network conditions from one node to another."""
 
     delay: float = 0.0
@@ -175,7 +175,7 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         self._dialled: list[MemoryStream] = []
         """The dialling ends of all connections."""
         self._cuts: set[tuple[NodeId, NodeId]] = set()
-        self._weather: dict[tuple[NodeId | None, NodeId | None], Weather] = {}
+        self._conditions: dict[tuple[NodeId | None, NodeId | None], Conditions] = {}
 
     # Fault injection.
 
@@ -283,7 +283,7 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         names = {str(_address_of(node_id)): node_id for node_id in self._nodes}
         target = self.names.get(address, names.get(address))
         if target is None:
-            raise ConnectionRefusedError(f"no node is at {address} on this network in memory")
+            raise ConnectionRefusedError(f"no node is at {address} on this in-memory network")
         return self.dial(_CLIENTS, target)
 
     def dial(self, source: MemoryTransport | NodeId, target: NodeId) -> MemoryStream:
@@ -312,22 +312,22 @@ class MemoryNetwork(DeprecatedNetworkMembers):
 
     def draw_arrival(self, source: NodeId, target: NodeId, kind: int) -> float | None:
         """Return the arrival time of a frame that is sent now, or None if it is lost."""
-        weather = self._weather_between(source, target)
-        if weather.loss and kind in _LOSABLE and self.random.random() < weather.loss:
+        conditions = self._conditions_between(source, target)
+        if conditions.loss and kind in _LOSABLE and self.random.random() < conditions.loss:
             return None
-        jitter = self.random.random() * weather.jitter if weather.jitter else 0.0
-        return trio.current_time() + weather.delay + jitter
+        jitter = self.random.random() * conditions.jitter if conditions.jitter else 0.0
+        return trio.current_time() + conditions.delay + jitter
 
-    def _weather_between(self, source: NodeId, target: NodeId) -> Weather:
-        """Return the most specific conditions: for this pair, the source, the target or all nodes."""
+    def _conditions_between(self, source: NodeId, target: NodeId) -> Conditions:
+        """Return the most specific conditions: for the pair, the source, the target or all."""
         for key in ((source, target), (source, None), (None, target), (None, None)):
-            if key in self._weather:
-                return self._weather[key]
-        return Weather()
+            if key in self._conditions:
+                return self._conditions[key]
+        return Conditions()
 
     def _change(self, source: NodeId | None, target: NodeId | None, **what: float) -> None:
         key = (source, target)
-        self._weather[key] = attrs.evolve(self._weather.get(key, Weather()), **what)
+        self._conditions[key] = attrs.evolve(self._conditions.get(key, Conditions()), **what)
 
 
 @attrs.frozen
@@ -368,7 +368,7 @@ class MemoryTransport(TcpTransport, DeprecatedTransportMembers):
         reused. If its node is killed, it idles until cancelled.
         """
         if self._server is not None:
-            raise trio.BusyResourceError("this transport serves a node already")
+            raise trio.BusyResourceError("this transport is already serving a node")
         self.node_id, self.life = identity.node_id, trio.CancelScope()
         self._network.join(self)
         config = self._config

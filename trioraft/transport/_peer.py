@@ -220,7 +220,7 @@ class Sender:
         self.counters.is_encrypted = isinstance(stream, TlsStream)
         self.outbox.open(me.node_id)
         if not self._is_open_in_log:
-            text = "the %s lane to node %d is open, at %s"
+            text = "the %s connection to node %d is open, at %s"
             logger.info(text, self.lane, self.peer, self.address)
             self._is_open_in_log = True
         receiver.connected(self.peer)
@@ -234,7 +234,7 @@ class Sender:
     def _ended(self, reason: str) -> None:
         self.counters.last_refusal = reason
         subject = f"{reason.partition(':')[0]} {self.peer} {self.lane}"
-        text = "the %s lane to node %d at %s is not open: %s"
+        text = "the %s connection to node %d at %s is down: %s"
         about = self.lane, self.peer, self.address, reason
         if self._repeats.log(logger, logging.WARNING, subject, text, *about):
             self._is_open_in_log = False
@@ -284,8 +284,10 @@ class SnapshotConnections:
             raise TransportError(
                 "too-large",
                 self._peer,
-                f"a piece of {len(data)} bytes; at most {self._config.frame_bytes_max} go into a"
-                " frame",
+                (
+                    f"a snapshot piece of {len(data)} bytes exceeds the frame limit of"
+                    f" {self._config.frame_bytes_max}"
+                ),
             )
         frame = encode_frame([data])
         try:
@@ -391,7 +393,7 @@ class Peer:
 
     async def _open_snapshot(self) -> trio.abc.Stream:
         if self._who is None:
-            raise TransportError("not-serving", self.node_id, "the transport does not run")
+            raise TransportError("not-serving", self.node_id, "the transport is not running")
         return await self._dialler.open(*self._who)
 
     def statistics(self) -> PeerStatistics:
@@ -418,7 +420,7 @@ class Peer:
 
 
 class Incidents:
-    """Reports message loss to the receiver from a separate task, never from inside a send method."""
+    """Reports message loss to the receiver from a separate task, never from a send method."""
 
     def __init__(self) -> None:
         self._peers: dict[NodeId, None] = {}

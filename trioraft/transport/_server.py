@@ -103,8 +103,10 @@ def warn_of_low_limit(peers: int) -> None:
     needed = taken + DESCRIPTORS_RESERVED + _UNAUTHENTICATED_MIN + _PER_PEER * peers
     if needed > limit:
         logger.warning(
-            "this process may open %d files and connections, and with %d peers it needs %d: raise"
-            " the limit (ulimit -n)",
+            (
+                "this process may open %d files and connections, but with %d peers it needs %d:"
+                " raise the limit (ulimit -n)"
+            ),
             limit,
             peers,
             needed,
@@ -200,8 +202,10 @@ class RpcServer(Acceptor):
             raise TransportError("bind", None, f"cannot listen on {address}: {error}") from error
         if not address.is_loopback and self._takes_plain_text:
             logger.warning(
-                "listening on %s in plain TCP: all who can reach it can read everything and act as"
-                " any node",
+                (
+                    "listening on %s without TLS: anyone who can connect can read all data and"
+                    " impersonate any node"
+                ),
                 ", ".join(bound),
             )
         else:
@@ -278,7 +282,7 @@ class RpcServer(Acceptor):
 
     def _evict(self, caller: _Caller) -> None:
         self._evicted += 1
-        text = "too many connections have not introduced themselves: the oldest is closed, from %s"
+        text = "too many unauthenticated connections: closing the oldest, from %s"
         self._warn("evicted", text, caller.remote)
         # NB: free the slot now. Another connection may arrive before the evicted task has exited.
         self._forget(caller)
@@ -314,7 +318,7 @@ class RpcServer(Acceptor):
         self._log_rejection(
             caller,
             None,
-            ("handshake-timeout", f"no introduction within {self._config.handshake_timeout} s"),
+            ("handshake-timeout", f"no handshake within {self._config.handshake_timeout} s"),
         )
         return None
 
@@ -335,8 +339,10 @@ class RpcServer(Acceptor):
         if self._credentials is None:
             raise TlsError(
                 "no-certificate",
-                "the caller speaks TLS, and this node has no certificate: give its open_manager"
-                " `tls`, too",
+                (
+                    "the caller uses TLS, but this node has no certificate: pass `tls` to its"
+                    " open_manager"
+                ),
             )
         return await self._credentials.server_stream(stream, begun), b""
 
@@ -378,13 +384,13 @@ class RpcServer(Acceptor):
             return (
                 "old-incarnation",
                 (
-                    f"a newer start of node {hello.sender} has been here than start"
-                    f" {hello.incarnation}"
+                    f"incarnation {hello.incarnation} of node {hello.sender} is stale: a"
+                    " newer one has connected"
                 ),
             )
         present = self._callers.get(hello.sender, {})
         if hello.lane == SNAPSHOT and not isinstance(self._node.receiver, SnapshotReceiver):
-            return "unknown-lane", "this node takes no snapshots"
+            return "unknown-lane", "this node does not accept snapshots"
         if self._to_replace(hello):
             return None
         if len(present) >= self._config.max_connections_per_addr:
@@ -423,7 +429,7 @@ class RpcServer(Acceptor):
         self._forget_absent_peers()
 
     def _forget_absent_peers(self) -> None:
-        """Bound the state kept for disconnected nodes. Without TLS, anyone can claim any node id."""
+        """Bound the state kept for disconnected nodes. Without TLS, anyone can claim any id."""
         for book in (self._newest, self._counters):
             while len(book) > self._config.max_connections + _ABSENT_PEERS_MAX:
                 del book[next(peer for peer in book if peer not in self._callers)]
@@ -457,16 +463,16 @@ class RpcServer(Acceptor):
         kind, text = refusal
         self._refusals[kind] += 1
         who = (
-            f"a caller at {caller.remote}"
+            f"an unauthenticated connection from {caller.remote}"
             if hello is None
-            else f"a caller at {caller.remote}"
+            else f"a client at {caller.remote}"
             if hello.lane == CLIENT
-            else f"node {hello.sender} at {caller.remote} ({hello.lane} lane)"
+            else f"node {hello.sender} at {caller.remote} ({hello.lane} connection)"
         )
         # NB: unknown nodes share one rate limit, or made-up ids could flood the log.
         is_known = hello is not None and hello.sender in self._newest
         subject = f"{kind} {hello.sender}" if hello is not None and is_known else kind
-        self._warn(subject, "refused %s: %s: %s", who, kind, text)
+        self._warn(subject, "rejected %s: %s: %s", who, kind, text)
 
     # Peer connections.
 
@@ -489,7 +495,7 @@ class RpcServer(Acceptor):
         is_snapshot = hello.lane == SNAPSHOT
         level = logging.DEBUG if is_snapshot else logging.INFO
         lane = f"{peer} {hello.lane}"
-        text = "node %d opened its %s lane, from %s"
+        text = "node %d opened its %s connection, from %s"
         self._repeats.log(logger, level, f"opened {lane}", text, peer, hello.lane, caller.remote)
         if not is_snapshot:
             node.receiver.connected(peer)
@@ -497,10 +503,10 @@ class RpcServer(Acceptor):
             reason = await reader.run(is_snapshot=is_snapshot)
         except BadFrame as error:
             self._bad_frames += 1
-            text = "the %s lane of node %d is closed: bad-frame: %s"
+            text = "closed the %s connection from node %d: bad-frame: %s"
             self._warn(f"bad-frame {peer}", text, hello.lane, peer, error)
         else:
-            text = "the %s lane of node %d has ended: %s"
+            text = "the %s connection from node %d has ended: %s"
             self._repeats.log(logger, level, f"ended {lane}", text, hello.lane, peer, reason)
 
     # Client connections.
@@ -518,11 +524,11 @@ class RpcServer(Acceptor):
                 refusal = check_client_hello(hello, me, who, is_near=is_near)
                 caller.client = who.name if who is not None and who.kind == "client" else None
         if refusal is None and self._node.service is None:
-            refusal = "unknown-lane", "this node takes no callers that are no nodes"
+            refusal = "unknown-lane", "this node does not accept clients"
         elif refusal is None and len(self._clients) >= config.clients_max:
-            refusal = "busy", f"all {config.clients_max} limit for callers are taken (clients_max)"
+            refusal = "busy", f"all {config.clients_max} client slots are in use (clients_max)"
         elif refusal is None and _is_reserved(stream):
-            refusal = "busy", "this process can hardly open more connections (ulimit -n)"
+            refusal = "busy", "this process is almost out of file descriptors (ulimit -n)"
         if refusal is not None:
             await self._reject(stream, caller, hello, refusal)
             return False
@@ -558,7 +564,7 @@ class RpcServer(Acceptor):
         end = await calls.run()
         if end.kind in ("protocol", "failed"):
             self._bad_frames += 1
-            text = "the connection of a caller at %s is closed: %s: %s"
+            text = "closed the connection of a client at %s: %s: %s"
             self._warn(f"client {end.kind}", text, caller.remote, end.kind, end)
 
     def statistics(self) -> ServerStatistics:

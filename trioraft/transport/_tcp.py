@@ -144,9 +144,7 @@ def _remove_stale(path: Path) -> None:
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(found.st_mode):
-        raise FileExistsError(
-            errno.EEXIST, "something that is no socket is there, and stays", str(path)
-        )
+        raise FileExistsError(errno.EEXIST, "the path exists and is not a socket", str(path))
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:
@@ -192,7 +190,7 @@ _LOOK_UP_SHARE = 0.9
 _NEXT_SECONDS = 1.0
 
 _limiters: Final = trio.lowlevel.RunVar[WeakValueDictionary[str, trio.CapacityLimiter]](
-    "trioraft look-ups"
+    "trioraft DNS lookups"
 )
 
 
@@ -217,9 +215,7 @@ async def _look_up(address: Address) -> list[str]:
         with trio.move_on_after(max(0, timeout * _LOOK_UP_SHARE)) as scope:
             found = await trio.to_thread.run_sync(ask, limiter=limiter, abandon_on_cancel=True)
         if scope.cancelled_caught:
-            raise OSError(
-                f"the look-up of {address.host} does not end: ask its name server"
-            ) from None
+            raise OSError(f"the DNS lookup of {address.host} timed out") from None
     return list(dict.fromkeys(str(place[0]) for *_, place in found))
 
 
@@ -372,7 +368,7 @@ class TcpTransport(MultiplexedTransport):
 
     def use_tls(self, credentials: Credentials | None) -> None:
         if self._serving is not None:
-            raise trio.BusyResourceError("this transport serves a node already")
+            raise trio.BusyResourceError("this transport is already serving a node")
         self._reset_if_stopped()
         self._credentials = credentials
 
@@ -389,7 +385,7 @@ class TcpTransport(MultiplexedTransport):
         Cancellation: all connections are closed and queued messages are dropped.
         """
         if self._serving is not None:
-            raise trio.BusyResourceError("this transport serves a node already")
+            raise trio.BusyResourceError("this transport is already serving a node")
         self._reset_if_stopped()
         try:
             async with trio.open_nursery() as nursery:

@@ -167,7 +167,7 @@ class TlsStream(trio.abc.Stream):
                     raise TlsError(*_explain(error)) from error
                 else:
                     return await self._flush()
-        raise TlsError("timeout", f"no handshake of TLS within {HANDSHAKE_SECONDS} s")
+        raise TlsError("timeout", f"no TLS handshake within {HANDSHAKE_SECONDS} s")
 
     async def _flush(self) -> None:
         if self._outgoing.pending:
@@ -180,11 +180,11 @@ class TlsStream(trio.abc.Stream):
         except trio.BrokenResourceError:
             received = b""
         if not received:
-            text = "the other side ended the connection during the handshake of TLS"
+            text = "the other side closed the connection during the TLS handshake"
             if self._has_heard:
                 raise TlsError("closed", text)
             raise TlsError(
-                NO_TLS, f"{text}, without an answer: it may accept plain text only; look at its log"
+                NO_TLS, f"{text}, without responding: it may accept only plaintext; check its log"
             )
         self._has_heard = True
         self._incoming.write(received)
@@ -261,7 +261,7 @@ class TlsStream(trio.abc.Stream):
         except ssl.SSLError as error:
             raise TlsError(*_explain(error)) from error
         if self._outgoing.pending > _UNSENT_BYTES_MAX:
-            raise TlsError("tls", "the other side asks for new keys again and again")
+            raise TlsError("tls", "the other side requests too many key updates")
         self._is_confirmed = self._is_confirmed or bool(pieces)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
@@ -270,7 +270,7 @@ class TlsStream(trio.abc.Stream):
 
 
 _DATES: Final = {
-    9: "it is not valid yet: compare the clocks of the two machines",
+    9: "it is not valid yet: compare the clocks of the two hosts",
     10: "it has expired: renew it",
 }
 _PURPOSE: Final = 26
@@ -282,15 +282,15 @@ _FOREIGN: Final = frozenset({2, 18, 19, 20, 21})
 def _explain(error: ssl.SSLError) -> tuple[str, str]:
     """Return the kind and the text of an error of OpenSSL."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return "bad-certificate", f"the certificate of the other side is refused: {_fault(error)}"
+        return "bad-certificate", f"the other side's certificate is rejected: {_fault(error)}"
     reason = _reason(error)
     if reason == "peer did not return a certificate":
-        return "no-certificate", "the other side shows no certificate: give it one (`tls`)"
+        return "no-certificate", "the other side presented no certificate: give it one (`tls`)"
     _, is_alert, name = reason.partition(" alert ")
     if is_alert:
         return "refused-certificate", (
-            f"the other side refuses the certificate of this one, or the connection: {name}; its"
-            " log has the reason"
+            f"the other side rejected our certificate or the connection: {name}; its log has"
+            " the reason"
         )
     return "tls", f"TLS failed: {reason}"
 
@@ -309,11 +309,11 @@ def _fault(error: ssl.SSLError) -> str:
         return _DATES[code]
     if code in _FOREIGN:
         return (
-            f"no authority that is known here has signed it ({error.verify_message}): it is of"
-            " another cluster, or the file `authorities` lacks its authority"
+            f"it is not signed by a trusted authority ({error.verify_message}): it belongs to"
+            " another cluster, or its CA is missing from `authorities`"
         )
     if code == _PURPOSE:
-        return "it is not meant for this use: it must be good for servers and for clients"
+        return "its key usage is wrong: it must allow both server and client authentication"
     return error.verify_message
 
 
@@ -377,8 +377,8 @@ class Credentials:
         loaded = _load(self.tls)
         if loaded.name != self.name:
             raise ConfigError(
-                f"the certificate in {self.tls.certificate} is that of {loaded.name}, and this is"
-                f" {self.name}"
+                f"the certificate in {self.tls.certificate} belongs to {loaded.name}, but"
+                f" this is {self.name}"
             )
         self._loaded = loaded
 
@@ -463,7 +463,7 @@ def _check_files(tls: TlsConfig) -> None:
             raise ConfigError(f"{path} has no {kind.decode().lower()} in PEM format")
 
 
-_CORRUPT: Final = "is damaged, or of a kind that cannot be used"
+_CORRUPT: Final = "is corrupt or of an unsupported type"
 
 
 def _context(tls: TlsConfig, protocol: int) -> ssl.SSLContext:
@@ -480,8 +480,8 @@ def _context(tls: TlsConfig, protocol: int) -> ssl.SSLContext:
 
     def refuse() -> str:
         raise ConfigError(
-            f"the key in {tls.key} is encrypted, and a node has to start by itself: decrypt it"
-            " (openssl pkey), and let only the node's user read it"
+            f"the key in {tls.key} is encrypted, but a node must start unattended: decrypt it"
+            " (openssl pkey) and make it readable only by the node's user"
         )
 
     try:
@@ -489,7 +489,7 @@ def _context(tls: TlsConfig, protocol: int) -> ssl.SSLContext:
     except OSError as error:
         if "MISMATCH" in str(error):
             raise ConfigError(
-                f"the key in {tls.key} is not that of the certificate in {tls.certificate}"
+                f"the key in {tls.key} does not match the certificate in {tls.certificate}"
             ) from error
         raise ConfigError(f"{tls.certificate} or {tls.key} {_CORRUPT}: {_reason(error)}") from error
     try:
@@ -517,7 +517,7 @@ def _self_handshake(
             pass
         except ssl.SSLError as error:
             raise ConfigError(
-                f"the certificate in {tls.certificate} would be refused: {_fault(error)}"
+                f"the certificate in {tls.certificate} would be rejected: {_fault(error)}"
             ) from error
     return cast("dict[str, Any]", accepting.getpeercert())
 
@@ -572,8 +572,8 @@ def distrust(stream: trio.abc.Stream, cluster_id: str, node_id: NodeId) -> tuple
         return None
     kind = "wrong-cluster" if found.cluster != cluster_id else "wrong-node"
     return kind, (
-        f"the certificate is that of {found}, not of {wanted}: check which files that node has, and"
-        " its address"
+        f"the certificate belongs to {found}, not to {wanted}: check the files and the"
+        " address of that node"
     )
 
 
