@@ -149,7 +149,7 @@ def test_top_ends_by_an_interrupt(here: dict[int, str]) -> None:
     [
         (("members", "99"), "group 99 is not on node 1: run `trioraft groups` to list its groups"),
         (("status", "--cluster", "other"), "of cluster 'other', and this node is not; pass its"),
-        (("status", "--node", "nowhere"), "'nowhere' is no address"),
+        (("status", "--node", "nowhere"), "'nowhere' is not an address"),
         (("status", "--node", "127.0.0.1:1"), "127.0.0.1:1 cannot be reached: Connection refused"),
         (("status", "--node", "unix:/no/such"), "unix:/no/such cannot be reached: No such file"),
         (("change-members", "7", "--voters", "a"), "'a' is not a list of node ids, such as 1,2,4"),

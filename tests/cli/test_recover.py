@@ -431,4 +431,4 @@ def test_the_old_group_and_the_new_one_never_meet(tmp_path: Path) -> None:
     assert last == 7
     [warning] = [event for _, event in told if isinstance(event, trioraft.ReplicaMismatch)]
     assert (warning.group_id, warning.node_id) == (1, 2)
-    assert "node 2 has this group from before it was begun anew" in warning.text
+    assert "node 2 has this group from before its forced recovery or restore" in warning.text

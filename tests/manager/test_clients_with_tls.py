@@ -107,8 +107,8 @@ async def test_a_certificate_reads_at_once_and_does_more_by_its_rights(mint: Min
     "case, kind, text",
     [
         ("plain text", "plain-text", "this node accepts TLS only"),
-        ("other cluster", "wrong-cluster", "client ops of cluster 'other', and this node is of"),
-        ("other authority", "bad-certificate", "no authority that is known here has signed it"),
+        ("other cluster", "wrong-cluster", "client ops of cluster 'other', but this node is in"),
+        ("other authority", "bad-certificate", "it is not signed by a trusted authority"),
         ("unknown there", "refused-certificate", "unknown ca; its log has the reason"),
     ],
 )
@@ -159,7 +159,7 @@ async def test_a_client_takes_no_part_in_consensus(mint: Mint) -> None:
     async with node(mint.make(1)) as address:
         stream = await open_stream(parse_address(address))
         async with await Credentials(mint.make("2")).client_stream(stream) as encrypted:
-            with pytest.raises(TransportError, match="that of client 2 of") as refused:
+            with pytest.raises(TransportError, match="belongs to client 2 of") as refused:
                 await introduce(encrypted, identity(2), 1, CONTROL, FakeReceiver())
         assert refused.value.kind == "wrong-node"
 
@@ -177,7 +177,7 @@ async def test_what_answers_must_be_the_node_that_it_says(mint: Mint) -> None:
         async with trio.open_nursery() as nursery:
             (address,) = await nursery.start(server.serve)
             with pytest.raises(
-                TransportError, match="rejected by this client: .* of client ops"
+                TransportError, match="rejected by this client: .* to client ops"
             ) as refused:
                 async with connect_node(address, tls=mint.make("new")):
                     pass
@@ -187,14 +187,14 @@ async def test_what_answers_must_be_the_node_that_it_says(mint: Mint) -> None:
 
 async def test_a_node_without_certificates_is_told_apart(mint: Mint) -> None:
     async with node(None) as address:
-        with pytest.raises(TransportError, match="it may accept plain text only") as refused:
+        with pytest.raises(TransportError, match="it may accept only plaintext") as refused:
             async with connect_node(address, tls=mint.make("ops")):
                 pass
         assert refused.value.kind == "no-tls"
 
 
 async def test_plain_text_leaves_the_machine_only_if_asked_for() -> None:
-    with pytest.raises(ConfigError, match="no loopback address, and plain TCP protects nothing"):
+    with pytest.raises(ConfigError, match="not a loopback address, and plain TCP is unprotected"):
         async with connect_node("192.0.2.1:5001", cluster_id="test"):
             pass
 

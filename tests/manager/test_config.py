@@ -130,7 +130,7 @@ async def test_forwards_max_bounds_the_proposals_that_wait_for_another_node(
                 nursery.start_soon(other.group().propose, "first")
                 await trio.lowlevel.checkpoint()
                 await trio.lowlevel.checkpoint()
-                with pytest.raises(trioraft.BusyError, match="wait for node"):
+                with pytest.raises(trioraft.BusyError, match="are already pending"):
                     await other.group().propose("second")
 
 

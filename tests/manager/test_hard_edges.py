@@ -394,7 +394,7 @@ def test_MG_11_lines_of_unknown_groups_are_not_remembered(count: int) -> None:
         there.put(PulseLine(PulseKind.ATTACH, GroupKey(10_000 + number), 1))
         for line in here.receive(there.next_pulse(number, 0), number):
             here.refuse(line) if line.kind is PulseKind.ATTACH else here.forget(line)
-    assert here._told == {}
+    assert here._received == {}
 
 
 async def test_a_seeded_cluster_of_hard_edges_ends_in_order(

@@ -292,7 +292,7 @@ async def test_an_address_that_only_its_own_machine_can_dial_is_not_told(
     addresses = {1: "127.0.0.1:5001", 2: "10.0.0.2:5001"}
     async with town_of(addresses=addresses) as town:
         await trio.sleep(5)
-        assert "no other machine can dial it" in caplog.text
+        assert "other hosts cannot reach" in caplog.text
         assert town.up[2]._parts.storage.peers[1].address is None
         assert town.up[1]._parts.storage.peers[2].address == addresses[2]
 
@@ -344,7 +344,7 @@ async def test_a_leader_that_never_heard_of_a_member_lets_it_say_where_it_is(
         await town.all_hear_each_other()
         first = await town.group(1).wait_leader()
         others = {1, 2, 3} - {first}
-        monkeypatch.setattr(town.up[first]._parts.book, "_say", lambda peer, node_ids: None)
+        monkeypatch.setattr(town.up[first]._parts.book, "_send", lambda peer, node_ids: None)
         await town.start(4, addresses=everywhere)
         await town.group(first).change_membership(
             voters={1, 2, 3}, learners={4}, addresses={4: everywhere[4]}
@@ -381,7 +381,7 @@ async def test_a_group_dials_a_new_member_at_once(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It has been away for long, and could not tell the others that it is back."""
-    monkeypatch.setattr(_peer, "_REST_SECONDS", math.inf)
+    monkeypatch.setattr(_peer, "_UNNEEDED_PEER_SECONDS", math.inf)
     old, new = at(1, 2, 3), at(1, 2, 3, 4)
     async with town_of(*old, addresses=old) as town:
         await town.propose("kept")
@@ -517,14 +517,14 @@ async def test_only_a_peer_can_be_forgotten(
 @pytest.mark.parametrize(
     ("addresses", "text"),
     [
-        ({1: "127.0.0.1:1", 2: "0.0.0.0:2"}, r"node 2: '0.0.0.0:2' .* names no machine"),
-        ({1: "[::]:1"}, "node 1: .* names no machine"),
-        ({2: "[::ffff:0.0.0.0]:1"}, "names no machine"),
-        ({2: "*:1"}, "names no machine"),
-        ({2: "0:1"}, "names no machine"),
+        ({1: "127.0.0.1:1", 2: "0.0.0.0:2"}, r"node 2: '0.0.0.0:2' .* names no host"),
+        ({1: "[::]:1"}, "node 1: .* names no host"),
+        ({2: "[::ffff:0.0.0.0]:1"}, "names no host"),
+        ({2: "*:1"}, "names no host"),
+        ({2: "0:1"}, "names no host"),
         ({2: "localhost:7", 3: "LocalHost:07"}, "node 3 at localhost:7, where node 2 is"),
         ({1: "127.0.0.1:7", 3: "127.0.0.1:7"}, "node 3 at 127.0.0.1:7, where node 1 is"),
-        ({2: "nowhere"}, "node 2: 'nowhere' is no address"),
+        ({2: "nowhere"}, "node 2: 'nowhere' is not an address"),
     ],
 )
 async def test_a_configuration_that_cannot_be_right_is_refused(

@@ -111,7 +111,7 @@ async def test_beside_a_leader_whose_disk_hangs(autojump_clock: trio.testing.Moc
                 here
             )
             assert isinstance(there, OutcomeUnknownError)
-            assert f"node {leader.node_id} fell silent, or its disk hangs" in str(there)
+            assert f"node {leader.node_id} became unreachable or its disk stalled" in str(there)
             mended.set()
             assert await here.fate() == "applied"
             assert sorted(await cluster.settle()) == sorted(errors), "once each"
