@@ -14,10 +14,11 @@ serve all groups. The inner one holds the groups, and ends first::
                  ...                   address updates, the health monitor, certificate reloads
       groups     one nursery per group that has long-running work; none for an idle group
 
-**Messages.** The listener passes each received batch to the `Router`, which finds each message's
+**Messages.** Received batches reach the `Router` through a memory channel. It finds each message's
 group (`Hosting.find`) and delivers it. The scheduler then steps the group's driver, which feeds the
-message to the Raft core and passes the output to the log and the `Dispatcher`. The dispatcher
-batches outgoing messages per peer, or piggybacks them on the next node heartbeat.
+message to the Raft core and passes the output to the log and the `Dispatcher`. The dispatcher sends
+one batch per peer through another channel, or piggybacks messages on the next node heartbeat. A
+nearly idle node bypasses both channels (`_load`).
 
 **Forwarded requests.** A follower numbers a caller's request (`Forwards.add`) and sends it to the
 leader's node. The router there submits it with a `RemoteToken`, which sends the result back.
