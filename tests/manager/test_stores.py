@@ -11,7 +11,7 @@ import trio.testing
 import trioraft
 from tests.manager.cluster import Cluster, eventually, running_cluster
 from trioraft._types import GroupKey
-from trioraft.group import Token
+from trioraft.group import Driver, Token
 from trioraft.storage import DiskCall, SimulatedDisk
 from trioraft.wire import NO_GROUP, Envelope, Forward, NodeAddress
 

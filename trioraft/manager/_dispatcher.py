@@ -31,7 +31,7 @@ _new: Final = tuple.__new__
 
 
 class Dispatcher:
-    """Batches the Raft messages of all groups. Implements the scheduler's `Rounds`.
+    """Batches the Raft messages of all groups. Implements `MessageBatcher`.
 
     In one round, hundreds of groups may each send a message to the same peer. They are passed to
     the transport in one call per connection, and become one item in its memory channel.
