@@ -1,4 +1,4 @@
-"""Turns between groups: `FairQueue`."""
+"""Round-robin between groups in `FairQueue`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where nodes are: told once, heard everywhere, remembered, and never half of it."""
+"""The address book: gossip, persistence and atomic updates."""
 
 from __future__ import annotations
 

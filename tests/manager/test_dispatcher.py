@@ -1,4 +1,4 @@
-"""How the messages of groups get to the transport and the pulse."""
+"""How group messages are batched for the transport and the node heartbeat."""
 
 from __future__ import annotations
 

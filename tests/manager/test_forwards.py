@@ -1,4 +1,4 @@
-"""Forwarded requests: taken once, answered with what the leader's node would have raised."""
+"""Forwarded requests: deduplication, and how the leader's results and errors are relayed."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The pulse between two nodes: which node is live, and which lines arrive, in spite of losses,
-delays and restarts.
-"""
+"""Node heartbeats: liveness and delivery of lines under loss, delay and restarts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node's limits on snapshots that move: how many at once, how fast, in which order."""
+"""Limits on the concurrency, bandwidth and order of snapshot transfers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which disk speaks for a node: the first one seen, until an operator says that it was replaced."""
+"""A node's store id is pinned on first contact, until an operator forgets it."""
 
 from __future__ import annotations
 

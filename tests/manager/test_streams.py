@@ -1,6 +1,4 @@
-"""What a replica tells of what it does, as streams: of applied entries, and of roles. Neither ever
-goes back, or skips in silence.
-"""
+"""Streams of applied entries and of role changes never go backwards or skip silently."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The process of a node and what is around it: forked children, and callers that are no peers."""
+"""A node's process: forked children and unauthenticated connections."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""What the tests of the transport share: a receiver that remembers, whole nodes on sockets or on
-streams in memory, raw callers.
-"""
+"""Shared test helpers: a recording receiver, transport-only nodes and raw connections."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The conformance suite can fail: transports that are broken on purpose, each in one way,
-and the test that finds it.
-"""
+"""The conformance suite detects bugs that are injected into a transport, one at a time."""
 
 from __future__ import annotations
 

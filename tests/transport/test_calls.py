@@ -1,6 +1,4 @@
-"""Callers that are no nodes: both ends of their connections, over streams in memory and on a mock
-clock.
-"""
+"""Both ends of client connections, over in-memory streams on a mock clock."""
 
 from __future__ import annotations
 

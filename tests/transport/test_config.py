@@ -1,6 +1,4 @@
-"""Ranges of the configuration. What each field does is seen in the other files here;
-`EFFECTS` says in which test.
-"""
+"""Validation of the settings. `EFFECTS` names the test that covers the effect of each."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One suite, and each transport that there is."""
+"""Runs the conformance suite on each built-in transport."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The listener, over real sockets: strangers, liars, floods, and what
-their connections may cost.
-"""
+"""The listener on real sockets: handshakes, invalid input, floods and connection limits."""
 
 from __future__ import annotations
 

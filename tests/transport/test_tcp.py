@@ -1,4 +1,4 @@
-"""The four verbs over real sockets, and what a slow, hung or moved peer does to them."""
+"""The send methods on real sockets, including slow, hung and moved peers."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Waits, pings and timeouts, on a mock clock: whole senders and
-listeners over streams in memory.
-"""
+"""Backoff, pings and timeouts, over in-memory streams on a mock clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""TLS between nodes: who is let in, what the refused side hears, and what goes over the wire."""
+"""TLS between nodes: authentication, rejection messages and encryption on the wire."""
 
 from __future__ import annotations
 

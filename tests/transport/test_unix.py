@@ -1,4 +1,4 @@
-"""Unix sockets: the same transport and the same listener, and what becomes of the file."""
+"""The transport over Unix sockets, and the life cycle of the socket file."""
 
 from __future__ import annotations
 
