@@ -133,7 +133,7 @@ async def test_who_asks_elsewhere_hears_which_node_a_change_waits_for(
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         leader = await cluster.leader()
         follower, _ = (cluster.nodes[node_id] for node_id in {1, 2, 3} - {leader.node_id})
-        with pytest.raises(trioraft.OutcomeUnknownError, match="node 4 does not answer"):
+        with pytest.raises(trioraft.OutcomeUnknownError, match="node 4 is not responding"):
             await follower.group().change_membership(voters={1, 2, 3, 4})
 
 
