@@ -123,3 +123,9 @@ def test_lazy_exports_match_those_for_type_checkers() -> None:
     assert set(typed) <= set(dir(testing))
     assert [name for name in testing.__all__ if not hasattr(testing, name)] == []
     assert not hasattr(testing, "no_such_name")
+
+
+def test_the_released_name_of_the_lifecycle_tests_can_be_imported() -> None:
+    from trioraft.testing.transport_suite import EndTests, LifecycleTests
+
+    assert EndTests is LifecycleTests

@@ -26,3 +26,7 @@ class TransportSuite(MessageTests, PeerTests, SnapshotTests, LifecycleTests):
 
     A subclass must implement `make_endpoint`. It may override `seconds` and `has_addresses`.
     """
+
+
+EndTests = LifecycleTests
+"""The released name of `LifecycleTests`."""
