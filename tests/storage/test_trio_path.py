@@ -89,7 +89,6 @@ async def test_housekeeping_uses_trio_path(
     (tmp_path / "node.toml.tmp").touch()
     await use(kind(StorageConfig(base_dir=trio.Path(tmp_path))))
     assert path_calls >= {
-        ("iterdir", tmp_path.name),
         ("read_bytes", "node.toml"),
         ("unlink", "node.toml.tmp"),
         ("unlink", "9-1.snap.3.tmp"),
@@ -102,7 +101,17 @@ async def test_housekeeping_uses_trio_path(
     assert path_calls == {("rmdir", "empty")}
     report = await inspect_directory(trio.Path(tmp_path))
     assert (report.base_dir, sorted(report.groups)) == (str(tmp_path), [1, 2])
-    assert path_calls >= {("iterdir", "wal"), ("stat", tmp_path.name)}
+    assert path_calls >= {("stat", tmp_path.name)}
+
+
+async def test_listing_does_not_use_trio_path(
+    tmp_path: Path, path_calls: set[tuple[str, str]]
+) -> None:
+    """`trio.Path.iterdir` would build an object for each entry on the event loop."""
+    for name in "ba":
+        (tmp_path / name).touch()
+    assert await RealDisk().list_directory(trio.Path(tmp_path)) == ["a", "b"]
+    assert path_calls == set()
 
 
 @KINDS
@@ -136,7 +145,7 @@ async def test_the_application_cannot_take_the_token_after_the_check(tmp_path: P
         async with trio.open_nursery() as nursery:
             nursery.start_soon(occupy, delay)
             await trio.lowlevel.checkpoint()
-            assert await RealDisk().list_directory(tmp_path) == []
+            await RealDisk().remove(tmp_path / "missing")
             nursery.cancel_scope.cancel()
 
 

@@ -15,9 +15,8 @@ Two kinds of failure must never be confused:
 `RealDisk` runs an operation in one of three ways:
 
 * Log appends and syncs use io_uring (`_RingDisk`) or a dedicated thread.
-* Housekeeping (listing a directory, reading a whole file, removing) uses `trio.Path`, which shares
-  Trio's default thread limiter with the application. It never waits for that limiter: see
-  `RealDisk._run`.
+* Housekeeping (reading a whole file, removing) uses `trio.Path`, which shares Trio's default thread
+  limiter with the application. It never waits for that limiter: see `RealDisk._run`.
 * Everything else runs in worker threads under the disk's own limiters.
 """
 
@@ -306,10 +305,8 @@ class RealDisk:
         await self._run(_make_directory, os.fspath(path))
 
     async def list_directory(self, path: StrPath) -> list[str]:
-        async def with_path() -> list[str]:
-            return [child.name for child in await trio.Path(path).iterdir()]
-
-        return sorted(await self._run(lambda: os.listdir(path), with_path=with_path))
+        # NB: `trio.Path.iterdir` builds its results on the event loop, at 6 us per entry.
+        return await self._run(lambda: sorted(os.listdir(path)))
 
     async def read_file(
         self, path: StrPath, *, offset: int = 0, size: int | None = None, settle: bool = False
