@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import socket
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 import pytest
@@ -28,9 +29,9 @@ class Link(FakeReceiver):
     An unread pong therefore blocks delivery.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, streams: Sequence[trio.abc.HalfCloseableStream] = ()) -> None:
         super().__init__()
-        self.peer, ours = lockstep_stream_pair()
+        self.peer, ours = streams or lockstep_stream_pair()
         self.is_idle = False
         self.scope = trio.CancelScope()
         self.end: str | BadFrame | None = None
@@ -132,3 +133,21 @@ async def test_cancelled_connection_discards_the_batch_that_was_handed_over(
         monkeypatch.setattr(trio.MemorySendChannel, "send_nowait", send_and_cancel)
         await link.write(frame(1))
     assert link.terms == []
+
+
+async def test_idle_shortcut_delivers_nothing_after_cancellation() -> None:
+    """The socket becomes readable in the same pass of the event loop as the cancellation."""
+    for _ in range(30):  # Trio runs the tasks of a pass in random order
+        theirs, ours = socket.socketpair()
+        streams = [trio.SocketStream(trio.socket.from_stdlib_socket(s)) for s in (theirs, ours)]
+        link = Link(streams)
+        link.is_idle = True
+        async with streams[0], streams[1], trio.open_nursery() as nursery:
+            nursery.start_soon(link.run)
+            await wait_all_tasks_blocked()
+            theirs.send(frame(1))
+            await trio.lowlevel.checkpoint()
+            link.scope.cancel()
+            before = link.terms
+            await wait_all_tasks_blocked()
+        assert link.terms == before

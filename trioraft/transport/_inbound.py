@@ -174,8 +174,6 @@ class InboundReader:
         with channel:
             try:
                 async for batch in channel:
-                    # NB: the connection may have been replaced after the batch was handed over.
-                    await trio.lowlevel.checkpoint_if_cancelled()
                     await self._deliver(batch)
                     self._pending -= 1
             except _CONNECTION_ERRORS as error:
@@ -184,6 +182,8 @@ class InboundReader:
 
     async def _deliver(self, batch: list[bytes]) -> None:
         """Deliver the frames of a batch in order, and empty it."""
+        # NB: the connection may have been replaced after this task was woken.
+        await trio.lowlevel.checkpoint_if_cancelled()
         end = perf_counter() + YIELD_AFTER_SECONDS
         for body in batch:
             # NB: busy groups process a frame synchronously, which includes applying commands.
