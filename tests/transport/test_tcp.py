@@ -168,6 +168,22 @@ async def test_a_ping_waits_for_the_rest_of_a_frame(autojump_clock: trio.testing
         assert [body[0] for body in bodies] == [BodyKind.MESSAGES, BodyKind.PING]
 
 
+async def test_an_earlier_frames_deadline_does_not_end_the_connection(
+    mock_clock: trio.testing.MockClock,
+) -> None:
+    config = TcpTransportConfig(ping_interval=10, write_timeout=1)
+    async with connection(lambda stream: stream, config) as (outbox, _, theirs):
+        reader = FrameReader(1 << 23)
+        for seconds in 0, 2:
+            outbox.put([append(1, 2, size=100_000)])
+            mock_clock.jump(seconds)  # the sender task has been woken, but has not run yet
+            while reader.next_frame() is None:
+                data = await theirs.receive_some(1 << 16)
+                assert data, "the sender closed the connection"
+                reader.feed(data)
+            await trio.testing.wait_all_tasks_blocked()
+
+
 async def test_nothing_goes_past_a_stream_that_encrypts() -> None:
     async with connection(Sealed, TcpTransportConfig()) as (outbox, send_round, theirs):
         send_round.is_active = True

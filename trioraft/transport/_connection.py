@@ -125,6 +125,9 @@ class OutgoingConnection:
                     self._rest = b""
                     continue
             await outbox.wait()
+            # NB: an earlier frame's deadline may have expired after this task was woken. In `_send`
+            # that would count as a write timeout.
+            await trio.lowlevel.checkpoint_if_cancelled()
 
     def _write_now(self, socket: socket_module.socket) -> bool:
         """Try to write the next frame without blocking. Return False if work remains for the sender
