@@ -30,7 +30,7 @@ PROJECT = GROUPS["project"]
 # Three workers even on two cores, because cluster tests often wait for their child processes.
 WORKERS = ("-n", "3")
 
-# This many slow tests take about 90 seconds on two cores.
+# This many slow tests take up to about 90 seconds on two cores.
 SLOW_SAMPLE = 16
 
 # These layers decide what is committed and decode untrusted input, so every branch needs a test.
