@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from trioraft import _fairness
-from trioraft._fairness import give_way_for, giving_way
+from trioraft._fairness import yield_gil_for, yielding_gil
 
 
 class Clock:
@@ -45,21 +45,21 @@ async def compute(clock: Clock, passes: int) -> None:
 
 async def test_a_loop_that_always_has_work_gives_way_a_tenth_of_its_time(clock: Clock) -> None:
     with trio.fail_after(10):
-        with giving_way(), giving_way():
+        with yielding_gil(), yielding_gil():
             await compute(clock, 900)
         assert 95 <= len(clock.pauses) <= 101
         assert clock.pauses[0] > 100.001, "most threads are back by themselves"
         clock.pauses.clear()
         await compute(clock, 100)
         assert not clock.pauses, "no thread is at work"
-        give_way_for(0.5)
+        yield_gil_for(0.5)
         await compute(clock, 2000)
         assert 40 <= len(clock.pauses) <= 51
 
 
 async def test_a_loop_that_waits_does_not_sleep_as_well(clock: Clock) -> None:
     may_end = threading.Event()
-    with trio.fail_after(10), giving_way():
+    with trio.fail_after(10), yielding_gil():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(trio.to_thread.run_sync, may_end.wait, 5)
             await trio.testing.wait_all_tasks_blocked()
@@ -81,7 +81,7 @@ async def test_a_pause_that_took_long_does_not_put_off_the_next_one(
         clock.now += 1.0
 
     monkeypatch.setattr(clock, "sleep", sleep_long)
-    with trio.fail_after(10), giving_way():
+    with trio.fail_after(10), yielding_gil():
         await compute(clock, 300)
     assert len(clock.pauses) >= 3
 
@@ -90,9 +90,9 @@ async def test_the_instrument_is_there_only_while_threads_are_used(clock: Clock)
     with trio.fail_after(10):
         for _ in range(2):
             clock.pauses.clear()
-            with giving_way():
+            with yielding_gil():
                 await compute(clock, 300)
             assert len(clock.pauses) > 25
             await compute(clock, 300)
             with pytest.raises(KeyError):
-                trio.lowlevel.remove_instrument(giving_way())
+                trio.lowlevel.remove_instrument(yielding_gil())

@@ -47,7 +47,7 @@ TEXT_MAX: Final = 4096
 """Maximum length of a forwarded exception message, in characters, so that it fits in a frame."""
 
 
-def cut_text(text: str) -> str:
+def truncate_text(text: str) -> str:
     """Truncate a string to `TEXT_MAX` and replace characters that UTF-8 cannot encode."""
     return text[:TEXT_MAX].encode(errors="replace").decode()
 
@@ -71,7 +71,7 @@ def text_of(value: Any, make: Callable[[Any], str] = str) -> str:
     Use this instead of `str` for all user objects: their `__str__`, or `make`, may raise.
     """
     try:
-        return cut_text(make(value))
+        return truncate_text(make(value))
     except KeyboardInterrupt:
         raise  # addressed to the whole program
     except BaseException:  # noqa: ASYNC103, BLE001  # a broken message must not hide the error

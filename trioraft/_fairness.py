@@ -4,7 +4,7 @@
 Otherwise groups are served round-robin, item by item, so a flooding group delays each other group
 by at most one item. Each group's items stay in order.
 
-**Threads** (`giving_way`). A thread that returns from a system call needs the GIL, and forces a
+**Threads** (`yielding_gil`). A thread that returns from a system call needs the GIL, and forces a
 switch only after `sys.getswitchinterval()`. That timer restarts whenever the GIL is released. A
 busy event loop releases it at every poll, but too briefly for the thread to wake up, so the thread
 starves: a write and sync can take 5 to 16 seconds beside an application that computes in 1 ms
@@ -146,7 +146,7 @@ _PAUSE_MAX: Final = 0.01
 _IDLE_POLLS: Final = 100
 
 
-class _GivingWay(trio.abc.Instrument):
+class _GilPauser(trio.abc.Instrument):
     """Counts working threads and pauses the loop for them. There is one per Trio run."""
 
     def __init__(self) -> None:
@@ -161,7 +161,7 @@ class _GivingWay(trio.abc.Instrument):
         self._polls_left = _IDLE_POLLS
 
     def go_on_for(self, seconds: float) -> None:
-        """See `give_way_for`."""
+        """See `yield_gil_for`."""
         self._attach()
         self._end = max(self._end, time.perf_counter() + seconds)
 
@@ -193,26 +193,26 @@ class _GivingWay(trio.abc.Instrument):
         self._next_pause = end + _WORK_PER_PAUSE * min(end - start, _PAUSE_MAX)
 
 
-_giving_way: Final = trio.lowlevel.RunVar[_GivingWay]("trioraft giving way")
+_giving_way: Final = trio.lowlevel.RunVar[_GilPauser]("trioraft giving way")
 
 
-def giving_way() -> _GivingWay:
+def yielding_gil() -> _GilPauser:
     """Return a context manager that makes the loop yield the GIL to threads. Use it around every
     wait for a thread::
 
-        with giving_way():
+        with yielding_gil():
             await trio.to_thread.run_sync(os.listdir, path)
     """
     try:
         return _giving_way.get()
     except LookupError:
-        instrument = _GivingWay()
+        instrument = _GilPauser()
         _giving_way.set(instrument)
         return instrument
 
 
-def give_way_for(seconds: float) -> None:
+def yield_gil_for(seconds: float) -> None:
     """Make the loop yield the GIL for the next `seconds`, for waits that only partly depend on a
     thread.
     """
-    giving_way().go_on_for(seconds)
+    yielding_gil().go_on_for(seconds)

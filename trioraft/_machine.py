@@ -199,7 +199,7 @@ class StateMachine:
         """
         raise NotImplementedError
 
-    _trioraft_is_patient: ClassVar[bool] = False
+    _trioraft_waits_for_queries: ClassVar[bool] = False
     """Whether callers wait as long as a query is running, instead of at most `forward_timeout`."""
 
     _trioraft_has_levels: ClassVar[bool] = False
@@ -228,7 +228,7 @@ class StateMachine:
 
     def _trioraft_is_result(self, error: Exception) -> bool:
         """Whether `error`, raised by `apply`, is deterministic and so counts as a result."""
-        return isinstance(error, self.declared_errors) and not tells_of_the_process(error)
+        return isinstance(error, self.declared_errors) and not is_process_local_error(error)
 
 
 _SQLITE_STATEMENT_ERRORS: Final = frozenset({1, 4, 18, 19, 20, 23, 25})
@@ -243,7 +243,7 @@ resources have other codes. ``EINVAL`` is left out, because file systems and soc
 """
 
 
-def tells_of_the_process(error: BaseException) -> bool:
+def is_process_local_error(error: BaseException) -> bool:
     """Whether a command's error may be specific to this process, and so not occur on other
     replicas.
 

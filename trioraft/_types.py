@@ -65,7 +65,7 @@ class Member(NamedTuple):
         return f"n{self.node_id}" if self.replica == NOTHING else f"n{self.node_id}/{self.replica}"
 
 
-DRAWN_INCARNATION_MIN: Final = 1 << 31
+RANDOM_INCARNATION_MIN: Final = 1 << 31
 """Incarnations from this value up are generated randomly by forced recovery or by restoring a
 backup. Applications choose lower ones.
 """
@@ -80,7 +80,7 @@ class GroupKey(NamedTuple):
     @property
     def is_drawn(self) -> bool:
         """Whether the group was re-created by forced recovery or from a backup."""
-        return self.incarnation >= DRAWN_INCARNATION_MIN
+        return self.incarnation >= RANDOM_INCARNATION_MIN
 
     def __str__(self) -> str:
         return (

@@ -83,10 +83,11 @@ class SteadyLoad:
     """Clients that propose until a number of proposals is acknowledged, or `stop` is called."""
 
     def __init__(self, manager: MultiRaftManager, request: dict[str, Any]) -> None:
-        """Args:
-        request: ``groups``, the total number of ``clients``, ``bytes`` per command, the
-            ``count`` of proposals (None for no limit), and a ``pause`` in seconds after each
-            proposal.
+        """
+        Args:
+            request: ``groups``, the total number of ``clients``, ``bytes`` per command, the
+                ``count`` of proposals (None for no limit), and a ``pause`` in seconds after each
+                proposal.
         """
         self._manager, self._request = manager, request
         self._left = float("inf") if request["count"] is None else request["count"]

@@ -216,8 +216,9 @@ class Comparison:
     """Measures all systems and the baseline."""
 
     def __init__(self, folder: Path, baseline: Child, seconds: float) -> None:
-        """Args:
-        seconds: the duration of each load in each round, excluding warm-up.
+        """
+        Args:
+            seconds: the duration of each load in each round, excluding warm-up.
         """
         self._folder, self._baseline, self._seconds = folder, baseline, seconds
         self._log = PlainReporter().event

@@ -47,8 +47,9 @@ class Probe:
     """Measures delays from inside a running node."""
 
     def __init__(self, manager: MultiRaftManager, group_id: int | None) -> None:
-        """Args:
-        group_id: the group to probe with sequential proposals, or None.
+        """
+        Args:
+            group_id: the group to probe with sequential proposals, or None.
         """
         self._manager, self._group_id = manager, group_id
         self._ticks: list[tuple[float, float]] = []

@@ -31,10 +31,11 @@ class Load:
     """A set of clients, and the latency of each write in microseconds."""
 
     def __init__(self, request: dict[str, Any]) -> None:
-        """Args:
-        request: the node ``addresses``, the ``first`` client number, the number of ``clients``,
-            ``bytes`` per value, the ``begin`` time on the host's monotonic clock, and the
-            duration in ``seconds``.
+        """
+        Args:
+            request: the node ``addresses``, the ``first`` client number, the number of ``clients``,
+                ``bytes`` per value, the ``begin`` time on the host's monotonic clock, and the
+                duration in ``seconds``.
         """
         self.addresses: list[str] = request["addresses"]
         self.clients = range(request["first"], request["first"] + request["clients"])

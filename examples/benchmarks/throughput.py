@@ -67,8 +67,9 @@ class Throughput:
     """Measures three nodes, and the three processes of the baseline."""
 
     def __init__(self, nodes: Sequence[Child], baseline: Child, seconds: float) -> None:
-        """Args:
-        seconds: the duration of each load in each round, excluding warm-up.
+        """
+        Args:
+            seconds: the duration of each load in each round, excluding warm-up.
         """
         self._nodes, self._baseline, self._seconds = nodes, baseline, seconds
 

@@ -38,8 +38,9 @@ class ClusterNodes:
         replicas: int | None = None,
         project: Path | None = None,
     ) -> None:
-        """Args:
-        project: the checkout that the nodes start from, or None for this one.
+        """
+        Args:
+            project: the checkout that the nodes start from, or None for this one.
         """
         self._project = project
         self._count, self._groups, self._data_dir, self._limits = count, groups, data_dir, limits

@@ -17,7 +17,7 @@ from trioraft import MemoryNetwork, MemoryStorage, MemoryTransport, MultiRaftCon
 from trioraft._types import EntryId, GroupKey
 from trioraft.core import AppendEntries, AppendEntriesReply, Campaign
 from trioraft.group import RaftGroup
-from trioraft.manager._peers import PulseLink
+from trioraft.manager._peers import HeartbeatLink
 from trioraft.storage import DiskCall
 from trioraft.wire import Envelope, PulseKind, PulseLine, RequestKind
 
@@ -388,7 +388,7 @@ async def test_a_cancelled_wait_for_an_index_leaves_nothing_behind(
 
 @pytest.mark.parametrize("count", [200, *slow(1000)])
 def test_MG_11_lines_of_unknown_groups_are_not_remembered(count: int) -> None:
-    here, there = PulseLink(1, TIMING), PulseLink(1, TIMING)
+    here, there = HeartbeatLink(1, TIMING), HeartbeatLink(1, TIMING)
     for number in range(count):
         there.put(PulseLine(PulseKind.DETACH, GroupKey(number), 1))
         there.put(PulseLine(PulseKind.ATTACH, GroupKey(10_000 + number), 1))

@@ -19,7 +19,7 @@ from trioraft import (
     WalStorage,
     open_manager,
 )
-from trioraft.manager._hosting import WakingLines
+from trioraft.manager._hosting import PendingHeartbeatLines
 from trioraft.storage import SimulatedDisk
 
 from .cluster import Journal, eventually, propose_until_done, running_cluster
@@ -110,15 +110,15 @@ async def test_many_groups_that_a_pulse_names_are_started_a_few_at_a_time(
 ) -> None:
     monkeypatch.setattr("trioraft.manager._hosting.PORTION_SECONDS", 0.0)
     portions = []
-    original = WakingLines.wake_some
+    original = PendingHeartbeatLines.wake_some
 
-    def wake_some(self: WakingLines) -> bool:
+    def wake_some(self: PendingHeartbeatLines) -> bool:
         before = len(self._lines)
         more = original(self)
         portions.append(before - len(self._lines))
         return more
 
-    monkeypatch.setattr(WakingLines, "wake_some", wake_some)
+    monkeypatch.setattr(PendingHeartbeatLines, "wake_some", wake_some)
     with trio.fail_after(300):
         async with running_cluster(seed=seed, groups=40, lazy=True) as cluster:
             for group_id in cluster.group_ids:

@@ -9,7 +9,7 @@ import pytest
 from trioraft import ConfigError
 from trioraft._types import EntryId, GroupKey
 from trioraft.core import Timing
-from trioraft.manager._peers import REFUSALS_MAX, PulseLink
+from trioraft.manager._peers import REFUSALS_MAX, HeartbeatLink
 from trioraft.wire import PULSE_LINES_MAX, Pulse, PulseKind, PulseLine
 
 TIMING = Timing(heartbeat_interval=100, election_timeout=1000)
@@ -31,7 +31,7 @@ class Pair:
     """Two links and a clock; pulses cross at once unless the test keeps them."""
 
     def __init__(self) -> None:
-        self.a, self.b = PulseLink(1, TIMING), PulseLink(1, TIMING)
+        self.a, self.b = HeartbeatLink(1, TIMING), HeartbeatLink(1, TIMING)
         self.now = 0
 
     def beat(
@@ -160,7 +160,7 @@ def test_a_new_process_of_the_sender_detaches_what_the_old_one_led() -> None:
     pair.beat()
     pair.a.put(attach(7))
     pair.beat()
-    pair.a = PulseLink(2, TIMING)
+    pair.a = HeartbeatLink(2, TIMING)
     _, at_b = pair.beat()
     assert at_b == [detach(7)]
     assert not pair.b.is_live(pair.now), "the new process has not heard us"
@@ -173,7 +173,7 @@ def test_a_new_process_of_the_receiver_is_told_everything_again() -> None:
     pair.a.put(attach(8))
     for _ in range(3):
         pair.beat()
-    pair.b = PulseLink(2, TIMING)
+    pair.b = HeartbeatLink(2, TIMING)
     pair.beat()
     arrived = [line for _ in range(3) for line in pair.beat()[1]]
     assert arrived == [attach(7), attach(8)]
@@ -181,10 +181,10 @@ def test_a_new_process_of_the_receiver_is_told_everything_again() -> None:
 
 def test_TP_10_a_dead_process_is_not_listened_to() -> None:
     pair = Pair()
-    old = PulseLink(1, TIMING)
+    old = HeartbeatLink(1, TIMING)
     old.put(attach(9))
     yesterday = old.next_pulse(0, 0)
-    pair.a = PulseLink(2, TIMING)
+    pair.a = HeartbeatLink(2, TIMING)
     pair.beat()
     assert pair.b.receive(yesterday, pair.now) == []
 
@@ -221,7 +221,7 @@ def test_whoever_takes_back_an_earlier_leadership_stays_attached_to_the_later_le
     assert [line for _ in range(3) for line in pair.beat()[1]] == [attach(7, 6)]
     pair.b.put(detach(7, 5))
     pair.beat()
-    pair.a = PulseLink(2, TIMING)
+    pair.a = HeartbeatLink(2, TIMING)
     assert pair.beat()[1] == [detach(7, 6)]
 
 
@@ -249,7 +249,7 @@ def test_an_attach_to_an_unknown_group_is_refused_with_both_replica_numbers_turn
 
 
 def test_MG_11_refusals_are_bounded() -> None:
-    link = PulseLink(1, TIMING)
+    link = HeartbeatLink(1, TIMING)
     for group in range(REFUSALS_MAX + 1000):
         link.refuse(attach(group))
     assert len(link._changes) == REFUSALS_MAX
@@ -269,7 +269,7 @@ def test_more_lines_than_fit_arrive_in_turns() -> None:
 
 def test_an_incarnation_counts_from_one() -> None:
     with pytest.raises(ConfigError, match="from 1"):
-        PulseLink(0, TIMING)
+        HeartbeatLink(0, TIMING)
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -291,10 +291,10 @@ def test_after_any_losses_both_ends_agree(seed: int) -> None:
         if rng.random() < 0.02 and step < 280:
             if rng.random() < 0.5:
                 incarnation["a"] += 1
-                pair.a, truth = PulseLink(incarnation["a"], TIMING), {}
+                pair.a, truth = HeartbeatLink(incarnation["a"], TIMING), {}
             else:
                 incarnation["b"] += 1
-                pair.b, held = PulseLink(incarnation["b"], TIMING), {}
+                pair.b, held = HeartbeatLink(incarnation["b"], TIMING), {}
         calm = step >= 280
         _, at_b = pair.beat(a_to_b=calm or rng.random() < 0.6, b_to_a=calm or rng.random() < 0.6)
         for line in at_b:

@@ -24,7 +24,7 @@ from trioraft.transport import (
 )
 from trioraft.transport._inbound import InboundReader
 from trioraft.transport._outbox import Outbox, Overflow
-from trioraft.transport._peer import Incidents, Peer, Sender, SnapshotConnections
+from trioraft.transport._peer import LossReporter, Peer, Sender, SnapshotConnections
 from trioraft.wire import encode_message
 
 Patch = pytest.MonkeyPatch
@@ -188,7 +188,7 @@ def promises_more_than_fits(patch: Patch) -> None:
     "test_peer_that_breaks_off_and_comes_back_in_a_new_start",
 )
 def never_tells(patch: Patch) -> None:
-    patch.setattr(Incidents, "note", lambda self, peer: None)
+    patch.setattr(LossReporter, "note", lambda self, peer: None)
 
 
 @found_by("test_messages_for_who_is_away_are_one_incident")

@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple
 import trio
 
 from .._errors import BusyError, OutcomeUnknownError, TransportError, explain
-from .._fairness import giving_way
+from .._fairness import yielding_gil
 from ..replicated import Method
 
 _log = logging.getLogger("trioraft.bridge")
@@ -350,7 +350,7 @@ class Bridge:
         async with trio.open_nursery() as self._nursery:
             self._token = trio.lowlevel.current_trio_token()
             self._has_begun.set()
-            with giving_way():  # lets the calling threads acquire the GIL
+            with yielding_gil():  # lets the calling threads acquire the GIL
                 await trio.sleep_forever()
 
     def _take(self) -> None:

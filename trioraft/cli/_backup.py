@@ -385,7 +385,7 @@ async def _parts(path: str) -> AsyncIterator[AsyncIterator[BackupPart]]:
             yield parts
 
 
-class _KeepingEnd(AsyncIterator[BackupPart]):
+class _TrailerRecorder(AsyncIterator[BackupPart]):
     """Iterates over the parts of a backup, and remembers its trailer."""
 
     def __init__(self, parts: AsyncIterator[BackupPart]) -> None:
@@ -417,7 +417,7 @@ async def read_contents(path: str) -> Contents:
             raise StorageError("backup", path, text)
         async with _parts(path) as parts:
             head = await anext(parts)
-            rest = _KeepingEnd(parts)
+            rest = _TrailerRecorder(parts)
             copies = await verify(rest)
     except OSError as error:
         raise StorageError("unreadable", path, error.strerror or str(error)) from None

@@ -29,7 +29,7 @@ from .._errors import (
     StateMachineError,
     StorageError,
 )
-from .._fairness import giving_way
+from .._fairness import yielding_gil
 from .._machine import ApplyContext, Codec, StateMachine
 from .._types import EntryId, GroupKey, Index
 from ..core import Entry, EntryKind
@@ -224,7 +224,7 @@ class Applier:
     @property
     def is_patient(self) -> bool:
         """Whether a running query is exempt from the request timeout."""
-        return self._machine._trioraft_is_patient
+        return self._machine._trioraft_waits_for_queries
 
     @property
     def is_idle(self) -> bool:
@@ -483,7 +483,7 @@ class Applier:
         """Run `code` in a worker thread. Return None if a stopping group abandoned it."""
         # Shielded, so that stopping waits for the code: the application may close the state
         # machine's files next. `close` sets the deadline.
-        with trio.CancelScope(shield=True) as self._thread_scope, giving_way():
+        with trio.CancelScope(shield=True) as self._thread_scope, yielding_gil():
             return await trio.to_thread.run_sync(
                 code, abandon_on_cancel=True, limiter=self.threads.limiter
             )

@@ -22,7 +22,7 @@ from .._errors import (
     class_of,
     text_of,
 )
-from .._fairness import giving_way
+from .._fairness import yielding_gil
 from .._machine import StateMachine
 from .._types import Index
 from ..sessions import (
@@ -170,7 +170,7 @@ class QueryRunner:
                     loop.run_sync_soon(tell, answers, shown)
 
         try:
-            with giving_way():
+            with yielding_gil():
                 await trio.to_thread.run_sync(
                     answer, abandon_on_cancel=True, limiter=self._applier.threads.limiter
                 )

@@ -114,10 +114,11 @@ class StateCheck:
         on_use: Callable[[Driver], None],
         permits: threading.Semaphore,
     ) -> None:
-        """Args:
-        names: the queries to examine, or None to only report uses without checking the state.
-        on_use: called at the first use of the state machine after `arm`.
-        permits: limits the samples that all groups of the node keep in memory.
+        """
+        Args:
+            names: the queries to examine, or None to only report uses without checking the state.
+            on_use: called at the first use of the state machine after `arm`.
+            permits: limits the samples that all groups of the node keep in memory.
         """
         self._driver, self._names, self._on_use, self._permits = driver, names, on_use, permits
         self._queries: _Queries | None = None

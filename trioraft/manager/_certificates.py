@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from .._errors import ConfigError
-from .._fairness import giving_way
+from .._fairness import yielding_gil
 from .._types import NodeId
 from ..observe import Announcer, CertificateExpires, CertificatesRefused
 from ..transport import Credentials, PeerName, TlsConfig
@@ -34,7 +34,7 @@ async def read_certificates(tls: TlsConfig, cluster_id: str, node_id: NodeId) ->
     """
     if not isinstance(tls, TlsConfig):
         raise ConfigError("`tls` must be a TlsConfig")
-    with giving_way():
+    with yielding_gil():
         credentials = await trio.to_thread.run_sync(Credentials, tls, abandon_on_cancel=True)
     wanted = PeerName.of_node(cluster_id, node_id)
     if credentials.name != wanted:
@@ -65,7 +65,7 @@ class Certificates:
             ConfigError: see `Credentials.reload`.
         """
         async with self._reading:
-            with giving_way():
+            with yielding_gil():
                 await trio.to_thread.run_sync(self._credentials.reload, abandon_on_cancel=True)
         own = self._credentials.validities[0]
         end = time.strftime("%Y-%m-%d", time.gmtime(own.expires_at))
@@ -83,7 +83,7 @@ class Certificates:
         while True:
             self.announce_expiry()
             await trio.sleep(POLL_SECONDS)
-            with giving_way():
+            with yielding_gil():
                 has_changed = await trio.to_thread.run_sync(poll, abandon_on_cancel=True)
             if has_changed or rejection:
                 previous, rejection = rejection, ""

@@ -34,8 +34,8 @@ from .._errors import (
     SessionExpiredError,
     TransferRefusedError,
     WireError,
-    cut_text,
     text_of,
+    truncate_text,
 )
 from .._types import Index, NodeId, Term
 from ..group import Driver
@@ -103,7 +103,9 @@ def reply_with_error(
             return _reply(request, ForwardOutcome.REFUSED, text_of(error))
         case OutcomeUnknownError():
             return _reply(
-                request, ForwardOutcome.UNKNOWN, [error.index, error.term, cut_text(error.reason)]
+                request,
+                ForwardOutcome.UNKNOWN,
+                [error.index, error.term, truncate_text(error.reason)],
             )
     return unknown_reply(request, f"the leader's node has raised {type(error).__name__}")
 
@@ -114,7 +116,7 @@ def unknown_reply(request: Forward | ForwardReply, reason: str) -> ForwardReply:
         request.incarnation,
         request.number,
         ForwardOutcome.UNKNOWN,
-        encode_value([None, None, cut_text(reason)]),
+        encode_value([None, None, truncate_text(reason)]),
     )
 
 
@@ -381,10 +383,11 @@ class RemoteToken:
         begun: float = math.inf,
         announcer: Announcer | None = None,
     ) -> None:
-        """Args:
-        declared: the state machine's declared errors.
-        begun: when the request arrived, on Trio's clock.
-        announcer: logs the traceback of a failed query, which is not sent to the peer.
+        """
+        Args:
+            declared: the state machine's declared errors.
+            begun: when the request arrived, on Trio's clock.
+            announcer: logs the traceback of a failed query, which is not sent to the peer.
         """
         self._announcer = announcer
         self._request, self._declared, self.begun = request, declared, begun

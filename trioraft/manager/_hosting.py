@@ -5,8 +5,8 @@ storage's metadata index until a message, a caller or `add_group` needs it. Only
 `machine_factory` create its state machine.
 
 - `Hosting` opens, starts, finds and stops groups.
-- `Openings` and `WakingLines` spread the work over several event loop passes when callers or node
-  heartbeats open thousands of groups at once.
+- `Openings` and `PendingHeartbeatLines` spread the work over several event loop passes when
+  callers or node heartbeats open thousands of groups at once.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from ._address_book import PeerRecords
 from ._config import NodeContext, PlacementConfig
 from ._versions import CodeVersions
 from .admin._checker import StateChecker
-from .admin._inquiry import Inquiries
+from .admin._inquiry import StoppedMemberProbe
 from .admin._startup import Startup
 from .placement._directory import DIRECTORY_CLASS, Directory
 
@@ -79,7 +79,7 @@ class Hosting:
 
     def begin(self, host: Host, nursery: trio.Nursery) -> None:
         """Allow groups to run in `nursery` until it is cancelled."""
-        self.inquiries = Inquiries(self.running, host)
+        self.inquiries = StoppedMemberProbe(self.running, host)
         self._host, self._nursery = host, nursery
         self.startup = Startup(self, host, is_awaited=self._awaits_replay)
         self.checker = StateChecker(self.running, host)
@@ -466,7 +466,7 @@ PORTION_SECONDS = 0.005
 """The time budget for one batch of group starts."""
 
 
-class WakingLines:
+class PendingHeartbeatLines:
     """Queues node heartbeat lines for groups that are not running yet, and delivers them in order,
     a batch at a time.
 

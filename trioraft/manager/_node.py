@@ -65,7 +65,7 @@ class Node:
         forwards: Forwards,
         book: AddressBook,
         promise: LeasePromise,
-        lookout: HealthMonitor,
+        monitor: HealthMonitor,
         due_at_pulse: set[GroupId],
         versions: CodeVersions,
     ) -> None:
@@ -104,8 +104,8 @@ class Node:
         self.due_at_pulse: Final = due_at_pulse
         self.set_address = book.set
         self.loop_blocked = watch.blocked_by
-        self.doubt = lookout.doubt
-        self._lookout = lookout
+        self.doubt = monitor.doubt
+        self._monitor = monitor
         self.versions: Final = versions
         self.level_of = peers.level_of
         self.older_nodes: Final[Mapping[NodeId, int]] = peers.older
@@ -215,7 +215,7 @@ class Node:
     def group_stopped(self, key: GroupKey) -> None:
         self._groups.pop(key.group_id, None)
         self._deadlines.forget(key.group_id)
-        self._lookout.group_stopped(key.group_id)
+        self._monitor.group_stopped(key.group_id)
         self.set_log_memory(key.group_id, 0)
         self._peers.detach(key)
 
@@ -228,8 +228,9 @@ class LogMemory:
     """
 
     def __init__(self, bytes_max: int, trim: Callable[[GroupId], None]) -> None:
-        """Args:
-        trim: asks a group to evict entries. The group reports its new size later.
+        """
+        Args:
+            trim: asks a group to evict entries. The group reports its new size later.
         """
         self._bytes_max, self._trim = bytes_max, trim
         self._sizes: OrderedDict[GroupId, int] = OrderedDict()

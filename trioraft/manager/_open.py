@@ -109,7 +109,7 @@ class NodeRuntime:
             forwards=self._forwards,
             book=self._book,
             promise=self._promise,
-            lookout=self._monitor,
+            monitor=self._monitor,
             due_at_pulse=due_at_pulse,
             versions=versions,
         )
@@ -218,7 +218,7 @@ class NodeRuntime:
         """
         self._peers.leave(self._clock.now())
         with trio.move_on_after(self._config.shutdown_timeout):
-            await self._peers.wait_all_said()
+            await self._peers.wait_all_acknowledged()
 
     def _wake_group(self, group_id: GroupId, event: PeerUp | PeerDown) -> None:
         group = self._running.get(group_id)

@@ -51,7 +51,7 @@ _Lines: TypeAlias = dict[GroupKey, tuple[PulseLine, int]]
 """Pending lines, each with the first heartbeat that carried it (0 if none has)."""
 
 
-class PulseLink:
+class HeartbeatLink:
     """One end of the heartbeat protocol with one peer.
 
     It has no clock and does no I/O, so the simulator runs the same code.
@@ -315,7 +315,7 @@ class PeerStatus:
 
 @attrs.define
 class _Peer:
-    link: PulseLink
+    link: HeartbeatLink
     known: int = 0
     """The last incarnation that was live."""
     settings: Settings = attrs.field(factory=Settings)
@@ -334,11 +334,12 @@ class Peers:
         lost: Callable[[NodeId], None],
         ring: Callable[[], None],
     ) -> None:
-        """Args:
-        loop_stall: returns the length of a recent event loop stall, given the current time.
-        wake: notifies a group that a node it watches went down or came back.
-        lost: called when a node goes down, to fail the requests forwarded to it.
-        ring: schedules a call of `wake_some`.
+        """
+        Args:
+            loop_stall: returns the length of a recent event loop stall, given the current time.
+            wake: notifies a group that a node it watches went down or came back.
+            lost: called when a node goes down, to fail the requests forwarded to it.
+            ring: schedules a call of `wake_some`.
         """
         node_id = given.node_id
         self._node_id, self._incarnation = node_id, given.record.incarnation
@@ -358,14 +359,14 @@ class Peers:
         self._announcer, self._counters = given.announcer, given.announcer.counters
         self._wake, self._lost, self._ring = wake, lost, ring
         self._peers: dict[NodeId, _Peer] = {}
-        self._removed: dict[NodeId, PulseLink] = {}
+        self._removed: dict[NodeId, HeartbeatLink] = {}
         self._live = {node_id}
         self._watchers: dict[NodeId, set[GroupId]] = {node_id: set()}
         self._watching: dict[GroupId, frozenset[NodeId]] = {}
         # Interned member sets, since most groups have the same members.
         self._sets: dict[frozenset[NodeId], frozenset[NodeId]] = {}
         self._is_leaving = False
-        self._all_acknowledged = trio.Event()  # clear only while `wait_all_said` is waiting
+        self._all_acknowledged = trio.Event()  # clear only while `wait_all_acknowledged` is waiting
         self._all_acknowledged.set()
         self._to_wake: deque[tuple[GroupId, PeerUp | PeerDown]] = deque()
         self.liveness: dict[NodeId, Millis] = {node_id: NEVER}
@@ -375,7 +376,7 @@ class Peers:
         # NB: reuse the link of a removed node. It may not have noticed the removal, and would
         # ignore heartbeats with lower sequence numbers.
         link = self._removed.pop(node_id, None)
-        self._peers[node_id] = _Peer(link or PulseLink(self._incarnation, self._timing))
+        self._peers[node_id] = _Peer(link or HeartbeatLink(self._incarnation, self._timing))
         # a group may have had it as a member before its address was known
         self._watchers.setdefault(node_id, set())
         self.liveness[node_id] = 0
@@ -613,7 +614,7 @@ class Peers:
         for link in (*(peer.link for peer in self._peers.values()), *self._removed.values()):
             link.leave(key)
 
-    async def wait_all_said(self) -> None:
+    async def wait_all_acknowledged(self) -> None:
         """Wait until every live peer has acknowledged every line."""
         self._all_acknowledged = trio.Event()
         self._check_acknowledged()

@@ -54,7 +54,7 @@ from ._clock import NodeClock
 from ._config import NodeContext
 from ._dispatcher import LANES
 from ._forwards import Forwards, RemoteToken, SeenRequests, unknown_reply
-from ._hosting import Hosting, WakingLines
+from ._hosting import Hosting, PendingHeartbeatLines
 from ._load import LoadGauge
 from ._peers import Peers, line_as_message
 from ._snapshot_traffic import NodeSnapshotTraffic
@@ -107,13 +107,14 @@ class Router:
         ring: Callable[[], None],
         load: LoadGauge,
     ) -> None:
-        """Args:
-        ring: schedules a call of `waking.wake_some`.
+        """
+        Args:
+            ring: schedules a call of `waking.wake_some`.
         """
         self._node_id: Final = given.node_id
         self._groups, self._opened, self._find = hosting.running, hosting.opened, hosting.find
         self._has_group_with, self._key_of = hosting.has_group_with, hosting.key_of
-        self.waking: Final = WakingLines(self._put_line, ring)
+        self.waking: Final = PendingHeartbeatLines(self._put_line, ring)
         self._peers, self._forwards, self._stores, self._book = peers, forwards, stores, book
         self._transport = given.transport
         self._announcer, self._counters = given.announcer, given.announcer.counters

@@ -70,8 +70,9 @@ class NodeSnapshotTraffic:
     def __init__(
         self, config: MultiRaftConfig, transport: MultiplexedTransport, counters: Counters
     ) -> None:
-        """Raises:
-        ConfigError: `snapshot_piece_bytes` exceeds the transport's payload limit.
+        """
+        Raises:
+            ConfigError: `snapshot_piece_bytes` exceeds the transport's payload limit.
         """
         wanted, room = config.snapshot_piece_bytes, transport.payload_bytes_max
         if wanted > room:

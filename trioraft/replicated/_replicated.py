@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager
 from typing import Any, ClassVar, Final, TypeVar, cast
 
 from .._errors import BusyError, ConfigError, VersionError, WireError, check_flag, repr_of
-from .._machine import ApplyContext, Codec, Digest, StateMachine, tells_of_the_process
+from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import GroupId, Index, NodeId
 from ..group import PrefixedView, refuse_generator
 from ._limits import limits_at
@@ -145,7 +145,7 @@ class Replicated(StateMachine):
     """:meta private:"""
 
     # NB: calls retry until they succeed, so a timeout would restart a long query forever.
-    _trioraft_is_patient: ClassVar[bool] = True
+    _trioraft_waits_for_queries: ClassVar[bool] = True
 
     _trioraft_has_levels: ClassVar[bool] = True
 
@@ -403,7 +403,7 @@ class Replicated(StateMachine):
 
     def _trioraft_is_local(self, error: BaseException) -> bool:
         """Whether an exception from a command body may be specific to this replica."""
-        return tells_of_the_process(error)
+        return is_process_local_error(error)
 
     def _trioraft_is_result(self, error: Exception) -> bool:
         """Return False: `apply` encodes the exceptions that are results, so any that it raises is

@@ -101,8 +101,9 @@ class Session:
         retries: Asking,
         opening: bytes = b"",
     ) -> None:
-        """Args:
-        session_id: 0 if the first command should open the session, with the entry `opening`.
+        """
+        Args:
+            session_id: 0 if the first command should open the session, with the entry `opening`.
         """
         self.id = session_id
         """The session's id, which the group never reuses. 0 until the session is open."""

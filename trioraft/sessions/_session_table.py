@@ -154,10 +154,11 @@ def encode_open(sessions_max: int) -> bytes:
 
 
 def encode_call(session_id: int, sequence: int, acknowledged: int, command: bytes) -> bytes:
-    """Args:
-    sequence: the command's number, from 1 and unique within the session.
-    acknowledged: no command up to this number will be retried, so their results may be
-        discarded.
+    """
+    Args:
+        sequence: the command's number, from 1 and unique within the session.
+        acknowledged: no command up to this number will be retried, so their results may be
+            discarded.
     """
     return _CALL.pack(_CALLS, session_id, sequence, acknowledged) + command
 

@@ -402,8 +402,9 @@ class Questions:
     """
 
     def __init__(self, *, is_patient: bool = False) -> None:
-        """Args:
-        is_patient: exempt running queries from the request timeout.
+        """
+        Args:
+            is_patient: exempt running queries from the request timeout.
         """
         self._is_patient = is_patient
         self.due: list[Question] = []

@@ -37,7 +37,7 @@ import attrs
 import trio
 
 from .._errors import ConfigError, repr_of
-from .._fairness import giving_way
+from .._fairness import yielding_gil
 from .._paths import StrPath
 from ._disk_thread import DiskThread, Ring, wait_for_descriptor
 
@@ -343,7 +343,7 @@ class RealDisk:
         if self._writer is None:
             await self._run(_append, file.handle, offset, data, sync)
             return
-        with giving_way():
+        with yielding_gil():
             await self._writer.run(_append_to_log, file, offset, data, sync, self._directory)
 
     async def sync(self, file: DiskFile) -> None:
@@ -392,7 +392,7 @@ class RealDisk:
         return self._read_limiter
 
     async def _read(self, function: Callable[..., T], *arguments: Any) -> T:
-        with giving_way():
+        with yielding_gil():
             return await trio.to_thread.run_sync(function, *arguments, limiter=self._readers())
 
     async def _run(
@@ -413,7 +413,7 @@ class RealDisk:
             self._limiter = trio.CapacityLimiter(DISK_THREADS)
         while True:
             try:
-                with giving_way():
+                with yielding_gil():
                     if with_path is not None and not self._abandon_on_cancel:
                         # Our limiter bounds how many of the application's threads a hung disk
                         # can occupy.

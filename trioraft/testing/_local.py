@@ -30,7 +30,8 @@ class LocalObject(Generic[T]):
     """
 
     def __init__(self, machine: T, *, time: float = 0.0, version: int | None = None) -> None:
-        """Args:
+        """
+        Args:
             time: the value of `context.time`, in seconds. Set the `time` attribute to advance it.
             version: the active version until `upgrade` is called. By default, all migrations run
                 now and calls use the newest method bodies.

@@ -289,8 +289,9 @@ class InboundCalls:
         total: Load,
         repeats: Repeats,
     ) -> None:
-        """Args:
-        total: the combined load of all clients.
+        """
+        Args:
+            total: the combined load of all clients.
         """
         self._link, self._caller, self._service = link, caller, service
         self._node_id, self._config, self._repeats = node_id, config, repeats

@@ -324,7 +324,7 @@ class MultiplexedTransport(ABC):
 
 class Acceptor(ABC):
     """The listening side of a transport. `RpcServer` is the one for TCP and Unix sockets.
-    `MemoryTransport` listens by itself.
+    `MemoryTransport` needs no separate listener.
     """
 
     @abstractmethod

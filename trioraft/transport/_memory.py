@@ -161,11 +161,12 @@ class MemoryNetwork(DeprecatedNetworkMembers):
         codec: bool = True,
         queue_bytes_max: int = 32 << 20,
     ) -> None:
-        """Args:
-        random: the source of losses, delays and backoff jitter.
-        codec: deprecated and ignored. Messages are always encoded.
-        queue_bytes_max: deprecated. The queue limit for transports without a
-            `TcpTransportConfig`.
+        """
+        Args:
+            random: the source of losses, delays and backoff jitter.
+            codec: deprecated and ignored. Messages are always encoded.
+            queue_bytes_max: deprecated. The queue limit for transports without a
+                `TcpTransportConfig`.
         """
         self.codec, self.queue_bytes_max = codec, queue_bytes_max
         self.random = random if random is not None else random_module.Random(0)

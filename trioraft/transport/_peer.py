@@ -12,7 +12,7 @@
 - Each snapshot has a dedicated connection, which keeps its pieces in order. The caller's task
   writes the pieces itself; nothing is queued.
 - Loss is often detected inside a send method, during a step of the very group that must be told.
-  `Incidents` therefore reports it later, from a separate task.
+  `LossReporter` therefore reports it later, from a separate task.
 """
 
 from __future__ import annotations
@@ -419,7 +419,7 @@ class Peer:
         )
 
 
-class Incidents:
+class LossReporter:
     """Reports message loss to the receiver from a separate task, never from a send method."""
 
     def __init__(self) -> None:

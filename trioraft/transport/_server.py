@@ -166,7 +166,8 @@ class RpcServer(Acceptor):
         manager: ServedNode,
         credentials: Credentials | None = None,
     ) -> None:
-        """Args:
+        """
+        Args:
             credentials: if given, TCP connections must use TLS unless `insecure` is set. If None,
                 only plaintext is accepted.
 

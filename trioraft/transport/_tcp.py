@@ -31,7 +31,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from .._errors import TransportError, check_kind
-from .._fairness import give_way_for
+from .._fairness import yield_gil_for
 from .._types import NodeId
 from ..observe import Repeats
 from ..wire import FRAME_OVERHEAD_MAX, Envelope, Pulse
@@ -46,7 +46,7 @@ from ._config import (
 from ._contract import Identity, MultiplexedTransport, Receiver, SendPiece, TransportStatistics
 from ._forking import close_in_children, connect_socket
 from ._outbox import SendRound
-from ._peer import Incidents, OpenStream, Peer
+from ._peer import LossReporter, OpenStream, Peer
 from ._tls import NO_TLS, Credentials, TlsError
 
 _MODE = 0o600
@@ -210,7 +210,7 @@ async def _look_up(address: Address) -> list[str]:
         limiters = _limiters.get(WeakValueDictionary())
         _limiters.set(limiters)
         limiter = limiters.setdefault(address.host, trio.CapacityLimiter(1))
-        give_way_for(LOOK_UP_SECONDS)
+        yield_gil_for(LOOK_UP_SECONDS)
         timeout = trio.current_effective_deadline() - trio.current_time()
         with trio.move_on_after(max(0, timeout * _LOOK_UP_SHARE)) as scope:
             found = await trio.to_thread.run_sync(ask, limiter=limiter, abandon_on_cancel=True)
@@ -334,11 +334,12 @@ class TcpTransport(MultiplexedTransport):
         *,
         open_stream: OpenStream | None = None,
     ) -> None:
-        """Args:
-        random: the source of backoff jitter.
-        open_stream: replaces plain TCP for ``host:port`` addresses; Unix sockets do not use it.
-            You are then responsible for securing the streams, and `insecure` is not checked. If
-            `open_manager` is given `tls`, the streams are wrapped in TLS.
+        """
+        Args:
+            random: the source of backoff jitter.
+            open_stream: replaces plain TCP for ``host:port`` addresses; Unix sockets do not use it.
+                You are then responsible for securing the streams, and `insecure` is not checked. If
+                `open_manager` is given `tls`, the streams are wrapped in TLS.
         """
         check_kind("config", config, TcpTransportConfig)
         self._config = config if config is not None else TcpTransportConfig()
@@ -350,7 +351,7 @@ class TcpTransport(MultiplexedTransport):
         )
         self._peers: dict[NodeId, Peer] = {}
         self._round = SendRound()
-        self._incidents = Incidents()
+        self._incidents = LossReporter()
         self._repeats = Repeats(trio.current_time)
         self._dropped_unknown = 0
         self._serving: tuple[trio.Nursery, Identity, Receiver] | None = None
@@ -363,7 +364,7 @@ class TcpTransport(MultiplexedTransport):
         if self._has_stopped:
             self._has_stopped = False
             self._peers, self._dropped_unknown = {}, 0
-            self._round, self._incidents = SendRound(), Incidents()
+            self._round, self._incidents = SendRound(), LossReporter()
             self._repeats = Repeats(trio.current_time)  # the next run may have another clock
 
     def use_tls(self, credentials: Credentials | None) -> None:
@@ -380,7 +381,7 @@ class TcpTransport(MultiplexedTransport):
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Keep the connections to all peers open until cancelled. The transport can then be reused,
-        with peers added anew.
+        with its peers added again.
 
         Cancellation: all connections are closed and queued messages are dropped.
         """

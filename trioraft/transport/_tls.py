@@ -133,8 +133,9 @@ class TlsStream(trio.abc.Stream):
     def __init__(
         self, stream: trio.abc.Stream, context: ssl.SSLContext, *, received: bytes | None = None
     ) -> None:
-        """Args:
-        received: None on the client side. On the server side, the bytes already read.
+        """
+        Args:
+            received: None on the client side. On the server side, the bytes already read.
         """
         self.transport_stream: Final = stream
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -349,8 +350,9 @@ class Credentials:
     """
 
     def __init__(self, tls: TlsConfig) -> None:
-        """Raises:
-        ConfigError: a file is unreadable, or peers would reject the certificate.
+        """
+        Raises:
+            ConfigError: a file is unreadable, or peers would reject the certificate.
         """
         self.tls: Final = tls
         self._tried = self._seen = self._look()

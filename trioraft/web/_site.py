@@ -290,8 +290,8 @@ def _parse_int(text: str) -> int | None:
 class EventStream:
     """One client's ``/events`` stream.
 
-    The client has a cursor into the node's `Chronicle` instead of a queue. A slow client misses the
-    oldest events and sees a gap in the event numbers.
+    The client has a cursor into the node's `EventHistory` instead of a queue. A slow client misses
+    the oldest events and sees a gap in the event numbers.
 
     Event ids have the form ``INCARNATION-NUMBER``. A client that reconnects with its last id
     resumes after that event.

@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from .. import _errors
-from .._errors import RaftError, WireError, cut_text, text_of
+from .._errors import RaftError, WireError, text_of, truncate_text
 from .._types import GroupKey
 from ._frame import BodyKind, encode_frame
 from ._message import RequestKind
@@ -196,7 +196,7 @@ def _plain(value: Any) -> Any:
     error's message already describes them.
     """
     if type(value) is str:
-        return cut_text(value)
+        return truncate_text(value)
     if type(value) is tuple:
         return [_plain(item) for item in value]
     is_number = type(value) is int and abs(value) <= NUMBER_MAX

@@ -26,8 +26,8 @@ from tests.manager.cluster import (
 from trioraft.group import Driver, Trouble, Waiter
 from trioraft.manager import group_report, group_rows, node_report
 from trioraft.manager._hosting import Hosting
-from trioraft.manager.admin._inquiry import Inquiries
-from trioraft.manager.admin._monitor import REPORT_AGE_MAX, Chronicle, HealthMonitor
+from trioraft.manager.admin._inquiry import StoppedMemberProbe
+from trioraft.manager.admin._monitor import REPORT_AGE_MAX, EventHistory, HealthMonitor
 from trioraft.observe import Announcer, Counters, PeerLiveness, RoleChanged
 from trioraft.storage import DiskCall
 from trioraft.wire import RequestKind, encode_value
@@ -292,25 +292,25 @@ async def test_thousands_of_groups_in_doubt_have_their_turn_in_time(
 ) -> None:
     troubles: dict[int, Trouble | None] = dict.fromkeys(range(10_000), Trouble.NO_LEADER)
     hosting = SimpleNamespace(
-        corrupt=list, find_trouble=troubles.get, inquiries=Inquiries({}, cast(Any, None))
+        corrupt=list, find_trouble=troubles.get, inquiries=StoppedMemberProbe({}, cast(Any, None))
     )
-    lookout = HealthMonitor(cast(Hosting, hosting), (), Announcer(Counters()))
+    monitor = HealthMonitor(cast(Hosting, hosting), (), Announcer(Counters()))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lookout.run)
+        nursery.start_soon(monitor.run)
         for group_id in troubles:
-            lookout.doubt(group_id)
+            monitor.doubt(group_id)
         await trio.sleep(REPORT_AGE_MAX)
-        assert len(lookout.troubled) == len(troubles)
+        assert len(monitor.troubled) == len(troubles)
         troubles.clear()
         await trio.sleep(REPORT_AGE_MAX)
-        assert lookout.troubled == {}
+        assert monitor.troubled == {}
         nursery.cancel_scope.cancel()
 
 
 async def test_a_burst_of_events_is_shown_as_a_few_and_a_number(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    chronicle = Chronicle()
+    chronicle = EventHistory()
     for group_id in range(1000):
         chronicle.put(RoleChanged(group_id, trioraft.Role.FOLLOWER, 1, 2))
     chronicle.put(PeerLiveness(2, False))
@@ -363,4 +363,4 @@ async def test_nothing_happens_while_all_is_well_and_no_one_asks(
 
         monkeypatch.setattr(type(cluster.nodes[1].up._parts.monitor), "_poll_batch", note)
         await trio.sleep(10)
-        assert len(looks) <= len(cluster.nodes)  # the last one before the lookout sleeps
+        assert len(looks) <= len(cluster.nodes)  # the last one before the monitor sleeps

@@ -29,7 +29,7 @@ import attrs
 import trio
 
 from ..._errors import CorruptSnapshotError, StorageError, explain
-from ..._fairness import giving_way
+from ..._fairness import yielding_gil
 from ..._types import GroupKey, Member, NodeId, Term
 from ...core import InstallSnapshot
 from ...observe import SnapshotFailed, SnapshotSaved
@@ -192,7 +192,7 @@ class InboundStream:
     async def _in_thread(self, data: bytes | None) -> SnapshotManifest | None:
         """Verify bytes by decoding them in a thread. None marks the end of the file."""
         try:
-            with giving_way():
+            with yielding_gil():
                 return await trio.to_thread.run_sync(
                     _decode, self._decoder, data, limiter=self._thread
                 )

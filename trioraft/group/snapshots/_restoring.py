@@ -24,7 +24,7 @@ import outcome
 import trio
 
 from ..._errors import CorruptSnapshotError, SnapshotError, class_of, explain
-from ..._fairness import giving_way
+from ..._fairness import yielding_gil
 from ..._machine import Digest, StateMachine
 from ..._types import EntryId, GroupKey
 from ...sessions import SessionTable, StoredSessions
@@ -171,7 +171,7 @@ async def run_in_thread(
     answers: list[outcome.Outcome[T]] = []
 
     async def call() -> None:
-        with shield, giving_way():
+        with shield, yielding_gil():
             try:
                 answer = await trio.to_thread.run_sync(
                     outcome.capture, code, abandon_on_cancel=True, limiter=_UNLIMITED

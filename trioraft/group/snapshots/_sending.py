@@ -303,8 +303,9 @@ class SnapshotSender:
     """Sends the snapshots of one group."""
 
     def __init__(self, shared: Shared, on_unreadable: Callable[[EntryId], None]) -> None:
-        """Args:
-        on_unreadable: called with the id of a local snapshot that is missing or corrupt.
+        """
+        Args:
+            on_unreadable: called with the id of a local snapshot that is missing or corrupt.
         """
         self._shared = shared
         self._key, self._core = shared.key, shared.core

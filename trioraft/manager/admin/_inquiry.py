@@ -27,7 +27,7 @@ _GROUPS_MAX: Final = 32
 """The maximum number of groups that ask per interval. Each asks once."""
 
 
-class Inquiries:
+class StoppedMemberProbe:
     """Keeps `Driver.stopped_members` up to date for groups that have a problem."""
 
     def __init__(self, running: Mapping[GroupId, Driver], host: Host) -> None:

@@ -6,7 +6,7 @@
   until they are healthy. A report is at most `REPORT_AGE_MAX` out of date. A warning can persist
   for months, so a group with only warnings is polled only while reports are being requested.
 - **Leader counts**, maintained from role changes.
-- **Recent events** (`Chronicle`), numbered. Readers keep a cursor instead of a queue, so a slow
+- **Recent events** (`EventHistory`), numbered. Readers keep a cursor instead of a queue, so a slow
   reader costs nothing and sees a gap in the numbers.
 - **Write latency** (`WriteLatency`). The monitor periodically samples one proposal and polls until
   it is durable, committed and applied, so writes do no extra work.
@@ -88,7 +88,7 @@ class _Burst:
     latest: Event | None = None
 
 
-class Chronicle:
+class EventHistory:
     """A node's recent events. A burst of one class is cut to its first events and a count."""
 
     KEPT: Final = 512
@@ -240,7 +240,7 @@ class HealthMonitor(Instrument):
         """`busy` is a live view of the groups that this node leads and that just committed."""
         self._hosting, self._busy, self._announcer = hosting, busy, announcer
         announcer.add(self)
-        self.chronicle: Final = Chronicle()
+        self.chronicle: Final = EventHistory()
         self.stages: Final = WriteLatency()
         self.troubled: Final[dict[GroupId, GroupProblem]] = {}
         self.leading: Final[Counter[NodeId]] = Counter()

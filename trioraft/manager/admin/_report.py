@@ -30,7 +30,7 @@ from ...replicated import Replicated
 from .._parts import NodeParts, parts_of
 from .._peers import PeerStatus
 from ._memory import find_shortage
-from ._monitor import Chronicle
+from ._monitor import EventHistory
 
 if TYPE_CHECKING:
     from .._manager import MultiRaftManager
@@ -217,7 +217,7 @@ def _trouble(parts: NodeParts, group_id: GroupId, group: Driver | None) -> Repor
     }
 
 
-def chronicle_of(manager: MultiRaftManager) -> Chronicle:
+def chronicle_of(manager: MultiRaftManager) -> EventHistory:
     """Return a node's recent events."""
     return parts_of(manager).monitor.chronicle
 

@@ -19,7 +19,7 @@ from functools import partial
 from typing import ClassVar, Final, NoReturn
 
 from ..._errors import ConfigError, explain
-from ..._machine import tells_of_the_process
+from ..._machine import is_process_local_error
 from ...replicated import is_result
 from . import _clock, _codes
 from ._connection import Connection, Options, Rules
@@ -121,7 +121,7 @@ def set_up(db: Connection, options: Options) -> None:
     try:
         db.set_up(options)
     except Exception as error:
-        if tells_of_the_process(error):
+        if is_process_local_error(error):
             raise
         raise ConfigError(
             f"on_connect of the database failed: {explain(error)}. It may register functions and"
@@ -305,7 +305,7 @@ class Guard(Rules):
         """Whether an error of the current command may be specific to this replica."""
         if _codes.is_of_the_statement(error) or any(error is each for each in self._excused):
             return False
-        return tells_of_the_process(error)
+        return is_process_local_error(error)
 
     def _check_callbacks(self) -> None:
         for error in self.db.failures:

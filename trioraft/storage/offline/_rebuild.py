@@ -30,7 +30,7 @@ import trio
 
 from ..._errors import StorageError
 from ..._paths import StrPath
-from ..._types import DRAWN_INCARNATION_MIN, GroupId, GroupKey, Member, NodeId
+from ..._types import RANDOM_INCARNATION_MIN, GroupId, GroupKey, Member, NodeId
 from ...core import Configuration
 from ...wire import (
     BackupHead,
@@ -108,7 +108,7 @@ def draw_incarnation(newest: int, randbelow: Callable[[int], int]) -> int:
     Raises:
         StorageError: ``spent``: there is no higher incarnation.
     """
-    least = max(newest + 1, DRAWN_INCARNATION_MIN)
+    least = max(newest + 1, RANDOM_INCARNATION_MIN)
     left = (1 << 32) - least
     if left <= 0:
         text = f"no incarnation is left above {newest}: restore its data under another group id"

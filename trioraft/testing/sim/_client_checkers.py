@@ -121,9 +121,10 @@ class LeaseIsBacked(Checker):
     name = "lease-is-backed"
 
     def __init__(self, world: World, fastest: int) -> None:
-        """Args:
-        fastest: the rate of the fastest clock, per thousand. A follower measures the duration
-            of its promise on its own clock.
+        """
+        Args:
+            fastest: the rate of the fastest clock, per thousand. A follower measures the duration
+                of its promise on its own clock.
         """
         self._world, self._fastest = world, fastest
         self._bound: defaultdict[tuple[GroupId, Term, NodeId], dict[Member, Millis]] = defaultdict(
@@ -473,8 +474,9 @@ class Checkers:
     """All checkers. For each hook, an attribute of that name lists the methods that override it."""
 
     def __init__(self, world: World, config: GroupConfig, *, fastest: int = 1000) -> None:
-        """Args:
-        fastest: the rate of the fastest clock, per thousand.
+        """
+        Args:
+            fastest: the rate of the fastest clock, per thousand.
         """
         self.agreement = CommitAgreement(world)
         self.elections = ElectionSafety()

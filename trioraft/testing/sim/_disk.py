@@ -402,9 +402,10 @@ class NodeDisk:
         synced: Callable[[Write, GroupDisk], None],
         told: Callable[[dict[GroupId, int]], None],
     ) -> None:
-        """Args:
-        synced: called for each write when it becomes durable.
-        told: called once per batch, with the last durable sequence number of each group.
+        """
+        Args:
+            synced: called for each write when it becomes durable.
+            told: called once per batch, with the last durable sequence number of each group.
         """
         self._scheduler = scheduler
         self._random = generator

@@ -30,7 +30,7 @@ from ...core import (
     Unreachable,
     WallClock,
 )
-from ...manager._peers import PulseLink, PulseMessage, line_as_message, message_as_line
+from ...manager._peers import HeartbeatLink, PulseMessage, line_as_message, message_as_line
 from ...wire import Pulse, PulseKind
 from ._applier import ReadIndexRequest, ReadIndexResponse, Stream, StreamEnd
 from ._disk import GroupDisk, NodeDisk, Write
@@ -56,8 +56,9 @@ class SimulatedNode:
     def __init__(
         self, simulator: Simulator, node_id: NodeId, peers: tuple[NodeId, ...], *, clock_rate: int
     ) -> None:
-        """Args:
-        clock_rate: the rate of the node's clock, per thousand.
+        """
+        Args:
+            clock_rate: the rate of the node's clock, per thousand.
         """
         self.simulator = simulator
         self.id = node_id
@@ -88,7 +89,7 @@ class SimulatedNode:
         self.liveness: dict[NodeId, Millis] = {}
         self._live: set[NodeId] = set()
         self._known: dict[NodeId, int] = {}
-        self._links: dict[NodeId, PulseLink] = {}
+        self._links: dict[NodeId, HeartbeatLink] = {}
         self._sequence = 0
         self._parked: list[tuple[Callable[..., None], tuple[object, ...]]] = []
 
@@ -133,7 +134,7 @@ class SimulatedNode:
             self._promised = max(self._promised, self.timing.election_timeout)
         timing = self.timing
         self.simulator.note("start", f"n{self.id} incarnation {self.life}", timing.election_timeout)
-        self._links = {peer: PulseLink(self.life, timing) for peer in self._peers}
+        self._links = {peer: HeartbeatLink(self.life, timing) for peer in self._peers}
         self.liveness = {self.id: NEVER, **dict.fromkeys(self._peers, 0)}
         self._live = {self.id}
         self._known = dict.fromkeys(self._peers, 0)

@@ -493,8 +493,9 @@ class Trace:
     """The last events of a simulation, or all of them."""
 
     def __init__(self, keep: int | None = 120) -> None:
-        """Args:
-        keep: how many of the latest events to keep, or None for all.
+        """
+        Args:
+            keep: how many of the latest events to keep, or None for all.
         """
         self._events: deque[tuple[Millis, str, tuple[object, ...]]] = deque(maxlen=keep)
 
