@@ -17,7 +17,7 @@ from trioraft import blocking
 ROOT = Path(__file__).parent.parent
 
 # What a user of the library types. A name joins this list on purpose, and leaves it only with
-# a "What breaks" fragment.
+# a "Breaking changes" fragment.
 PUBLIC = {
     "AppliedEntry",
     "ApplyContext",

@@ -55,6 +55,7 @@ async def test_pause_and_resume() -> None:
         last = group.write(*entries(ONE, 1, 300))
         await trio.testing.wait_all_tasks_blocked()
         assert not storage.has_room
+        storage.pause()  # a second pause must not strand the sync that is waiting
         storage.resume()
         await group.listener.wait_confirmed(last)
         assert storage.has_room

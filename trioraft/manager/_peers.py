@@ -29,12 +29,11 @@ from itertools import islice
 from typing import TypeAlias
 
 import attrs
-import trio
 
 from .._errors import ConfigError
 from .._types import NEVER, GroupId, GroupKey, Member, Millis, NodeId
 from ..core import Attach, AttachRefused, Committed, Detach, PeerDown, PeerUp, Timing
-from ..observe import PeerLiveness, SettingDiffers, SlowRoundTrip
+from ..observe import Observable, PeerLiveness, SettingDiffers, SlowRoundTrip
 from ..wire import PULSE_LINES_MAX, Pulse, PulseKind, PulseLine, Settings
 from ._config import NodeContext
 
@@ -366,8 +365,7 @@ class Peers:
         # Interned member sets, since most groups have the same members.
         self._sets: dict[frozenset[NodeId], frozenset[NodeId]] = {}
         self._is_leaving = False
-        self._all_acknowledged = trio.Event()  # clear only while `wait_all_acknowledged` is waiting
-        self._all_acknowledged.set()
+        self._all_acknowledged = Observable(True)  # False only during `wait_all_acknowledged`
         self._to_wake: deque[tuple[GroupId, PeerUp | PeerDown]] = deque()
         self.liveness: dict[NodeId, Millis] = {node_id: NEVER}
         """Until when each node counts as live, this one included. The cores read it."""
@@ -530,7 +528,7 @@ class Peers:
         return peer.link.peer_incarnation if peer is not None else 0
 
     def _update_liveness(self, node_id: NodeId, now: Millis) -> None:
-        if not self._all_acknowledged.is_set():
+        if not self._all_acknowledged.value:
             self._check_acknowledged()
         live = now < self.liveness[node_id]
         if live == (node_id in self._live):
@@ -616,15 +614,15 @@ class Peers:
 
     async def wait_all_acknowledged(self) -> None:
         """Wait until every live peer has acknowledged every line."""
-        self._all_acknowledged = trio.Event()
+        self._all_acknowledged.value = False
         self._check_acknowledged()
-        await self._all_acknowledged.wait()
+        await self._all_acknowledged.wait_value(bool)
 
     def _check_acknowledged(self) -> None:
         if not any(
             peer.link.has_news for node_id, peer in self._peers.items() if node_id in self._live
         ):
-            self._all_acknowledged.set()
+            self._all_acknowledged.value = True
 
 
 PulseMessage: TypeAlias = Attach | Detach | AttachRefused | Committed

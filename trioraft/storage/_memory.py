@@ -37,6 +37,7 @@ import trio
 
 from .._errors import StorageError
 from .._paths import StrPath
+from ..observe import Observable
 from ._contract import MIB, StorageConfig
 from ._disk import NO_SPACE, TEMPORARY_SUFFIX, DiskFile, NoSpaceError
 from ._wal import WalStorage
@@ -573,12 +574,11 @@ class MemoryStorage(WalStorage):
         super().__init__(config, disk.mount(), random_bytes=random_bytes)
         self._physical_disk = disk
         self._physical_disk.hook = self._hold
-        self._running = trio.Event()
-        self._running.set()
+        self._running = Observable(True)
 
     async def _hold(self, call: DiskCall) -> None:
         if call.verb == "sync":
-            await self._running.wait()
+            await self._running.wait_value(bool)
 
     def restart(self) -> MemoryStorage:
         """Simulate a power failure, and return the storage for the next process to open. Unsynced
@@ -587,18 +587,18 @@ class MemoryStorage(WalStorage):
         if self._shared_state is not None:
             self._shared_state.listeners.clear()
         self._physical_disk.crash("none")
-        self._running.set()
+        self._running.value = True
         following = MemoryStorage.__new__(MemoryStorage)
         following._begin(self._physical_disk, self.config.queue_bytes_max, self._random_bytes)
         return following
 
     def pause(self) -> None:
         """Block all syncs until `resume`."""
-        self._running = trio.Event()
+        self._running.value = False
 
     def resume(self) -> None:
         """Unblock syncs."""
-        self._running.set()
+        self._running.value = True
 
     def set_space(self, available: bool) -> None:
         """Make the disk full, or free its space. Groups are notified at the next write."""

@@ -36,6 +36,7 @@ from ...observe import (
     Announcer,
     Event,
     Instrument,
+    Observable,
     ReplicaHealed,
     RoleChanged,
     SnapshotSaved,
@@ -98,11 +99,14 @@ class EventHistory:
     def __init__(self) -> None:
         self.last = 0
         """The number of the latest event."""
-        self.version = 0
-        """Incremented by each event, and by other changes that readers should see promptly."""
+        self._version = Observable(0)
         self._kept: deque[Happening] = deque(maxlen=self.KEPT)
         self._bursts: dict[type[Event], _Burst] = {}
-        self._news = trio.Event()
+
+    @property
+    def version(self) -> int:
+        """Incremented by each event, and by other changes that readers should see promptly."""
+        return self._version.value
 
     def put(self, event: Event) -> None:
         now = trio.current_time()
@@ -146,8 +150,7 @@ class EventHistory:
 
     def changed(self) -> None:
         """Wake the readers, because the report has changed."""
-        self.version += 1
-        self._news.set()
+        self._version.value += 1
 
     def after(self, number: int) -> list[Happening]:
         """Return the retained events after `number`, oldest first."""
@@ -156,12 +159,7 @@ class EventHistory:
 
     async def wait(self, version: int) -> None:
         """Wait until the version differs from `version`."""
-        if self.version != version:
-            await trio.lowlevel.checkpoint()
-            return
-        if self._news.is_set():
-            self._news = trio.Event()
-        await self._news.wait()
+        await self._version.wait_value(lambda current: current != version)
 
 
 @attrs.frozen

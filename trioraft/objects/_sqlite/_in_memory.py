@@ -8,6 +8,7 @@ the order in which SQLite evaluates rows, and so which error comes first.
 from __future__ import annotations
 
 import mmap
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -40,4 +41,5 @@ def resident_bytes() -> int:
     except OSError:
         import resource  # clients import this module on any platform
 
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss  # in bytes on macOS
+        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return peak if sys.platform == "darwin" else peak * 1024
