@@ -1,5 +1,6 @@
-"""No message suggests an act that destroys the last copy of a group without saying so. Messages are
-read in a hurry, by operators who may have lost the other replicas as well.
+"""No message suggests an action that could destroy the last copy of a group without a warning.
+
+Operators read messages in a hurry, and may have lost the other replicas as well.
 """
 
 from __future__ import annotations
@@ -21,13 +22,11 @@ DESTRUCTIVE = re.compile(
     re.IGNORECASE,
 )
 CAREFUL = re.compile(r"last copy|\bkeep\b|\bcopy the directories\b|all the same", re.IGNORECASE)
-"""What such a message has to say, too."""
+"""The warning that such a message must include."""
 
 
 def messages(source: str) -> Iterator[tuple[int, str]]:
-    """Yield the texts of a module that are no docstrings, with constants of the module `_errors`
-    put in.
-    """
+    """Yield a module's string literals except docstrings, with `REPLACE_REPLICA` expanded."""
     tree = ast.parse(source)
     skipped = {
         id(part)
@@ -73,7 +72,7 @@ def test_no_message_leads_to_the_loss_of_the_last_copy(path: Path) -> None:
     assert careless(path.read_text()) == []
 
 
-def test_a_careless_message_is_found() -> None:
+def test_a_destructive_message_without_a_warning_is_detected() -> None:
     assert careless('"""Remove this replica."""\ntext = "damaged: replace this replica"\n') == [
         "2: damaged: replace this replica"
     ]
@@ -81,7 +80,7 @@ def test_a_careless_message_is_found() -> None:
     assert careless('error(f"{path}: put it back, or {REPLACE_REPLICA}")') == []
 
 
-def test_recipes_that_remove_a_replica_say_when() -> None:
+def test_recipes_that_remove_a_replica_include_a_warning() -> None:
     page = (ROOT / "docs" / "troubleshooting.md").read_text()
     sections = re.split(r"^##+ ", page, flags=re.MULTILINE)
     removing = [each for each in sections if re.search(r"remove_group\(|directory\s+away", each)]

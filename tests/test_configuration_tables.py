@@ -50,7 +50,7 @@ def tables() -> dict[str, dict[str, str]]:
 
 
 def written(text: str) -> object:
-    """The value that a cell of the default column stands for, such as `64 * 1024 * 1024`."""
+    """Evaluate a cell of the default column, such as `64 * 1024 * 1024`."""
     return REQUIRED if text == REQUIRED else eval(text.strip("`"), {"__builtins__": {}})
 
 
@@ -61,7 +61,7 @@ def default_of(field: attrs.Attribute[Any]) -> object:
     return factory() if factory is not None else field.default
 
 
-def test_there_is_something_to_compare() -> None:
+def test_config_classes_are_discovered() -> None:
     assert {
         "GroupConfig",
         "MultiRaftConfig",
@@ -131,8 +131,8 @@ def test_each_field_has_a_docstring(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(CONFIGS))
-def test_each_field_refuses_what_makes_no_sense(name: str) -> None:
-    """A field without a validator would take anything, and fail much later."""
+def test_each_field_rejects_invalid_values(name: str) -> None:
+    """A field without a validator would accept anything, and fail much later."""
     cls = CONFIGS[name]
     for field in attrs.fields(cls):
         with pytest.raises(trioraft.ConfigError, match=field.name):

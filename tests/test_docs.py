@@ -11,7 +11,7 @@ ROOT = Path(__file__).parent.parent
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
 FLOORS = "|".join(sorted(path.name for path in (ROOT / "trioraft").iterdir() if path.is_dir()))
 
-# `core/_raft.py` `step`: a file, and the functions in it that are meant.
+# Matches a file followed by function names, such as `core/_raft.py` `step`.
 POINTER = re.compile(rf"`((?:{FLOORS})/_\w+\.py)`((?:\s+`[a-z_]+`)*)")
 
 
@@ -20,7 +20,7 @@ def pointers(page: Path) -> list[tuple[str, list[str]]]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_places_in_the_code_exist(page: Path) -> None:
+def test_code_references_exist(page: Path) -> None:
     for file, names in pointers(page):
         source = ROOT / "trioraft" / file
         assert source.is_file(), file

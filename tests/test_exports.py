@@ -16,8 +16,7 @@ from trioraft import blocking
 
 ROOT = Path(__file__).parent.parent
 
-# What a user of the library types. A name joins this list on purpose, and leaves it only with
-# a "Breaking changes" fragment.
+# The public API. Additions are deliberate, and removals need a "Breaking changes" fragment.
 PUBLIC = {
     "AppliedEntry",
     "ApplyContext",
@@ -118,7 +117,7 @@ PUBLIC = {
     "serve_manager",
 }
 
-# What `trioraft.objects` offers to users.
+# The public API of `trioraft.objects`.
 OBJECTS = {
     "Change",
     "ChangesLostError",
@@ -151,22 +150,22 @@ def exported() -> set[str]:
     }
 
 
-def test_public_names_are_these() -> None:
+def test_public_names_match_the_list() -> None:
     assert exported() == PUBLIC
 
 
-def test_what_is_exported_is_ours() -> None:
+def test_no_third_party_name_is_exported() -> None:
     """Nothing that a module happened to import becomes public by accident."""
     strangers = {
         name
         for name in exported()
         if not getattr(getattr(trioraft, name), "__module__", "trioraft").startswith("trioraft")
     }
-    # types of types: their class is the language's
+    # Type aliases report a standard-library module.
     assert strangers <= {"Event", "MachineFactory", "ReadLevel"}
 
 
-def test_each_export_is_meant_for_type_checkers_too() -> None:
+def test_each_export_is_visible_to_type_checkers() -> None:
     """Without `as`, a name in a typed package is private to a strict type checker."""
     tree = ast.parse((ROOT / "trioraft" / "__init__.py").read_text())
     aliases = [
@@ -177,15 +176,16 @@ def test_each_export_is_meant_for_type_checkers_too() -> None:
 
 
 def undocumented(value: object) -> list[str]:
-    """What lacks a docstring: "" for the object itself, else names of its own public methods.
-    Properties may speak by their names.
+    """List missing docstrings: "" for the object itself, and the names of its public methods.
+
+    Properties are exempt.
     """
     missing = [] if (inspect.getdoc(value) or "").strip() else [""]
     if not inspect.isclass(value):
         return missing
     for name, member in vars(value).items():
         function = getattr(member, "__func__", member)
-        # `getdoc` of the bound name inherits: an implementation need not repeat the contract.
+        # `getdoc` finds inherited docstrings, so an override need not repeat the contract.
         if (
             not name.startswith("_")
             and inspect.isfunction(function)
@@ -196,10 +196,10 @@ def undocumented(value: object) -> list[str]:
 
 
 @pytest.mark.parametrize("name", sorted(PUBLIC))
-def test_each_public_name_says_what_it_is(name: str) -> None:
+def test_each_public_name_has_a_docstring(name: str) -> None:
     value = getattr(trioraft, name)
     if not (inspect.isclass(value) or inspect.isroutine(value)):
-        return  # constants and type aliases cannot carry one
+        return  # constants and type aliases cannot have a docstring
     assert undocumented(value) == [], f"{name} lacks docstrings"
 
 
@@ -216,24 +216,24 @@ def test_each_public_name_is_in_the_api_reference(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(blocking.__all__))
-def test_each_name_for_blocking_code_is_described(name: str) -> None:
+def test_each_blocking_name_is_documented(name: str) -> None:
     assert undocumented(getattr(blocking, name)) == []
     assert f":: trioraft.blocking.{name}\n" in (ROOT / "docs" / "api.rst").read_text()
 
 
 @pytest.mark.parametrize("name", sorted(OBJECTS))
-def test_each_object_is_described(name: str) -> None:
+def test_each_builtin_type_is_documented(name: str) -> None:
     assert undocumented(getattr(trioraft.objects, name)) == [], f"{name} lacks docstrings"
     assert f":: trioraft.objects.{name}\n" in (ROOT / "docs" / "api.rst").read_text()
 
 
 @pytest.mark.parametrize("floor", FLOORS)
-def test_each_floor_says_what_it_is(floor: str) -> None:
+def test_each_layer_has_a_docstring(floor: str) -> None:
     module = importlib.import_module(f"trioraft.{floor}")
     assert (module.__doc__ or "").strip()
 
 
-def test_each_error_tells_whose_fault_it_is_by_its_base() -> None:
+def test_each_error_derives_from_raft_error() -> None:
     errors = [
         value
         for name in sorted(PUBLIC)

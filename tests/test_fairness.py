@@ -9,14 +9,14 @@ from trioraft._fairness import FairQueue
 
 
 def queue_of(*items: str) -> FairQueue[str, str]:
-    """Items such as ``a1x30``: of group ``a``, and 30 bytes long."""
+    """Build a queue from items such as ``a1x30``, which belongs to group ``a`` and has 30 bytes."""
     queue = FairQueue[str, str]()
     for item in items:
         queue.put(item[0], item, int(item.partition("x")[2]))
     return queue
 
 
-def test_what_fits_goes_in_the_order_in_which_it_came() -> None:
+def test_items_that_fit_are_taken_in_arrival_order() -> None:
     queue = queue_of("a1x3", "a2x3", "b1x3", "a3x1")
     assert queue.take(10) == ["a1x3", "a2x3", "b1x3", "a3x1"]
     assert (queue.size, queue.count, queue.take(10)) == (0, 0, [])
@@ -30,7 +30,7 @@ def test_a_group_that_floods_the_queue_delays_others_by_one_item() -> None:
     assert queue.take(12) == ["a4x4"]
 
 
-def test_an_item_that_fits_into_no_batch_goes_alone() -> None:
+def test_an_oversized_item_is_taken_alone() -> None:
     queue = queue_of("a1x1", "b1x90", "c1x1")
     assert queue.take(10) == ["a1x1"]
     queue.put("a", "a2x1", 1)
@@ -38,7 +38,7 @@ def test_an_item_that_fits_into_no_batch_goes_alone() -> None:
     assert queue.take(10) == ["c1x1", "a2x1"]
 
 
-def test_an_item_that_fits_into_no_batch_may_go_behind_the_others() -> None:
+def test_an_oversized_item_may_be_appended_to_a_batch() -> None:
     queue = queue_of("a1x90", "a2x90", "b1x9", "b2x9", "c1x90")
     assert queue.take(10, may_exceed=True) == ["b1x9", "a1x90"]
     assert queue.take(10, may_exceed=True) == ["b2x9", "c1x90"]
@@ -55,7 +55,7 @@ def test_the_item_that_has_waited_longest_is_dropped() -> None:
     assert (queue.take(50), queue.size, queue.count) == (["b2x5"], 0, 0)
 
 
-def test_nothing_is_lost_and_no_group_overtakes_itself() -> None:
+def test_no_item_is_lost_or_reordered_within_its_group() -> None:
     for seed in range(200):
         draw = random.Random(seed)
         queue, given, taken = FairQueue[int, int](), defaultdict[int, list[int]](list), list[int]()

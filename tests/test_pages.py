@@ -1,8 +1,8 @@
 """The code in the documentation runs.
 
-The programs of a page run one after the other and share their names, like a session of a reader.
-Each page has a test here that gives it what it speaks of, or a test elsewhere (`ELSEWHERE`).
-Examples with prompts are doctests. Commands for a shell are read by the programs that they call.
+A page's code blocks run in order in one namespace, like an interactive session. Each page has a
+test here that supplies the names it assumes, or a test in another file (`ELSEWHERE`). Examples with
+prompts run as doctests. Shell commands are checked but not executed.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ ELSEWHERE = {
     "testing.md": "testing/test_guide.py",
     "troubleshooting.md": "manager/admin/test_troubleshooting.py",
 }
-"""Pages whose programs another test runs, all of them."""
+"""Pages whose code blocks are all run by another test file."""
 
 NO_CODE = {"", "text", "toml"}
 CODE = {"python", "pycon", "example", "sh", "console", "sql", "yaml"}
@@ -63,7 +63,7 @@ BLOCK = re.compile(
 
 
 EXAMPLE = "# examples/"
-"""How a block begins that shows a program of `examples/`, or a part of it."""
+"""The prefix of a block that quotes all or part of a program in `examples/`."""
 
 
 @attrs.frozen
@@ -101,13 +101,13 @@ async def run(
     seconds: float = 4,
     only: slice = slice(None),
 ) -> dict[str, Any]:
-    """Run the programs of a page, and return all names.
+    """Run a page's Python blocks, and return the resulting namespace.
 
     Args:
-        replaced: texts of the page that stand for something else here. Each has to be there.
-        beside: what others do while a program runs. The next program waits for its end.
-        seconds: that a program may take. Some have no end.
-        only: the programs to run.
+        replaced: (old, new) substitutions. Each old text must occur in the blocks.
+        beside: a task to run alongside each block. The next block waits for it to finish.
+        seconds: the time limit per block, because some loop forever.
+        only: the blocks to run.
     """
     missing = {old for old, _ in replaced}
     for block in blocks(page, "python")[only]:
@@ -136,7 +136,7 @@ ADDRESSES = {node_id: f"10.0.0.{node_id}:5001" for node_id in range(1, 6)}
 async def nodes(
     *node_ids: int, **options: Any
 ) -> AsyncIterator[tuple[dict[int, Any], trioraft.MemoryNetwork]]:
-    """Nodes in memory, by id, and their network. Without ids: node 1."""
+    """Yield in-memory nodes by id, and their network. The default is node 1 alone."""
     network = trioraft.MemoryNetwork()
     async with AsyncExitStack() as stack:
         managers = {
@@ -210,7 +210,7 @@ async def test_groups(autojump_clock: trio.testing.MockClock) -> None:
 
 
 async def test_clients(autojump_clock: trio.testing.MockClock) -> None:
-    """The complete programs of the page run in bridge/test_documented_programs.py."""
+    """The page's complete programs run in bridge/test_documented_programs.py."""
     programs = [block.code.startswith("import ") for block in blocks("clients.md", "python")]
     async with nodes(1, 2) as (managers, network):
         counter = Counter()
@@ -256,7 +256,7 @@ async def test_sqlite(tmp_path: Path) -> None:
 async def test_builtin_types(
     autojump_clock: trio.testing.MockClock, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The programs of the page use groups 7 to 9 for several objects."""
+    """The page reuses group ids 7 to 9 for different objects."""
     async with nodes() as (managers, _):
         manager = managers[1]
         names = {
@@ -360,8 +360,8 @@ async def test_deployment() -> None:
     ("page", "suite"),
     [("custom_storage.md", StorageSuite), ("custom_transport.md", TransportSuite)],
 )
-async def test_parts_of_your_own(page: str, suite: type) -> None:
-    """What the classes of these pages define is what the suites call."""
+async def test_custom_storage_and_transport_pages(page: str, suite: type) -> None:
+    """The hooks that these pages define exist in the contract suites."""
     names = {"TcpTransport": trioraft.TcpTransport, "config": trioraft.TcpTransportConfig()}
     names = await run(page, names)
     hooks = {name for name in vars(names["TestMine"]) if not name.startswith("_")}
@@ -397,12 +397,12 @@ def test_examples_with_prompts(page: str) -> None:
 
 
 def without_layout(code: str) -> str:
-    """Return code without what the formatter changes when a method stands alone."""
+    """Strip whitespace and trailing commas, which the formatter changes in a dedented method."""
     return re.sub(r"\s+|,(?=\s*\))", "", code)
 
 
 @pytest.mark.parametrize("page", pages_with("example"))
-def test_examples_stand_there_as_they_are_tested(page: str) -> None:
+def test_quoted_examples_match_their_tested_source(page: str) -> None:
     tests = "".join(path.read_text() for path in (ROOT / "tests/examples").glob("test_*.py"))
     examples = "".join(path.read_text() for path in (ROOT / "examples").rglob("*.py"))
     for block in blocks(page, "example"):
@@ -413,7 +413,7 @@ def test_examples_stand_there_as_they_are_tested(page: str) -> None:
 
 
 def commands(page: str) -> list[list[str]]:
-    """The commands for a shell on a page, each as its words."""
+    """Return a page's shell commands, each split into words."""
     found: list[list[str]] = []
     for block in blocks(page, "sh", "console"):
         code = block.code.replace("\\\n", " ")
@@ -435,7 +435,7 @@ OTHER_PROGRAMS = {"apt-get", "cat", "curl", "eval", "git", "kill", "mv", "source
 
 
 @pytest.mark.parametrize("page", pages_with("sh", "console"))
-def test_commands_can_be_given(page: str) -> None:
+def test_shell_commands_are_valid(page: str) -> None:
     for words in commands(page):
         match words:
             case ["nox", "-s", session, *_]:
@@ -453,7 +453,7 @@ def test_commands_can_be_given(page: str) -> None:
                 assert program in OTHER_PROGRAMS, words
 
 
-def test_the_statement_that_checks_a_token() -> None:
+def test_the_fencing_token_sql_statement() -> None:
     [block] = blocks("builtin_types.md", "sql")
     with contextlib.closing(sqlite3.connect(":memory:")) as database:
         database.execute("CREATE TABLE report (id, text, token)")

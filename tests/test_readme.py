@@ -83,11 +83,11 @@ def test_commands_exist_as_nox_sessions() -> None:
 @pytest.mark.parametrize(
     "session", ["tests", "sim", "lint", "typing", "docs", "bench", "cluster", "build"]
 )
-def test_workshop_is_complete(session: str) -> None:
+def test_required_nox_session_exists(session: str) -> None:
     assert session in nox_sessions()
 
 
-def test_links_lead_somewhere() -> None:
+def test_link_targets_exist() -> None:
     targets = [
         target for target in re.findall(r"\]\(([^)#]+)(?:#[^)]*)?\)", README) if "://" not in target
     ]

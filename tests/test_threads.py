@@ -13,9 +13,7 @@ from trioraft._fairness import yield_gil_for, yielding_gil
 
 
 class Clock:
-    """Stands in for the module `time`: a pass of the loop takes a
-    millisecond, and so does each pause.
-    """
+    """A fake `time` module. Each loop iteration and each pause takes a millisecond."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -37,13 +35,13 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 async def compute(clock: Clock, passes: int) -> None:
-    """Work without a pause."""
+    """Keep the event loop busy."""
     for _ in range(passes):
         clock.now += 0.001
         await trio.lowlevel.checkpoint()
 
 
-async def test_a_loop_that_always_has_work_gives_way_a_tenth_of_its_time(clock: Clock) -> None:
+async def test_a_busy_loop_yields_the_gil_for_a_tenth_of_its_time(clock: Clock) -> None:
     with trio.fail_after(10):
         with yielding_gil(), yielding_gil():
             await compute(clock, 900)
@@ -57,7 +55,7 @@ async def test_a_loop_that_always_has_work_gives_way_a_tenth_of_its_time(clock: 
         assert 40 <= len(clock.pauses) <= 51
 
 
-async def test_a_loop_that_waits_does_not_sleep_as_well(clock: Clock) -> None:
+async def test_an_idle_loop_does_not_pause(clock: Clock) -> None:
     may_end = threading.Event()
     with trio.fail_after(10), yielding_gil():
         async with trio.open_nursery() as nursery:
@@ -71,10 +69,10 @@ async def test_a_loop_that_waits_does_not_sleep_as_well(clock: Clock) -> None:
             may_end.set()
 
 
-async def test_a_pause_that_took_long_does_not_put_off_the_next_one(
+async def test_a_long_pause_does_not_delay_the_next_one(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As on a machine that had no time for this process."""
+    """This happens when an overloaded host does not schedule the process."""
 
     def sleep_long(seconds: float) -> None:
         clock.pauses.append(clock.now)
@@ -86,7 +84,7 @@ async def test_a_pause_that_took_long_does_not_put_off_the_next_one(
     assert len(clock.pauses) >= 3
 
 
-async def test_the_instrument_is_there_only_while_threads_are_used(clock: Clock) -> None:
+async def test_the_instrument_is_installed_only_while_threads_are_used(clock: Clock) -> None:
     with trio.fail_after(10):
         for _ in range(2):
             clock.pauses.clear()

@@ -38,7 +38,7 @@ class Ran(NamedTuple):
 
 
 def run(*arguments: str | Path) -> Ran:
-    """Run the command; return what it prints."""
+    """Run the command, and return its exit code and output."""
     out, err = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
         try:
@@ -63,7 +63,7 @@ async def take_snapshot(
     records: Sequence[object] = ("state",) * 20,
     digests: dict[str, bytes] | None = None,
 ) -> None:
-    """Write a snapshot's file."""
+    """Write a snapshot file."""
     encoder = SnapshotEncoder(group.key, at, configuration, compression="zlib")
     for each in records:
         encoder.add(each)
@@ -80,7 +80,7 @@ def live(
     cluster_id: str = "demo",
     seconds: float = 30,
 ) -> None:
-    """Let a storage live through something, from its opening to its orderly end."""
+    """Open a storage, run `life` against it, and close it cleanly."""
 
     async def whole_life() -> None:
         with trio.fail_after(seconds):
@@ -97,9 +97,7 @@ def live(
 
 
 def make_rich_directory(path: Path, kind: Storage = WalStorage) -> Path:
-    """A directory with everything in it: several log files, entries at
-    rest, snapshots, a tombstone.
-    """
+    """Build a data directory with several log files, segment files, snapshots and a tombstone."""
 
     async def life(storage: MultiRaftStorage) -> None:
         for key in (G1, G2, G3):
@@ -114,7 +112,7 @@ def make_rich_directory(path: Path, kind: Storage = WalStorage) -> Path:
         await storage.remove_group(G4)
         if isinstance(storage, WalStorage):
             await until_cleaned(storage)
-        # What was not carried on is in log files only.
+        # Entries that were not moved to segment files exist only in log files.
         await group.write_and_wait(*entries(G1, 40, 42, 7))
         if isinstance(storage, WalStorage):
             await until_cleaned(storage)
@@ -126,15 +124,16 @@ def make_rich_directory(path: Path, kind: Storage = WalStorage) -> Path:
 
 
 async def start_once(storage: MultiRaftStorage) -> None:
-    """A start, at which a node writes down how far its log goes. It does not serve, so no new file
-    is begun after that.
+    """Open the storage once, so that it records the extent of its log.
+
+    It does not serve, so no new log file is started afterwards.
     """
     await storage.open(1, "demo")
     await storage.aclose()
 
 
 async def until_cleaned(storage: WalStorage) -> None:
-    """Wait until nothing is moved, and each log file holds something that is needed."""
+    """Wait until log cleaning has finished and every log file holds live data."""
     table = storage._opened().metadata_index
     while len(table.files.numbers) > 2 or OldestFile(table).is_unused():
         await trio.lowlevel.checkpoint()
@@ -157,9 +156,7 @@ def make_node(
     digests: dict[str, bytes] | None = None,
     begun_with: Configuration = THREE,
 ) -> Path:
-    """The directory of a node with one group: its log, its term and vote, how far it
-    knows it to be committed.
-    """
+    """Build a data directory with one group that has the given log, term, vote and commit index."""
 
     async def life(storage: MultiRaftStorage) -> None:
         group = await begin(storage, node_id, G1, begun_with)
@@ -180,7 +177,7 @@ def make_node(
 
 
 def made_of(*runs: tuple[int, int], payload: bytes | None = None) -> tuple[Entry, ...]:
-    """A log: so many entries of each term."""
+    """Build a log from (term, number of entries) pairs."""
     made: list[Entry] = []
     for term, count in runs:
         first = len(made) + 1
@@ -189,7 +186,7 @@ def made_of(*runs: tuple[int, int], payload: bytes | None = None) -> tuple[Entry
 
 
 class State(NamedTuple):
-    """Everything that must stay as it is."""
+    """The attributes of a file that a read-only command must not change."""
 
     content: bytes | None
     mtime: int
@@ -207,5 +204,5 @@ def state_of(directory: Path) -> dict[str, State]:
 
 
 def files_of(directory: Path) -> list[Path]:
-    """All files that were synced: the lock is none of them."""
+    """Return all durable files, which excludes the lock file."""
     return [path for path in sorted(directory.rglob("*")) if path.is_file() and path.name != "lock"]

@@ -12,7 +12,7 @@ import trioraft
 
 
 class Jobs(trioraft.Replicated):
-    """Counts."""
+    """Counts finished jobs."""
 
     def __init__(self) -> None:
         self.done = 0

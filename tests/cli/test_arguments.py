@@ -80,7 +80,7 @@ def test_repeated_lists_add_up() -> None:
         ("groups --count -1", "0 or more"),
     ],
 )
-def test_what_is_ambiguous_is_rejected(
+def test_ambiguous_arguments_are_rejected(
     line: str, why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TRIORAFT_NODE", f"unix:{tmp_path}/none")
@@ -89,7 +89,7 @@ def test_what_is_ambiguous_is_rejected(
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_a_backup_replaces_no_link_and_writes_through_none(tmp_path: Path) -> None:
+async def test_a_backup_neither_replaces_nor_follows_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "dangling").symlink_to("nowhere")
     (tmp_path / "other").touch()
     (tmp_path / "new.part").symlink_to("other")

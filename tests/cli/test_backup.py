@@ -60,7 +60,7 @@ async def cluster(
     databases: Path | None = None,
     is_placing: bool = False,
 ) -> AsyncIterator[list[trioraft.MultiRaftManager]]:
-    """Three nodes with some groups, as a program opens them."""
+    """Run three nodes with some groups, opened as an application would open them."""
     network = trioraft.MemoryNetwork()
     async with trio.open_nursery() as nursery:
         managers = [
@@ -101,10 +101,10 @@ async def _serve(
 
 
 class Direct:
-    """A connection to a node of the same program.
+    """A fake connection to a node in the same process.
 
     Args:
-        parts: the connection breaks after so many parts of all streams.
+        parts: the connection breaks after this many chunks, counted across all streams.
     """
 
     def __init__(self, manager: trioraft.MultiRaftManager, parts: int = 1 << 30) -> None:
@@ -151,7 +151,7 @@ async def write(managers: list[trioraft.MultiRaftManager], size: int = 1000) -> 
 
 
 def make(tmp_path: Path, size: int = 1000) -> tuple[Path, dict[int, list[str]]]:
-    """A backup of a cluster, and what was in its groups."""
+    """Back up a cluster, and return the file and the contents of its groups."""
     path, found = tmp_path / "backup", dict[int, list[str]]()
 
     async def work() -> None:
@@ -171,7 +171,7 @@ def into(base_dir: Path) -> list[str]:
     return [f"{node_id}={base_dir / str(node_id)}" for node_id in NODES]
 
 
-def test_a_new_cluster_has_what_the_old_one_had(tmp_path: Path) -> None:
+def test_a_restored_cluster_has_the_original_state(tmp_path: Path) -> None:
     path, before = make(tmp_path)
     assert len(before[1]) == len(before[2]) == 5
     ran = run("restore", path, "--into", *into(tmp_path / "new"), "--cluster", "new")
@@ -193,7 +193,7 @@ def test_a_new_cluster_has_what_the_old_one_had(tmp_path: Path) -> None:
     trio.run(work)
 
 
-def test_a_new_cluster_has_the_database_of_the_old_one(tmp_path: Path) -> None:
+def test_a_restored_cluster_has_the_original_database(tmp_path: Path) -> None:
     async def work(name: str, expected: int) -> None:
         with trio.fail_after(30):
             async with cluster(tmp_path / name, name, 1, tmp_path / f"{name} db") as managers:
@@ -209,8 +209,8 @@ def test_a_new_cluster_has_the_database_of_the_old_one(tmp_path: Path) -> None:
     trio.run(work, "new", 2)
 
 
-def test_a_new_cluster_has_the_placed_groups_of_the_old_one(tmp_path: Path) -> None:
-    """With their names and classes. Their incarnations are others now."""
+def test_a_restored_cluster_has_the_original_named_groups(tmp_path: Path) -> None:
+    """They keep their names and classes, but get new incarnations."""
 
     async def work(name: str, expected: int) -> None:
         with trio.fail_after(60):
@@ -238,8 +238,8 @@ def test_a_new_cluster_has_the_placed_groups_of_the_old_one(tmp_path: Path) -> N
     trio.run(work, "new", 2)
 
 
-def test_a_new_cluster_needs_certificates_of_its_own(tmp_path: Path) -> None:
-    """The commands that are printed make them."""
+def test_a_restored_cluster_needs_new_certificates(tmp_path: Path) -> None:
+    """The printed commands create them."""
     path, _ = make(tmp_path)
     ran = run("restore", path, "--into", *into(tmp_path / "new"), "--cluster", "it's new")
     assert "With TLS, the old cluster's certificates are rejected" in ran.out
@@ -252,7 +252,7 @@ def test_a_new_cluster_needs_certificates_of_its_own(tmp_path: Path) -> None:
         assert (name.cluster, name.name) == ("it's new", str(node_id))
 
 
-def test_restored_clusters_have_nothing_in_common(tmp_path: Path) -> None:
+def test_restored_clusters_have_distinct_ids(tmp_path: Path) -> None:
     path, _ = make(tmp_path)
     documents = []
     for name in ("a", "b"):
@@ -266,13 +266,13 @@ def test_restored_clusters_have_nothing_in_common(tmp_path: Path) -> None:
     assert len({node["node"]["store_id"] for _, node in documents}) == 2
 
 
-def test_a_broken_backup_goes_on(tmp_path: Path) -> None:
-    """The connection breaks after each number of parts, inside of a group too."""
+def test_an_interrupted_backup_resumes(tmp_path: Path) -> None:
+    """The connection breaks after every two chunks, including in the middle of a group."""
 
     async def work() -> None:
         with trio.fail_after(60):
             async with cluster(tmp_path / "old", "old") as managers:
-                # NB: random text, so that the snapshots have several pieces.
+                # Varied text compresses poorly, so each snapshot spans several chunks.
                 for group_id in (1, 2):
                     await notes_of(managers[0], group_id).add(
                         "".join(map(str, range(group_id * 100_000, group_id * 100_000 + 150_000)))
@@ -317,7 +317,7 @@ def test_a_group_whose_snapshot_is_gone_is_copied_again(tmp_path: Path) -> None:
     assert run("restore", tmp_path / "backup", "--into", f"1={tmp_path / 'x'}").code == 0
 
 
-def test_without_a_majority_only_the_stale_state_can_be_had(tmp_path: Path) -> None:
+def test_a_backup_fails_without_a_majority(tmp_path: Path) -> None:
     async def work() -> None:
         with trio.fail_after(60):
             async with cluster(tmp_path / "old", "old", groups=1) as managers:
@@ -338,7 +338,7 @@ def test_without_a_majority_only_the_stale_state_can_be_had(tmp_path: Path) -> N
     trio.run(work)
 
 
-def test_what_is_not_whole_makes_no_cluster(tmp_path: Path) -> None:
+def test_a_truncated_or_corrupt_backup_is_not_restored(tmp_path: Path) -> None:
     path, _ = make(tmp_path)
     data = path.read_bytes()
     bad = tmp_path / "bad"
@@ -360,7 +360,7 @@ def test_what_is_not_whole_makes_no_cluster(tmp_path: Path) -> None:
     assert (ran.code, "No such file" in ran.err) == (2, True)
 
 
-def test_a_restore_refuses_what_would_mix_old_and_new(tmp_path: Path) -> None:
+def test_restore_rejects_unsafe_targets_and_invalid_arguments(tmp_path: Path) -> None:
     path, _ = make(tmp_path)
     old = tmp_path / "old" / "1"
     before = state_of(old)
@@ -384,7 +384,7 @@ def test_a_restore_refuses_what_would_mix_old_and_new(tmp_path: Path) -> None:
     assert state_of(old) == before
 
 
-def test_a_file_that_is_there_is_not_replaced(tmp_path: Path) -> None:
+def test_an_existing_file_is_not_replaced(tmp_path: Path) -> None:
     path = tmp_path / "backup"
     path.write_text("precious")
 
@@ -397,7 +397,7 @@ def test_a_file_that_is_there_is_not_replaced(tmp_path: Path) -> None:
     assert path.read_text() == "precious"
 
 
-def test_a_part_that_is_no_backup_stays_as_it_is(tmp_path: Path) -> None:
+def test_an_unrelated_part_file_is_left_unchanged(tmp_path: Path) -> None:
     part = tmp_path / "movie.part"
 
     async def work() -> None:
@@ -416,7 +416,7 @@ def test_one_backup_at_a_time_writes_a_file(tmp_path: Path) -> None:
     path = tmp_path / "backup"
 
     class Slow(Direct):
-        """Another backup to the same file begins while this one copies."""
+        """Starts a second backup to the same file while this one is copying."""
 
         @asynccontextmanager
         async def stream(self, method: str, *arguments: Any) -> AsyncIterator[AsyncIterator[bytes]]:
@@ -436,10 +436,10 @@ def test_one_backup_at_a_time_writes_a_file(tmp_path: Path) -> None:
     assert run("restore", path, "--into", f"1={tmp_path / 'x'}").code == 0
 
 
-def test_a_backup_that_ended_just_now_is_not_written(
+def test_a_backup_that_just_finished_is_not_overwritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It gets its name between the opening of the file and its lock."""
+    """The other backup renames the file after this one opens it, but before this one locks it."""
     path, part = tmp_path / "backup", tmp_path / "backup.part"
     part.write_text("whole")
     lock = SimpleNamespace(flock=lambda *_: part.rename(path), LOCK_EX=0, LOCK_NB=0)
@@ -454,7 +454,7 @@ def test_a_backup_that_ended_just_now_is_not_written(
     assert path.read_text() == "whole"
 
 
-def test_a_file_that_cannot_be_made_is_named(tmp_path: Path) -> None:
+def test_the_error_names_a_file_that_cannot_be_created(tmp_path: Path) -> None:
     async def work() -> None:
         async with cluster(tmp_path / "old", "old", groups=1) as managers:
             with pytest.raises(trioraft.StorageError, match=r"none/backup.part: No such file"):
@@ -463,8 +463,8 @@ def test_a_file_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     trio.run(work)
 
 
-def test_the_node_of_a_backup_is_named_once(tmp_path: Path) -> None:
-    """Another node would be ignored."""
+def test_backup_takes_only_one_node_address(tmp_path: Path) -> None:
+    """A second address would be ignored, so `--node` is rejected."""
     arguments = ("127.0.0.1:1", tmp_path / "backup")
     ran = run("backup", *arguments, "--node", "127.0.0.1:2")
     assert (ran.code, "unrecognized arguments: --node" in ran.err) == (2, True)

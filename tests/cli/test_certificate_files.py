@@ -88,6 +88,6 @@ def test_force_keeps_other_authorities(ca: Path) -> None:
 
 
 @pytest.mark.parametrize("host", ["a.example,b.example", "a.example:443", "https://a.example", ""])
-def test_a_host_is_one_name(host: str, ca: Path) -> None:
+def test_host_must_be_a_single_host_name(host: str, ca: Path) -> None:
     ran = run("certificates", "add-node", ca, "--node", "2", "--host", host)
     assert (ran.code, "is not a host name" in ran.err) == (2, True)

@@ -39,7 +39,7 @@ def contents(directory: Path) -> dict[Path, bytes]:
 
 
 def shake_hands(one: TlsConfig, other: TlsConfig) -> None:
-    """Meet in both roles, with the checks that are the default from Python 3.13 on."""
+    """Handshake in both directions, with the strict checks that Python 3.13 enables by default."""
 
     def context(tls: TlsConfig, protocol: int) -> ssl.SSLContext:
         made = ssl.SSLContext(protocol)
@@ -62,7 +62,7 @@ def shake_hands(one: TlsConfig, other: TlsConfig) -> None:
         assert server.getpeercert()
 
 
-def test_strict_checks_accept_what_is_made(authority: Path) -> None:
+def test_generated_certificates_pass_strict_verification(authority: Path) -> None:
     ran = run("certificates", "add-node", authority, "--node", "1", "--host", "10.0.0.1")
     assert ran.code == 0
     assert f"{authority}/node-1/certificate.pem: node 1 of cluster 'my cluster/1'" in ran.out
@@ -76,7 +76,7 @@ def test_strict_checks_accept_what_is_made(authority: Path) -> None:
 
 
 def _check_with(python: str, tls: TlsConfig) -> None:
-    """Let a newer Python use its own defaults, if this machine has one."""
+    """Handshake with the defaults of a newer Python, if it is installed."""
     program = """if True:
         import ssl, sys
         certificate, key, authorities = sys.argv[1:]
@@ -105,11 +105,11 @@ def _check_with(python: str, tls: TlsConfig) -> None:
     except FileNotFoundError:
         return
     if "not found" in ran.stderr or "not installed" in ran.stderr:
-        return  # a placeholder of pyenv
+        return  # a pyenv shim
     assert ran.stdout == "accepted\n", ran.stderr
 
 
-def test_the_commands_of_the_manual(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_documented_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     manual = Path(__file__).parents[2] / "docs" / "deployment.md"
     monkeypatch.chdir(tmp_path)
     commands = re.findall("^(trioraft|cat) (.+)$", manual.read_text(), re.MULTILINE)
@@ -123,7 +123,7 @@ def test_the_commands_of_the_manual(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     for node in (1, 2, 3):
         made = Credentials(tls_in(tmp_path / f"authority/node-{node}"))
         assert made.name == PeerName("counter", "node", str(node))
-    # In the midst of a change of authorities, the nodes know each other.
+    # During a CA rotation, nodes with old and new certificates accept each other.
     old, new = tls_in(tmp_path / "authority/node-1"), tls_in(tmp_path / "new/node-2")
     with pytest.raises(ssl.SSLError):
         shake_hands(old, new)
@@ -143,7 +143,7 @@ def test_keys_are_for_their_owner_only(authority: Path) -> None:
     assert sorted(modes) == sorted(["authority.key", "authority.pem", *FILES])
 
 
-def test_nothing_is_replaced_by_itself(authority: Path) -> None:
+def test_nothing_is_overwritten_without_force(authority: Path) -> None:
     assert run("certificates", "add-node", authority, "--node", "1").code == 0
     before = contents(authority)
     for again in (
@@ -186,8 +186,10 @@ def test_renewing_keeps_the_key(authority: Path, tmp_path: Path) -> None:
     shake_hands(tls_in(out), tls_in(authority / "node-1"))
 
 
-def test_a_renewed_authority_knows_what_it_signed(authority: Path, tmp_path: Path) -> None:
-    """Nodes may take the new file one after the other."""
+def test_a_renewed_authority_accepts_its_earlier_certificates(
+    authority: Path, tmp_path: Path
+) -> None:
+    """Nodes can therefore switch to the new file one at a time."""
     old = tmp_path / "old"
     assert run("certificates", "add-node", authority, "--node", "1").code == 0
     assert run("certificates", "add-node", authority, "--node", "2", "--out", old).code == 0
@@ -201,7 +203,7 @@ def test_a_renewed_authority_knows_what_it_signed(authority: Path, tmp_path: Pat
 
 
 def test_renewing_an_authority_keeps_the_others(authority: Path, tmp_path: Path) -> None:
-    """In the middle of a change of authorities, a node knows two."""
+    """During a CA rotation, a node trusts two authorities."""
     other = tmp_path / "other"
     assert run("certificates", "init", other, "--cluster", "my cluster/1").code == 0
     assert run("certificates", "add-node", authority, "--node", "1").code == 0
@@ -215,7 +217,7 @@ def test_renewing_an_authority_keeps_the_others(authority: Path, tmp_path: Path)
     shake_hands(tls_in(authority / "node-1"), tls_in(other / "node-2"))
 
 
-def test_a_certificate_ends_with_its_authority(tmp_path: Path) -> None:
+def test_a_certificate_expires_no_later_than_its_authority(tmp_path: Path) -> None:
     made = run("certificates", "init", tmp_path, "--cluster", "a", "--days", "5", "--json").document
     node = run("certificates", "add-node", tmp_path, "--node", "1", "--json").document
     assert node["certificates"][0]["expires_at"] == made["certificates"][0]["expires_at"]
@@ -244,7 +246,7 @@ def test_a_certificate_ends_with_its_authority(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_cannot_be_done_changes_nothing(
+def test_a_failed_command_changes_nothing(
     authority: Path, tmp_path: Path, arguments: tuple[str, ...], text: str
 ) -> None:
     other = tmp_path / "other"
@@ -257,7 +259,7 @@ def test_what_cannot_be_done_changes_nothing(
     assert contents(tmp_path) == before
 
 
-def test_files_of_two_authorities_are_told_apart(authority: Path, tmp_path: Path) -> None:
+def test_a_key_of_another_authority_is_rejected(authority: Path, tmp_path: Path) -> None:
     other = tmp_path / "other"
     assert run("certificates", "init", other, "--cluster", "b").code == 0
     (authority / "authority.key").write_bytes((other / "authority.key").read_bytes())
@@ -266,9 +268,7 @@ def test_files_of_two_authorities_are_told_apart(authority: Path, tmp_path: Path
     assert "authority.key is not the key of" in ran.err
 
 
-def test_the_extra_is_named_where_it_is_missing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_error_names_the_missing_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "trioraft.cli._certificates", raising=False)
     monkeypatch.delattr("trioraft.cli._certificates", raising=False)
     real = builtins.__import__

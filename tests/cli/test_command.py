@@ -49,7 +49,7 @@ def test_inspect_shows_a_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [WalStorage, FileStorage])
-def test_inspect_shows_who_joined_and_who_may_come_back(tmp_path: Path, kind: Storage) -> None:
+def test_inspect_shows_joined_and_retired_replicas(tmp_path: Path, kind: Storage) -> None:
     path = tmp_path / "node"
     present = Configuration({1, 2, 3}, replicas={1: EntryId(2, 9)}, index=4)
 
@@ -163,7 +163,7 @@ def test_inspect_as_json(tmp_path: Path, kind: Storage) -> None:
     assert (document["findings"], document["notes"]) == ([], [])
 
 
-def test_a_damaged_group_is_shown_as_refused(tmp_path: Path) -> None:
+def test_inspect_marks_a_corrupt_group(tmp_path: Path) -> None:
     directory = make_node(tmp_path / "node", 1, made_of((1, 3)))
     log = directory / "wal/00000001.wal"
     data = bytearray(log.read_bytes())
@@ -179,7 +179,7 @@ def test_a_damaged_group_is_shown_as_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["inspect", "fsck"])
-def test_what_is_no_directory_of_a_node_is_refused_in_one_sentence(
+def test_a_path_that_is_not_a_data_directory_is_rejected_in_one_line(
     tmp_path: Path, command: str
 ) -> None:
     (tmp_path / "empty").mkdir()
@@ -197,7 +197,7 @@ def test_what_is_no_directory_of_a_node_is_refused_in_one_sentence(
 
 
 @pytest.mark.parametrize("kind", [WalStorage, FileStorage])
-def test_a_format_of_the_future_is_refused_with_both_numbers(tmp_path: Path, kind: Storage) -> None:
+def test_a_newer_format_is_rejected_with_both_versions(tmp_path: Path, kind: Storage) -> None:
     directory = make_node(tmp_path / "node", 1, made_of((1, 3)), kind=kind)
     path = directory / "node.toml"
     path.write_text(path.read_text().replace("format = 1", "format = 7"))
@@ -210,7 +210,7 @@ def test_a_format_of_the_future_is_refused_with_both_numbers(tmp_path: Path, kin
     assert state_of(directory) == before
 
 
-def test_what_cannot_be_read_is_named(tmp_path: Path) -> None:
+def test_the_error_names_an_unreadable_file(tmp_path: Path) -> None:
     directory = make_node(tmp_path / "node", 1, made_of((1, 3)))
     log = directory / "wal/00000001.wal"
     log.unlink()
@@ -235,18 +235,18 @@ def test_fsck_as_json(tmp_path: Path) -> None:
     assert "cluster" not in document
     (found,) = document["directories"]
     assert (found["node_id"], found["groups"], found["entries"], found["findings"]) == (1, 1, 3, [])
-    # With one that cannot be read beside it, the other is checked all the same.
+    # An unreadable directory does not prevent the other from being checked.
     ran = run("fsck", directory, tmp_path / "nowhere", "--json")
     assert ran.code == 2
     assert ran.document["ok"] is False
     assert len(ran.document["directories"]) == len(ran.document["unreadable"]) == 1
 
 
-async def test_a_directory_in_use_is_said_so(tmp_path: Path) -> None:
+async def test_a_directory_in_use_is_reported(tmp_path: Path) -> None:
     storage = WalStorage(StorageConfig(base_dir=str(tmp_path / "node")))
     await storage.open(1, "demo")
     for command in ("inspect", "fsck"):
-        # In a thread, because the command has a loop of its own.
+        # Use a thread, because the command runs its own event loop.
         ran = await trio.to_thread.run_sync(run, command, tmp_path / "node")
         assert ran.code == 0
         assert f"IN USE by process {os.getpid()}" in ran.out
@@ -255,7 +255,7 @@ async def test_a_directory_in_use_is_said_so(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-def test_it_runs_as_a_module_and_its_output_may_be_cut_off(tmp_path: Path) -> None:
+def test_it_runs_as_a_module_and_handles_a_broken_pipe(tmp_path: Path) -> None:
     directory = make_node(tmp_path / "node", 1, made_of((1, 3)))
     command = [sys.executable, "-m", "trioraft", "fsck", str(directory), "--json"]
     done = subprocess.run(command, capture_output=True, check=True, timeout=60)

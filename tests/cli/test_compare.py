@@ -24,7 +24,7 @@ Make = Callable[..., None]
 def make(tmp_path: Path) -> Make:
     def make_one(node_id: int, *runs: tuple[int, int], **options: Any) -> None:
         options.setdefault("log", made_of(*runs))
-        # Unless told otherwise, node 1 was the last leader.
+        # By default, node 1 was the last leader.
         options.setdefault("vote", 1)
         make_node(tmp_path / f"n{node_id}", node_id, **options)
 
@@ -36,7 +36,7 @@ def fsck(tmp_path: Path, *nodes: int) -> Ran:
 
 
 def contradictions(tmp_path: Path, *nodes: int) -> list[str]:
-    """What is found between the nodes, up to the first colon; the exit code agrees."""
+    """Return the kinds of cross-node findings, and check that the exit code agrees."""
     ran = fsck(tmp_path, *nodes)
     found = [each["text"] for each in ran.document["cluster"]["findings"]]
     assert ran.code == (1 if found else 0)
@@ -51,7 +51,7 @@ def survivor(tmp_path: Path, *nodes: int) -> Any:
     return found
 
 
-# --- what is normal -------------------------------------------------------------------------------
+# --- normal differences ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", [WalStorage, FileStorage])
@@ -77,8 +77,8 @@ def test_a_follower_that_lags_and_one_with_entries_of_an_old_leader_are_normal(
 ) -> None:
     make(1, (1, 3), (4, 4), term=4, vote=1, commit=6)
     make(2, (1, 3), (4, 4), term=4, vote=1, commit=3)
-    # Cut off since term 2, in which it was leader: its tail was never committed, and lies where
-    # others have committed something else.
+    # Partitioned since it led term 2: its tail was never committed, and conflicts with entries that
+    # the others have committed.
     make(3, (1, 3), (2, 9), term=2, vote=3, commit=3)
     assert contradictions(tmp_path) == []
     found = survivor(tmp_path)
@@ -86,8 +86,8 @@ def test_a_follower_that_lags_and_one_with_entries_of_an_old_leader_are_normal(
 
 
 def test_the_disputed_entry_of_figure_8_is_normal(make: Make, tmp_path: Path) -> None:
-    """An entry of term 2 that was committed by a leader of term 4, while another node still has
-    one of term 3 at its place.
+    """A leader of term 4 committed an entry of term 2, while another node still has an entry of
+    term 3 at that index.
     """
     make(1, (1, 1), (2, 1), (4, 1), term=4, vote=1, commit=3)
     make(2, (1, 1), (2, 1), (4, 1), term=4, vote=1)
@@ -102,17 +102,17 @@ def test_different_votes_in_one_term_are_normal(make: Make, tmp_path: Path) -> N
     assert contradictions(tmp_path) == []
 
 
-def test_logs_that_begin_at_different_places_are_normal(make: Make, tmp_path: Path) -> None:
+def test_logs_that_start_at_different_indexes_are_normal(make: Make, tmp_path: Path) -> None:
     make(1, (1, 3), (2, 4), commit=5, snapshot=EntryId(2, 5), start=EntryId(2, 5))
     make(2, (1, 3), (2, 4), commit=2, snapshot=EntryId(1, 2), start=EntryId(1, 2))
     make(3, (1, 1))
     assert contradictions(tmp_path) == []
 
 
-# --- what cannot be -------------------------------------------------------------------------------
+# --- safety violations ----------------------------------------------------------------------------
 
 
-def test_other_bytes_at_the_same_index_and_term(make: Make, tmp_path: Path) -> None:
+def test_different_payloads_at_the_same_index_and_term(make: Make, tmp_path: Path) -> None:
     make(1, log=(*entries(G1, 1, 5), *entries(G1, 5, 6, payload=b"one"), *entries(G1, 6, 8)))
     make(2, log=(*entries(G1, 1, 5), *entries(G1, 5, 6, payload=b"two"), *entries(G1, 6, 8)))
     make(3, log=entries(G1, 1, 5))
@@ -123,7 +123,7 @@ def test_other_bytes_at_the_same_index_and_term(make: Make, tmp_path: Path) -> N
     ]
 
 
-def test_the_same_entry_behind_different_ones(make: Make, tmp_path: Path) -> None:
+def test_the_same_entry_with_different_predecessors(make: Make, tmp_path: Path) -> None:
     make(1, (1, 3), (3, 2), vote=1)
     make(2, (1, 2), (2, 1), (3, 2))
     make(3, (1, 2))
@@ -143,7 +143,7 @@ def test_two_nodes_that_have_committed_different_entries(make: Make, tmp_path: P
     ]
 
 
-def test_a_later_leader_without_what_was_committed(make: Make, tmp_path: Path) -> None:
+def test_a_later_leader_that_lacks_committed_entries(make: Make, tmp_path: Path) -> None:
     make(1, (1, 3), (2, 2), term=2, vote=1, commit=5)
     make(2, (1, 3), (2, 2), term=2, vote=1)
     make(3, (1, 3), (4, 2), term=4, vote=3)
@@ -151,15 +151,15 @@ def test_a_later_leader_without_what_was_committed(make: Make, tmp_path: Path) -
     assert found[0] == "leader completeness"
 
 
-def test_nodes_that_have_lost_what_they_acknowledged(make: Make, tmp_path: Path) -> None:
-    """Two were put back from older copies: they could elect a leader without what the
-    third knows to be committed.
+def test_nodes_that_lost_acknowledged_entries(make: Make, tmp_path: Path) -> None:
+    """Two nodes were restored from older copies, so they could elect a leader that lacks entries
+    which the third knows to be committed.
     """
     make(1, (1, 3), (2, 6), term=2, vote=1, commit=9)
     make(2, (1, 3), (2, 1), term=2, vote=1)
     make(3, (1, 3), (2, 2), term=2, vote=1)
     assert contradictions(tmp_path) == ["lost commits"]
-    # Two of them alone: the third may well have it.
+    # With only two directories, the absent node might have the entries.
     assert contradictions(tmp_path, 1, 2) == []
     assert contradictions(tmp_path, 2, 3) == []
 
@@ -169,15 +169,15 @@ def test_a_term_that_nobody_can_have_won(make: Make, tmp_path: Path) -> None:
     make(2, (1, 3), term=5, vote=2)
     make(3, (1, 3), term=4, vote=None)
     assert contradictions(tmp_path) == ["one vote per term"]
-    # A node in a later term no longer tells how it voted in that one.
+    # A node in a later term no longer records its vote in the earlier one.
     shutil.rmtree(tmp_path / "n3")
     make(3, (1, 3), term=6, vote=None)
     assert contradictions(tmp_path) == []
-    # Nor does one that is not here.
+    # The vote of an absent node is unknown too.
     assert contradictions(tmp_path, 1, 2) == []
 
 
-def test_a_group_that_was_begun_twice(make: Make, tmp_path: Path) -> None:
+def test_a_group_that_was_bootstrapped_twice(make: Make, tmp_path: Path) -> None:
     make(1, (1, 5), commit=5, begun_with=Configuration.bootstrap({1}))
     make(2, (1, 2), (2, 2), commit=4)
     make(3, (1, 2), (2, 2), commit=4)
@@ -235,7 +235,7 @@ def test_snapshots_of_one_entry_with_different_states(
     assert ran.code == (1 if found else 0)
 
 
-# --- who is compared ------------------------------------------------------------------------------
+# --- which directories are compared ---------------------------------------------------------------
 
 
 def test_a_copy_another_cluster_and_a_second_directory_of_a_node(
@@ -257,7 +257,7 @@ def test_a_copy_another_cluster_and_a_second_directory_of_a_node(
     )
 
 
-async def test_beside_a_running_node_what_depends_on_the_moment_is_a_note(
+async def test_timing_dependent_findings_are_notes_while_a_node_runs(
     make: Make, tmp_path: Path
 ) -> None:
     def make_all() -> None:
@@ -286,7 +286,7 @@ def test_the_last_term_comes_before_the_last_index(make: Make, tmp_path: Path) -
     assert survivor(tmp_path)["node_id"] == 2
 
 
-def test_a_damaged_node_is_no_survivor_but_may_know_what_is_lost(
+def test_a_corrupt_node_is_not_a_survivor_but_its_commit_index_counts(
     make: Make, tmp_path: Path
 ) -> None:
     at = EntryId(1, 9)
@@ -306,7 +306,7 @@ def test_a_damaged_node_is_no_survivor_but_may_know_what_is_lost(
     )
 
 
-def test_a_minority_does_not_know_what_the_others_have(make: Make, tmp_path: Path) -> None:
+def test_a_minority_cannot_rule_out_lost_commits(make: Make, tmp_path: Path) -> None:
     make(1, (1, 5))
     make(2, (1, 4))
     log = tmp_path / "n2/wal/00000001.wal"
@@ -319,11 +319,11 @@ def test_a_minority_does_not_know_what_the_others_have(make: Make, tmp_path: Pat
     assert found["text"].startswith("anything that the others committed after 5@1 would be lost")
 
 
-def test_who_came_back_with_nothing_is_not_the_voter_that_it_was(
+def test_a_replica_that_rejoined_empty_does_not_count_as_a_voter(
     make: Make, tmp_path: Path
 ) -> None:
-    """Until a leader calls it by a new number, it has the one that is barred:
-    that of its former life.
+    """Until a leader assigns a new replica number, the node has the retired number of its former
+    replica.
     """
     make(1, (1, 5))
     make(2, (1, 5))

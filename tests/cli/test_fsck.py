@@ -56,7 +56,7 @@ def check(directory: Path) -> DirectoryReport:
 
 
 def found_in(directory: Path) -> list[str]:
-    """The findings, with paths as seen from the directory."""
+    """Return the findings, with paths relative to the directory."""
     return [str(each).removeprefix(f"{directory}/") for each in check(directory).findings]
 
 
@@ -66,10 +66,10 @@ def damage(path: Path, offset: int, change: int = 0xFF) -> None:
     path.write_bytes(data)
 
 
-# --- a directory that is well ---------------------------------------------------------------------
+# --- a healthy directory --------------------------------------------------------------------------
 
 
-def test_a_directory_that_is_well(rich: Path) -> None:
+def test_a_healthy_directory_has_no_findings(rich: Path) -> None:
     before = state_of(rich)
     ran = run("fsck", rich)
     assert (ran.code, ran.err) == (0, "")
@@ -77,7 +77,7 @@ def test_a_directory_that_is_well(rich: Path) -> None:
     assert state_of(rich) == before
 
 
-def test_all_that_a_storage_leaves_is_gone_through(tmp_path: Path) -> None:
+def test_every_storage_file_is_read(tmp_path: Path) -> None:
     rich = make_rich_directory(tmp_path / "node")
     names = {path.suffix for path in files_of(rich)}
     assert names == {
@@ -116,8 +116,7 @@ def test_no_file_is_opened_for_writing(rich: Path, monkeypatch: pytest.MonkeyPat
         return real_open(path, flags, *others, **options)
 
     monkeypatch.setattr(os, "open", open_noting)
-    # NB: `builtins.open` does not come through there: a file that it opened for writing
-    # would be seen by its time.
+    # `builtins.open` bypasses `os.open`, but a write through it would show in the file's mtime.
     assert run("fsck", rich).code == 0
     assert [path for path, _ in modes if path.startswith(str(rich))]
     assert [
@@ -142,7 +141,7 @@ def places_found(directory: Path) -> list[tuple[str, int | None]]:
     try:
         return [(each.path, each.offset) for each in check(directory).findings]
     except StorageError as error:
-        # The digit of a format in node.toml. Then the path is all that can be said.
+        # The format version in node.toml was hit. That error has a path but no offset.
         return [(error.path, 0)] if error.kind == "format" else []
 
 
@@ -162,8 +161,8 @@ def test_flipped_bytes_are_found(rich: Path) -> None:
 
 
 EVERY = 16
-"""One byte of so many is flipped in a run, with the seed others in each:
-all of them take minutes.
+"""Each run flips one byte in this many, at offsets that depend on the seed. Flipping all of them
+takes minutes.
 """
 
 
@@ -185,7 +184,7 @@ def test_any_flipped_byte_is_found(tmp_path: Path, kind: Storage, seed: int) -> 
 
 
 @pytest.mark.slow
-def test_any_flipped_byte_of_entries_at_rest_is_found(tmp_path: Path, seed: int) -> None:
+def test_any_flipped_byte_of_a_segment_file_is_found(tmp_path: Path, seed: int) -> None:
     rich = make_rich_directory(tmp_path / "node")
     path = next(path for path in files_of(rich) if path.suffix == ".log")
     for offset in range(seed % EVERY, path.stat().st_size, EVERY):
@@ -205,7 +204,7 @@ def test_a_flip_makes_the_command_fail_and_is_named(tmp_path: Path) -> None:
     assert "Traceback" not in ran.out + ran.err
 
 
-def test_damage_behind_damage_is_found_too(tmp_path: Path) -> None:
+def test_checking_continues_after_corruption(tmp_path: Path) -> None:
     async def life(storage: MultiRaftStorage) -> None:
         group = await begin(storage, 1, G1)
         for index in range(1, 6):
@@ -224,15 +223,15 @@ def test_damage_behind_damage_is_found_too(tmp_path: Path) -> None:
     ]
 
 
-# --- files that are missing, left over or of another node -----------------------------------------
+# --- missing, leftover and foreign files ----------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_missing_file_is_missed(tmp_path: Path, kind: Storage) -> None:
+def test_each_missing_file_is_reported(tmp_path: Path, kind: Storage) -> None:
     rich = make_rich_directory(tmp_path / "node", kind)
     for path in files_of(rich):
         if path.match("group-4/wal/00000001.wal"):
-            continue  # what was removed with the group; the tombstone is in the next file
+            continue  # belongs to the removed group; the tombstone is in the next file
         data = path.read_bytes()
         path.unlink()
         assert found_in(rich) != [], f"{path} is gone, and nobody missed it"
@@ -241,13 +240,13 @@ def test_each_missing_file_is_missed(tmp_path: Path, kind: Storage) -> None:
 
 
 @pytest.mark.parametrize("kind, log", [(WalStorage, "wal"), (FileStorage, "group-2")])
-def test_a_whole_log_that_is_gone_is_missed(tmp_path: Path, kind: Storage, log: str) -> None:
+def test_a_missing_log_directory_is_reported(tmp_path: Path, kind: Storage, log: str) -> None:
     rich = make_rich_directory(tmp_path / "node", kind)
     shutil.rmtree(rich / log)
     assert any(text.startswith(log) and "missing" in text for text in found_in(rich))
 
 
-def test_a_cut_file_is_found(rich: Path) -> None:
+def test_a_truncated_file_is_found(rich: Path) -> None:
     for path in files_of(rich):
         data = path.read_bytes()
         path.write_bytes(data[:-1])
@@ -255,16 +254,16 @@ def test_a_cut_file_is_found(rich: Path) -> None:
         newest = {each.group_id: each.path for each in report.log_files}
         if str(path) not in newest.values():
             assert [each for each in report.findings if each.path == str(path)], path
-        else:  # an interrupted write, of which all that matters was written
+        else:  # a torn write that lost nothing significant
             assert report.findings == []
-        path.write_bytes(data[:-511])  # in the midst of the last batch
+        path.write_bytes(data[:-511])  # in the middle of the last batch
         report = check(rich)
         torn = [each.path for each in report.log_files if each.torn_from is not None]
         assert torn == [str(path)] or report.findings, path
         path.write_bytes(data)
 
 
-def test_a_torn_end_is_a_note(tmp_path: Path) -> None:
+def test_a_torn_write_is_a_note(tmp_path: Path) -> None:
     directory = make_node(tmp_path / "node", 1, made_of((1, 5)))
     log = directory / "wal/00000001.wal"
     size = log.stat().st_size
@@ -296,7 +295,7 @@ def test_leftovers_are_notes(tmp_path: Path) -> None:
     assert run("fsck", rich).code == 0
 
 
-def test_the_directory_of_a_group_that_the_log_does_not_know_is_found(tmp_path: Path) -> None:
+def test_a_group_directory_unknown_to_the_log_is_found(tmp_path: Path) -> None:
     rich = make_rich_directory(tmp_path / "node")
     (rich / "group-77").mkdir()
     assert found_in(rich) == [
@@ -311,7 +310,7 @@ def test_files_of_another_store_are_found(tmp_path: Path) -> None:
     one, two = make_rich_directory(tmp_path / "one"), make_rich_directory(tmp_path / "two")
     for path in files_of(one):
         if path.suffix == ".snap":
-            continue  # it comes from elsewhere often enough
+            continue  # snapshots legitimately come from other nodes
         other = two / path.relative_to(one)
         if not other.exists():
             continue
@@ -321,7 +320,7 @@ def test_files_of_another_store_are_found(tmp_path: Path) -> None:
         path.write_bytes(data)
 
 
-def test_a_log_without_its_node_file_is_checked_all_the_same(rich: Path) -> None:
+def test_a_log_without_its_node_file_is_still_checked(rich: Path) -> None:
     (rich / "node.toml").unlink()
     assert [text.split(":")[0] for text in found_in(rich)] == ["node.toml"]
     assert run("inspect", rich).code == 1
@@ -360,7 +359,7 @@ def test_a_snapshot_of_another_group_or_position_is_found(tmp_path: Path) -> Non
     ]
 
 
-def test_a_snapshot_that_the_log_counts_on_is_missed(tmp_path: Path) -> None:
+def test_a_missing_snapshot_that_the_log_needs_is_reported(tmp_path: Path) -> None:
     directory = make_node(
         tmp_path / "node", 1, made_of((1, 6)), snapshot=EntryId(1, 4), start=EntryId(1, 4), commit=4
     )
@@ -388,7 +387,7 @@ def test_older_and_newer_snapshots_are_notes(tmp_path: Path) -> None:
     assert [Path(note.path).name for note in report.notes] == ["2-1.snap", "7-1.snap"]
 
 
-# --- beside a running node ------------------------------------------------------------------------
+# --- while a node is running ----------------------------------------------------------------------
 
 
 async def test_a_running_node_is_not_disturbed(tmp_path: Path) -> None:
@@ -401,7 +400,7 @@ async def test_a_running_node_is_not_disturbed(tmp_path: Path) -> None:
         for low in range(1, 90, 3):
             group.write(*entries(G1, low, low + 3))
             if low % 9 == 1:
-                # The cleaner moves and removes files meanwhile.
+                # The cleaner moves and removes files concurrently.
                 report = await inspect_directory(str(directory), deep=True)
                 assert report.findings == []
                 assert report.user == f"process {os.getpid()}"
@@ -415,10 +414,8 @@ async def test_a_running_node_is_not_disturbed(tmp_path: Path) -> None:
     assert found.durable is found.durable, "to compare two logs, it is needed for each entry"
 
 
-async def test_a_node_can_start_while_somebody_looks(tmp_path: Path) -> None:
-    """The lock is not even tried: who looks could take it at the very moment
-    at which a node wants it.
-    """
+async def test_a_node_can_start_during_an_inspection(tmp_path: Path) -> None:
+    """Inspection never tries the lock, because it could hold it just when a node needs it."""
     storage = WalStorage(StorageConfig(base_dir=str(tmp_path / "node")))
     await storage.open(1, "demo")
     await storage.aclose()
@@ -435,7 +432,7 @@ async def test_a_node_can_start_while_somebody_looks(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [WalStorage, FileStorage])
-def test_what_a_running_node_found_out_of_replicas_is_told(tmp_path: Path, kind: Storage) -> None:
+def test_divergence_recorded_by_a_node_is_reported(tmp_path: Path, kind: Storage) -> None:
     async def life(storage: MultiRaftStorage) -> None:
         group = await begin(storage, 1, G1)
         await group.log.snapshots.note_difference("an older finding")

@@ -64,8 +64,9 @@ sys.exit(code)
 def run_until(
     steps: int, *arguments: str | Path, program: str = PROGRAM
 ) -> subprocess.CompletedProcess[str]:
-    """Run the command in a process that kills itself before so many steps of the disk. A backup is
-    killed in the middle of a write.
+    """Run the command in a process that kills itself before disk operation number `steps`.
+
+    A backup is killed in the middle of a write.
     """
     return subprocess.run(
         [sys.executable, "-c", program, str(steps), *map(str, arguments)],
@@ -83,14 +84,14 @@ def some_of(total: int, *eighths: int) -> list[int]:
 
 
 def steps_of(*arguments: str | Path, program: str = PROGRAM) -> int:
-    """How many steps the command takes if it is left alone."""
+    """Return the number of steps in an uninterrupted run of the command."""
     done = run_until(0, *arguments, program=program)
     assert done.returncode == 0, done.stderr
     return int(done.stderr.rpartition("steps ")[2])
 
 
 @pytest.mark.processes
-def test_a_recovery_that_was_killed_is_finished(tmp_path: Path) -> None:
+def test_a_killed_recovery_resumes(tmp_path: Path) -> None:
     def home(name: str) -> Path:
         log = made_of((1, 30))
         return make_node(tmp_path / name, 1, log, snapshot=EntryId(1, 20), start=EntryId(1, 20))
@@ -119,7 +120,7 @@ def test_a_recovery_that_was_killed_is_finished(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("eighths", [(3,), pytest.param((3, 7), marks=pytest.mark.slow)])
-def test_a_restore_that_was_killed_is_finished(tmp_path: Path, eighths: tuple[int, ...]) -> None:
+def test_a_killed_restore_resumes(tmp_path: Path, eighths: tuple[int, ...]) -> None:
     backup, _ = make(tmp_path)
 
     def into(name: str) -> list[str]:
@@ -134,7 +135,7 @@ def test_a_restore_that_was_killed_is_finished(tmp_path: Path, eighths: tuple[in
             node.exists() and not (node / "unfinished" / "new-directory").exists() for node in nodes
         )
         again = run("restore", backup, *into(name))
-        if is_complete:  # only its last words were missing
+        if is_complete:  # killed just before its final output
             assert "this is the directory of a node" in again.err
         else:
             assert (again.code, again.err) == (0, "")
@@ -149,7 +150,7 @@ def test_a_restore_that_was_killed_is_finished(tmp_path: Path, eighths: tuple[in
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_a_backup_that_was_killed_is_finished(tmp_path: Path) -> None:
+def test_a_killed_backup_resumes(tmp_path: Path) -> None:
     with four_nodes() as addresses:
         words = ["backup", addresses[1], "--group", "7", "--group", "8"]
         total = steps_of(*words, tmp_path / "whole", program=BACKUP)

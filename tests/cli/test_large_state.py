@@ -1,5 +1,6 @@
-"""A state that exceeds the memory limit of the commands and the node. ``STATE_MIB=1024`` makes it 1
-GiB.
+"""The commands and the node handle a large state in bounded memory.
+
+Set ``STATE_MIB=1024`` for a state of 1 GiB, which exceeds the memory limit.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ STATE_MIB = int(os.environ.get("STATE_MIB", "8"))
 MEMORY_MIB_MAX = 128
 COMMAND = encode_value("a command")
 
-# ``getrusage`` would count the process that has started this one, too.
+# ``getrusage`` would include the parent process's peak.
 PEAK = """
 def peak_mib():
     with open("/proc/self/status") as status:
@@ -82,7 +83,7 @@ trio.run(main)
 
 
 def measured(*arguments: str | Path) -> None:
-    """Run the command in a process of its own, and check how much memory it has taken."""
+    """Run the command in a subprocess, and check its peak memory."""
     begun = time.monotonic()
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, *map(str, arguments)],
@@ -104,7 +105,7 @@ def make_large(path: Path) -> None:
         group = await begin(storage, 1, G1)
         await group.write_and_wait(*entries(G1, 1, 9, payload=COMMAND))
         encoder = SnapshotEncoder(G1, at, THREE, compression="none")
-        encoder.add(0)  # so many sessions
+        encoder.add(0)  # the number of sessions
         writer = await group.log.snapshots.create(at)
         for _ in range(STATE_MIB * 16):
             encoder.add(rng.randbytes(64 << 10))

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.processes
 
 @contextmanager
 def four_nodes() -> Iterator[dict[int, str]]:
-    """The addresses of four nodes, which run until the end of the block."""
+    """Run four nodes for the duration of the block, and yield their addresses."""
     with subprocess.Popen(
         [sys.executable, str(Path(__file__).parent / "four_nodes.py")],
         stdin=subprocess.PIPE,
@@ -35,7 +35,7 @@ def four_nodes() -> Iterator[dict[int, str]]:
             addresses = json.loads(process.stdout.readline())
             yield {int(node_id): address for node_id, address in addresses.items()}
         finally:
-            process.communicate(timeout=30)  # closes its input, which ends it
+            process.communicate(timeout=30)  # closes its stdin, which makes it exit
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +47,7 @@ def nodes() -> Iterator[dict[int, str]]:
 
 @pytest.fixture
 def here(nodes: dict[int, str], monkeypatch: pytest.MonkeyPatch) -> dict[int, str]:
-    """The same, with node 1 as the one that is asked."""
+    """Like `nodes`, with node 1 as the default target of commands."""
     monkeypatch.setenv("TRIORAFT_NODE", nodes[1])
     return nodes
 
@@ -57,7 +57,7 @@ def test_status(here: dict[int, str]) -> None:
     assert ran.err == ""
     words, nodes, rest = ran.out.split("\n\n")
     assert words.startswith("node 1 of cluster 'demo'\n")
-    # NB: a busy machine may hold up the event loop, and the node warns of that.
+    # A busy host may block the event loop, which the node reports as a warning.
     assert ran.code == int("All is well. 30 groups are available, and 4 nodes are up." not in words)
     assert [line.split()[0] for line in nodes.splitlines()] == ["node", "1", "2", "3", "4"]
     assert rest.startswith("groups     30 open, ")
@@ -130,7 +130,7 @@ def test_top(here: dict[int, str]) -> None:
     assert [each["node"]["id"] for each in documents] == [1, 1]
 
 
-def test_top_ends_by_an_interrupt(here: dict[int, str]) -> None:
+def test_top_exits_on_sigint(here: dict[int, str]) -> None:
     with subprocess.Popen(
         [sys.executable, "-m", "trioraft", "top", "--json", "--node", here[1]],
         stdout=subprocess.PIPE,
@@ -198,7 +198,7 @@ def test_completion(shell: str) -> None:
     assert "_ARGCOMPLETE" in ran.out
 
 
-def test_the_shell_is_told_how_a_line_may_go_on(tmp_path: Path) -> None:
+def test_shell_completion_completes_a_subcommand(tmp_path: Path) -> None:
     answer = tmp_path / "answer"
     line = "trioraft tran"
     subprocess.run(

@@ -43,7 +43,7 @@ async def cli(base, *arguments):
     return await trio.to_thread.run_sync(run, *arguments, "--node", f"unix:{base}/1.sock")
 
 
-async def test_a_deployment(tmp_path):
+async def test_a_rolling_upgrade(tmp_path):
     with trio.fail_after(100):
         async with node(tmp_path, 2, 2) as two:
             async with node(tmp_path, 1, 2), node(tmp_path, 3, 1):
@@ -125,6 +125,6 @@ def test_sizes(text, expected):
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "1.5", "5M", "1,000", "1e3", "٣", "9" * 19 + "TB"])
-def test_what_is_not_clearly_a_size_is_rejected(text):
+def test_invalid_sizes_are_rejected(text):
     with pytest.raises(argparse.ArgumentTypeError, match="is not a size"):
         parse_size(text)

@@ -32,7 +32,7 @@ def start(stack: ExitStack, node_id: int, base: Path) -> subprocess.Popen[bytes]
     return process
 
 
-def test_groups_are_made_found_moved_and_removed(
+def test_groups_are_created_found_moved_and_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     addresses = [f"unix:{tmp_path}/{node_id}.sock" for node_id in (1, 2, 3)]

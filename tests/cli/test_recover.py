@@ -28,7 +28,7 @@ from trioraft.wire import Settings, encode_value
 ALONE = ("--as-only-voter", "--yes")
 
 
-def test_the_plan_says_what_may_be_lost(tmp_path: Path) -> None:
+def test_the_plan_reports_what_may_be_lost(tmp_path: Path) -> None:
     home = make_node(tmp_path / "1", 1, made_of((1, 3), (4, 2)), commit=4)
     before = state_of(home)
     ran = run("recover", home, "--as-only-voter", "--dry-run")
@@ -46,7 +46,7 @@ def test_the_plan_says_what_may_be_lost(tmp_path: Path) -> None:
     }
 
 
-def test_nothing_happens_without_a_yes(tmp_path: Path) -> None:
+def test_nothing_changes_without_confirmation(tmp_path: Path) -> None:
     home = make_node(tmp_path / "1", 1, made_of((1, 3)))
     before = state_of(home)
     ran = run("recover", home, "--as-only-voter")
@@ -73,7 +73,7 @@ def test_the_operator_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     assert state_of(home) != before
 
 
-def test_the_question_stands_alone(
+def test_the_prompt_clears_the_progress_line(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With ``--json``, nothing else is printed between the progress and the question."""
@@ -108,7 +108,7 @@ def test_a_node_becomes_the_only_member(tmp_path: Path, kind: Any) -> None:
     assert run("inspect", home, "--json").document["groups"][0] == document
 
 
-def test_the_best_log_counts_wherever_it_is(tmp_path: Path) -> None:
+def test_the_most_up_to_date_log_is_used_from_any_directory(tmp_path: Path) -> None:
     home = make_node(tmp_path / "1", 1, made_of((1, 5)), commit=2)
     five = Configuration.bootstrap((1, 2, 3, 4, 5))
     home = make_node(tmp_path / "one", 1, made_of((1, 5)), commit=2, begun_with=five)
@@ -122,7 +122,7 @@ def test_the_best_log_counts_wherever_it_is(tmp_path: Path) -> None:
     assert before.keys() <= state_of(other).keys()
 
 
-def test_enough_directories_need_no_recovery(tmp_path: Path) -> None:
+def test_a_majority_of_directories_needs_no_recovery(tmp_path: Path) -> None:
     homes = [make_node(tmp_path / str(number), number, made_of((1, 3))) for number in (1, 2)]
     before = [state_of(home) for home in homes]
     ran = run("recover", *homes, *ALONE)
@@ -133,7 +133,7 @@ def test_enough_directories_need_no_recovery(tmp_path: Path) -> None:
 
 
 class _Node:
-    """What a listener needs of a node."""
+    """The minimal node interface that `RpcServer` needs."""
 
     def __init__(self, node_id: int, cluster_id: str) -> None:
         self.identity = Identity(cluster_id, node_id, "ab" * 16, 1, Settings())
@@ -146,7 +146,7 @@ class _Node:
 
 @contextmanager
 def answering(node_id: int, cluster_id: str = "demo") -> Iterator[str]:
-    """A node's listener in a thread, for a command that has a loop of its own."""
+    """Run a node's listener in a thread, because the command runs its own event loop."""
     ready: queue.Queue[tuple[str, trio.CancelScope, Any]] = queue.Queue()
 
     async def serve() -> None:
@@ -165,7 +165,7 @@ def answering(node_id: int, cluster_id: str = "demo") -> Iterator[str]:
         thread.join(20)
 
 
-def test_it_refuses_while_a_majority_answers(tmp_path: Path) -> None:
+def test_recovery_is_rejected_while_a_majority_responds(tmp_path: Path) -> None:
     home = make_node(tmp_path / "1", 1, made_of((1, 3)))
     with answering(2) as address:
         ran = run("recover", home, *ALONE, "--address", f"2={address}")
@@ -178,8 +178,8 @@ def test_it_refuses_while_a_majority_answers(tmp_path: Path) -> None:
         assert "On node 2 (still running): keep a copy" in ran.out
 
 
-def test_only_the_groups_that_need_it_are_begun_anew(tmp_path: Path) -> None:
-    """In a large cluster, some groups have lost their majority, and others have not."""
+def test_only_groups_without_a_majority_are_recreated(tmp_path: Path) -> None:
+    """In a large cluster, only some groups lose their majority."""
 
     async def life(storage: trioraft.MultiRaftStorage) -> None:
         for key, members in ((G1, (1, 2, 3)), (G2, (1, 4, 5))):
@@ -205,7 +205,7 @@ def test_only_the_groups_that_need_it_are_begun_anew(tmp_path: Path) -> None:
 
 
 class Ledger(trioraft.StateMachine):
-    """Stores its state by itself."""
+    """A state machine that persists its own state."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -218,7 +218,7 @@ class Ledger(trioraft.StateMachine):
         return int(self.path.read_text().split()[-1])
 
 
-def test_a_machine_that_stores_its_state_goes_on(tmp_path: Path) -> None:
+def test_a_persistent_state_machine_resumes_after_recovery(tmp_path: Path) -> None:
     payload = encode_value("a command")
     home = make_node(tmp_path / "1", 1, made_of((1, 5), payload=payload), commit=3)
     ledger = Ledger(tmp_path / "ledger")
@@ -242,10 +242,12 @@ def test_a_machine_that_stores_its_state_goes_on(tmp_path: Path) -> None:
     assert last > 5
 
 
-def test_what_answers_without_a_greeting_may_be_a_node(
+def test_a_listener_that_fails_the_handshake_may_be_a_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node with TLS says nothing to a plain greeting. A node of another cluster is none."""
+    """A TLS node does not respond to a plaintext handshake, so a silent listener may be a node. A
+    node of another cluster does not count.
+    """
     home = make_node(tmp_path / "1", 1, made_of((1, 3)))
     with answering(2, "another") as address:
         plan = run("recover", home, "--as-only-voter", "--dry-run", "--address", f"2={address}")
@@ -258,8 +260,8 @@ def test_what_answers_without_a_greeting_may_be_a_node(
         assert f"something listens at {address}, but the handshake failed (timeout)" in ran.out
 
 
-def test_a_machine_that_is_off_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing refuses the connection there, so the command waits in vain."""
+def test_a_powered_off_host_counts_as_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A powered-off host does not reject the connection, so the probe times out."""
 
     async def dial(*_: object) -> trio.abc.Stream:
         await trio.sleep_forever()
@@ -274,7 +276,7 @@ def test_a_machine_that_is_off_is_lost(tmp_path: Path, monkeypatch: pytest.Monke
     assert "nodes 2 and 3: no response" in ran.out
 
 
-def test_new_nodes_get_directories_of_their_own(tmp_path: Path) -> None:
+def test_new_nodes_get_their_own_directories(tmp_path: Path) -> None:
     home = make_node(tmp_path / "1", 1, made_of((1, 3)))
     two, three = tmp_path / "2", tmp_path / "3"
     early = run("recover", home, "--new-node", f"2={two}")
@@ -292,7 +294,7 @@ def test_new_nodes_get_directories_of_their_own(tmp_path: Path) -> None:
     assert "this is the directory of a node" in again.err
 
 
-def test_bad_input_is_refused_with_the_next_step(tmp_path: Path) -> None:
+def test_bad_input_is_rejected_with_advice(tmp_path: Path) -> None:
     home = make_node(tmp_path / "1", 1, made_of((1, 3)))
     alien = make_node(tmp_path / "2", 2, made_of((1, 3)), cluster_id="alien")
     (tmp_path / "empty").mkdir()
@@ -342,9 +344,9 @@ async def node(
         yield notes, await manager.add_group(1, notes, members={1, 2, 3})
 
 
-def test_the_program_goes_on_as_it_is(tmp_path: Path) -> None:
-    """Three nodes keep notes. Two disks are lost. The same program goes on with one node, and then
-    with three again.
+def test_the_application_runs_unchanged_after_recovery(tmp_path: Path) -> None:
+    """Two of three disks are lost. The unchanged application continues on one node, and then on
+    three again.
     """
 
     async def three(first: str) -> list[str]:
@@ -375,8 +377,8 @@ def test_the_program_goes_on_as_it_is(tmp_path: Path) -> None:
     assert trio.run(three, "together") == ["before", "alone", "together"]
 
 
-def test_the_old_group_and_the_new_one_never_meet(tmp_path: Path) -> None:
-    """A lost node comes back with its old directory: it takes nothing, and gives nothing."""
+def test_the_old_and_the_recovered_group_stay_isolated(tmp_path: Path) -> None:
+    """A lost node returns with its old directory, and no entries flow in either direction."""
     home = make_node(tmp_path / "1", 1, made_of((1, 3)), begun_with=THREE)
     old = make_node(tmp_path / "2", 2, made_of((1, 3), (9, 4)), begun_with=THREE)
     assert run("recover", home, *ALONE).code == 0

@@ -55,7 +55,7 @@ STATUS: dict[str, Any] = {
 }
 
 
-def test_status_begins_with_what_is_wrong() -> None:
+def test_status_lists_problems_first() -> None:
     assert (
         "\n".join(status_lines(STATUS))
         == """\
@@ -80,7 +80,7 @@ def test_top_adds_the_rates() -> None:
     later = STATUS | {
         "time": 102.0,
         "counters": STATUS["counters"] | {"proposals": 3010},
-        "disk": STATUS["disk"] | {"syncs": 0},  # the node was started again
+        "disk": STATUS["disk"] | {"syncs": 0},  # the node was restarted
     }
     assert list(top_lines(None, STATUS)) == list(status_lines(STATUS))
     *_, rates = top_lines(STATUS, later)
@@ -96,7 +96,7 @@ def group(group_id: int, found: dict[str, Any] | None = None, **fields: Any) -> 
     return row | {"voters": [1, 2], "learners": [], "trouble": found} | fields
 
 
-def test_one_reason_is_told_for_each_kind_of_trouble() -> None:
+def test_one_reason_is_shown_per_kind_of_problem() -> None:
     rows = [
         group(3, trouble("no-leader", "start node 2"), leader=None),
         group(5, trouble("no-leader", "start node 4", None), leader=None),
@@ -150,13 +150,13 @@ group 7: node 1 leads in term 3
     assert list(member_lines(closed, 2))[-1] == "it is not open on node 2 yet"
 
 
-def test_why_a_group_does_not_answer() -> None:
+def test_explain_text() -> None:
     assert explain_text(REPORT) == "group 7 is healthy"
     assert explain_text(REPORT | {"trouble": trouble("x", "start node 4")}) == "start node 4"
     assert "is not open on this node yet" in explain_text(REPORT | {"role": None})
 
 
-def test_what_is_waited_for() -> None:
+def test_progress_text_of_membership_changes_and_transfers() -> None:
     both = "waiting for the joint configuration to commit"
     assert change_text(REPORT, [1, 4]) == both
     learning = REPORT | {"outgoing": [], "members": [member(4, votes=False, match_index=5)]}
@@ -168,7 +168,7 @@ def test_what_is_waited_for() -> None:
     assert transfer_text(REPORT | {"leader": None}) == "group 7 is electing a leader"
 
 
-def test_a_terminal_shows_the_newest_in_place(
+def test_a_terminal_is_redrawn_in_place(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
@@ -182,7 +182,7 @@ def test_a_terminal_shows_the_newest_in_place(
     assert second == "\x1b[Hshort\x1b[K\n"
 
 
-def test_words_for_times_and_nodes() -> None:
+def test_formatting_of_durations_lists_and_sizes() -> None:
     spans = [0.0004, 0.25, 9.96, 42, 150, 7300, 200_000]
     shown = ["0.4 ms", "0.25 s", "10 s", "42 s", "2 minutes", "2 hours", "2 days"]
     assert [duration(span) for span in spans] == shown
@@ -193,7 +193,7 @@ def test_words_for_times_and_nodes() -> None:
 
 
 class Scripted:
-    """Stands for connections to a node: each gives some answers, and then ends."""
+    """Fake connections to a node. Each returns one response and then closes."""
 
     node_id = 1
 
@@ -217,14 +217,14 @@ class Scripted:
         raise TransportError("closed", 1, "the node is away")
 
 
-def test_top_waits_for_a_node_that_has_answered_before(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_top_reconnects_to_a_node_that_responded_before(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_node, "connect", Scripted(STATUS, STATUS))
     ran = run("top", "--times", "2", "--interval", "0")
     assert (ran.code, ran.err) == (0, "trioraft: the node is away\n")
     assert ran.out.count("node 1 of cluster") == 2
 
 
-def test_a_node_whose_disk_is_full_was_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_disk_is_not_reported_as_a_connection_error(monkeypatch: pytest.MonkeyPatch) -> None:
     class Full(Scripted):
         async def call(self, *_: object) -> NoReturn:
             await trio.lowlevel.checkpoint()
@@ -235,7 +235,7 @@ def test_a_node_whose_disk_is_full_was_reached(monkeypatch: pytest.MonkeyPatch) 
     assert (ran.code, ran.err) == (1, "trioraft: raft-data: no space left\n")
 
 
-async def test_progress_is_told_once_for_each_cause(
+async def test_progress_is_reported_once_per_cause(
     autojump_clock: object, capsys: pytest.CaptureFixture[str]
 ) -> None:
     texts = iter(["5 behind", "4 behind", "almost", "almost"])
