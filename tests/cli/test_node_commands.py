@@ -159,7 +159,7 @@ def test_top_exits_on_sigint(here: dict[int, str]) -> None:
     ],
     ids=lambda value: " ".join(value) if isinstance(value, tuple) else "",
 )
-def test_what_cannot_be_done_is_told(
+def test_invalid_requests_are_reported(
     here: dict[int, str], arguments: tuple[str, ...], text: str
 ) -> None:
     ran: Ran = run(*arguments)

@@ -18,7 +18,7 @@ from trioraft.testing import PropertyViolation, RaftCluster, raft_cluster
 
 
 class Jobs(Replicated):
-    """Jobs in order."""
+    """An ordered list of jobs."""
 
     def __init__(self) -> None:
         self.jobs: list[int] = []
@@ -83,7 +83,7 @@ class Dice(Jobs):
 
 
 class Hidden(Jobs):
-    """Its answers are equal, and its state is not."""
+    """Returns equal results on all replicas, although its state diverges."""
 
     @command
     def add(self, job: int) -> int:
@@ -98,7 +98,7 @@ class Hidden(Jobs):
         (Hidden, "'jobs' of the object on"),
     ],
 )
-async def test_a_program_whose_replicas_differ_is_found(program: type[Jobs], text: str) -> None:
+async def test_diverging_replicas_are_found(program: type[Jobs], text: str) -> None:
     with pytest.raises(PropertyViolation, match=text):
         async with raft_cluster(program) as cluster:
             await cluster.object.add(1)
@@ -109,9 +109,9 @@ async def test_lost_writes_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimulatedDisk, "crash", lambda disk: crash(disk, "none"))
     with pytest.raises(PropertyViolation, match="this call was acknowledged|But node . has"):
         async with raft_cluster(Jobs, seed=1) as cluster:
-            await trio.sleep(5)  # by then the nodes have written down who they are
+            await trio.sleep(5)  # by then the node identities are durable
             for node in cluster._nodes.values():
-                node.disk.lying = True  # it tells of a sync and does none
+                node.disk.lying = True  # it reports syncs without performing them
             for job in range(30):
                 await cluster.object.add(job)
             for node_id in cluster.node_ids:
@@ -145,7 +145,7 @@ async def test_commands_that_are_applied_twice_are_found(monkeypatch: pytest.Mon
                     cluster.network.heal_all()
 
 
-async def test_old_answers_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stale_reads_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     async def read(self: RaftGroup, query: Any, *, level: str = "") -> Any:
         found = await original(self, query, level="stale")
         return found if level == "stale" else found.value
@@ -172,7 +172,7 @@ async def test_a_group_without_a_leader_is_found(monkeypatch: pytest.MonkeyPatch
     assert names == ["test_a_group_without_a_leader_is_found", "__aexit__"]
 
 
-async def test_time_is_virtual_inside_of_the_block_alone() -> None:
+async def test_time_is_virtual_only_inside_the_block() -> None:
     clock = trio.lowlevel.current_clock()
     with trio.fail_after(3600):
         async with raft_cluster(Jobs) as cluster:

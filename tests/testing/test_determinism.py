@@ -159,7 +159,7 @@ NUMBERS = itertools.count()
 
 
 class Numbered(Replicated):
-    """A helper of its body changes a global object."""
+    """Its command calls a helper that mutates a global."""
 
     @command
     def draw(self) -> int:
@@ -189,7 +189,7 @@ class Local(Replicated):
 
 
 class Tickets(Replicated):
-    """Only a ticket that `open` has returned leads to the mistake."""
+    """The bug is reachable only with a ticket that `open` returned."""
 
     def __init__(self) -> None:
         self.tickets: dict[str, int] = {}
@@ -207,7 +207,7 @@ class Tickets(Replicated):
 
 
 class Holds(Replicated):
-    """Lets holds expire before it refuses, and keeps a set that `save` puts in order."""
+    """Expires holds before raising an error, and keeps a set that `save` sorts."""
 
     declared_errors = (KeyError,)
 
@@ -233,7 +233,7 @@ class Holds(Replicated):
 
 
 class Accounts(Replicated):
-    """Takes the money before it looks for the other account."""
+    """Debits one account before checking that the other exists."""
 
     def __init__(self) -> None:
         self.accounts: dict[str, int] = {}
@@ -245,7 +245,7 @@ class Accounts(Replicated):
 
 
 class Door(Replicated):
-    """Answers with texts that are none of its arguments."""
+    """Returns strings that are not valid arguments."""
 
     def __init__(self) -> None:
         self.moves, self.state = 0, "shut"
@@ -268,7 +268,7 @@ def test_a_good_class_passes(capsys: pytest.CaptureFixture[str], examples: int) 
         check(Door, examples=examples)
 
 
-def test_a_change_that_an_error_leaves_is_told() -> None:
+def test_a_state_change_before_an_error_causes_a_warning() -> None:
     with pytest.warns(UserWarning, match=r"pay\(.*raises KeyError after changing 'accounts'"):
         check(Accounts)
 
@@ -305,7 +305,7 @@ class Odd(Replicated):
     def take(self, thing: Good) -> None: ...
 
 
-def test_what_cannot_be_checked_is_refused() -> None:
+def test_classes_that_cannot_be_checked_are_rejected() -> None:
     class Inner(Replicated):
         @command
         def do(self) -> None: ...

@@ -30,7 +30,7 @@ class Lease(Replicated):
         return self.end
 
 
-def test_bodies_run_with_a_time_of_the_tests_own() -> None:
+def test_methods_run_with_a_time_that_the_test_controls() -> None:
     local = LocalObject(Lease(), time=100)
     assert_type(local.call(local.object.take, 5), int)
     assert local.call(local.object.until) == local.object.end == 105
@@ -40,7 +40,7 @@ def test_bodies_run_with_a_time_of_the_tests_own() -> None:
     assert local.call(local.object.take, 5) == 3
 
 
-def test_what_could_not_travel_is_refused() -> None:
+def test_unserializable_results_and_invalid_calls_are_rejected() -> None:
     local = LocalObject(Lease())
     with pytest.raises(WireError, match="the result of Lease.leak"):
         local.call(local.object.leak)

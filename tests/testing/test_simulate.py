@@ -57,7 +57,7 @@ async def work(stock: Stock, rng: random.Random) -> None:
         await trio.sleep(rng.random() / 2)
 
 
-def test_a_good_program_passes_and_the_report_says_what_was_reached(
+def test_a_correct_program_passes_and_coverage_is_reported(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     page = tmp_path / "run.html"
@@ -68,7 +68,7 @@ def test_a_good_program_passes_and_the_report_says_what_was_reached(
     assert "All results were correct." in page.read_text()
 
 
-def test_a_failure_is_made_smaller_and_can_be_repeated(
+def test_a_failure_is_shrunk_and_can_be_replayed(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     with pytest.raises(PropertyViolation) as found:
@@ -87,7 +87,7 @@ def test_a_failure_is_made_smaller_and_can_be_repeated(
     assert "crash of node" in (tmp_path / "run.html").read_text()
 
 
-def test_what_the_workload_raises_comes_out_with_its_own_frames() -> None:
+def test_workload_exceptions_keep_their_own_frames() -> None:
     async def fail(stock: Stock, _rng: random.Random) -> None:
         assert await stock.move(1) == (0, 0), "wrong on purpose"
 
@@ -140,7 +140,7 @@ def test_a_seed_gives_the_same_run_with_another_hash_seed() -> None:
     assert first == second
 
 
-def test_bad_arguments_are_refused() -> None:
+def test_bad_arguments_are_rejected() -> None:
     with pytest.raises(ConfigError, match="at least 1"):
         simulate(Stock, work, seeds=0)
     with pytest.raises(ConfigError, match="no fault 'flood'"):

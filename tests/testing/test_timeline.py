@@ -8,7 +8,7 @@ from tests.tools.torture.history import Call, find_violation
 from trioraft.testing._timeline import Record, Span, render
 
 
-def test_the_page_shows_the_first_wrong_answer_and_what_came_before_it() -> None:
+def test_the_page_shows_the_first_wrong_result_and_its_history() -> None:
     record = Record("3 nodes", ["node 1", "leader of 1"], seconds=20.0)
     record.spans = [
         Span("node 1", "killed <at once>", "down", 11.0, 13.0),

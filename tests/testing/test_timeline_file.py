@@ -18,7 +18,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "home"
 
 
-def test_a_time_line_replaces_no_other_file(tmp_path: Path) -> None:
+def test_a_timeline_does_not_overwrite_other_files(tmp_path: Path) -> None:
     async def work(counter: Counter, _random: object) -> None:
         await counter.add(1)
 

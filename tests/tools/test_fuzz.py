@@ -19,5 +19,5 @@ def traced_memory() -> Iterator[None]:
 
 @pytest.mark.usefixtures("traced_memory")
 @pytest.mark.parametrize("name", TARGETS)
-def test_damaged_bytes_are_refused_or_read(name: str) -> None:
+def test_corrupt_input_is_rejected_or_decoded(name: str) -> None:
     assert [try_once(name, 1, number) for number in range(100)] == [None] * 100

@@ -22,7 +22,7 @@ def test_a_mutant_changes_one_place(mutant: Mutant) -> None:
     assert ast.dump(ast.parse(mutant.apply(text))) != dumped(text)
 
 
-def test_each_mutant_has_a_name_of_its_own() -> None:
+def test_mutant_names_are_unique() -> None:
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
 
 
@@ -36,7 +36,7 @@ def test_stages_start_with_the_recorded_test_and_end_with_the_slow_ones() -> Non
 
 
 @pytest.mark.processes
-def test_only_a_failing_test_counts_as_a_find(
+def test_only_a_failing_test_counts_as_detection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")

@@ -18,7 +18,7 @@ LAST = (1 << 63) - 1
 
 
 class Absurd(Simulator):
-    """Every twentieth message comes a second time, with the last term that there is."""
+    """Delivers every twentieth message again, with the maximum term."""
 
     heard = 0
     is_absurd = True
@@ -42,7 +42,7 @@ def drawn(seed: int) -> Absurd:
 
 
 @pytest.mark.parametrize("number", range(4))
-def test_a_group_goes_on(number: int) -> None:
+def test_a_group_survives_implausible_terms(number: int) -> None:
     simulator = drawn(100 * number)
     simulator.run()
     assert simulator.heard > 20
@@ -52,8 +52,10 @@ def test_a_group_goes_on(number: int) -> None:
     assert max(terms) < 1000
 
 
-def test_without_the_bound_one_such_message_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the tests above would find."""
+def test_without_the_term_bound_one_message_breaks_the_group(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Shows that the tests above can fail."""
     monkeypatch.setattr(_replica, "TERM_GAP_MAX", LAST)
     with pytest.raises(PropertyViolation):
         drawn(1).run()

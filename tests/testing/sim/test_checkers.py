@@ -96,14 +96,14 @@ def test_election_safety_fails_for_two_leaders_of_a_term() -> None:
     checker = ElectionSafety()
     checker.elected(N1, 3)
     checker.elected(N1, 3)
-    checker.elected(Who(1, 1, 2), 3)  # a later life of the same voter: it voted for itself
+    checker.elected(Who(1, 1, 2), 3)  # the same voter after a restart: it voted for itself
     checker.elected(N2, 4)
     checker.elected(Who(2, 2, 1), 3)  # another group
     with pytest.raises(PropertyViolation, match="both lead in term 3"):
         checker.elected(N2, 3)
 
 
-def test_leader_append_only_fails_for_a_leader_that_replaces_or_cuts() -> None:
+def test_leader_append_only_fails_for_a_leader_that_overwrites_or_truncates() -> None:
     checker = LeaderAppendOnly()
     checker.writes(N1, written(*log(1, 1, 2).entries[2:]), log(1, 1), 2)
     checker.writes(N1, written(entry(2, 2)), log(1, 1), None)  # a follower may
@@ -121,7 +121,7 @@ def test_log_matching_fails_for_equal_positions_with_unequal_content() -> None:
         checker.writes(N3, written(entry(2, 2, b"other")), log(1), None)
 
 
-def test_log_matching_fails_for_equal_positions_behind_unequal_ones() -> None:
+def test_log_matching_fails_for_equal_entries_with_different_predecessors() -> None:
     checker = LogMatching()
     checker.writes(N1, written(*entries_of(1, 3)), log(), None)
     with pytest.raises(PropertyViolation, match="log-matching"):
@@ -133,12 +133,12 @@ def test_log_matching_fails_for_equal_positions_behind_unequal_ones() -> None:
     [[entry(3, 1)], [entry(1, 2), entry(2, 1)], [entry(1, 1), entry(3, 1)]],
     ids=["hole", "falling", "gap"],
 )
-def test_log_matching_fails_for_a_log_that_is_none(entries: list[Entry]) -> None:
+def test_log_matching_fails_for_a_malformed_log(entries: list[Entry]) -> None:
     with pytest.raises(PropertyViolation, match="log-matching"):
         LogMatching().writes(N1, written(*entries), log(), None)
 
 
-def test_log_matching_fails_for_a_log_that_goes_on_behind_a_snapshot_of_another_history() -> None:
+def test_log_matching_fails_for_a_log_after_a_snapshot_of_another_history() -> None:
     checker = LogMatching()
     checker.writes(N1, written(*entries_of(1, 1, 3)), log(), None)
     checker.synced(N1, disk((3,), start=EntryId(1, 2)))
@@ -170,7 +170,7 @@ def test_commit_agreement_counts_no_learner() -> None:
         )
 
 
-def test_commit_agreement_wants_both_halves_of_a_joint_configuration() -> None:
+def test_commit_agreement_requires_both_halves_of_a_joint_configuration() -> None:
     disks = {(1, node): disk((1,) if node <= 3 else (), 1, node=node) for node in range(1, 6)}
     configuration = Configuration(voters=frozenset({3, 4, 5}), outgoing=frozenset({1, 2, 3}))
     with pytest.raises(PropertyViolation, match="not on the disks of a majority"):
@@ -179,10 +179,10 @@ def test_commit_agreement_wants_both_halves_of_a_joint_configuration() -> None:
         )
 
 
-def test_commit_agreement_fails_when_a_commit_index_goes_back_within_a_life() -> None:
+def test_commit_agreement_fails_when_a_commit_index_decreases_without_a_restart() -> None:
     checker = CommitAgreement(world((1, 1), (1, 1), (1,)))
     checker.commits(N1, 2, log(1, 1), 1, False, [VOTERS])
-    checker.commits(Who(1, 1, 2), 1, log(1, 1), 1, False, [VOTERS])  # a new life begins anew
+    checker.commits(Who(1, 1, 2), 1, log(1, 1), 1, False, [VOTERS])  # a restart may reset it
     with pytest.raises(PropertyViolation, match="went back from 2 to 1"):
         checker.commits(N1, 1, log(1, 1), 1, False, [VOTERS])
 
@@ -195,7 +195,7 @@ def test_commit_agreement_fails_for_a_commit_beyond_the_log() -> None:
 def test_commit_own_term_fails_for_a_leader_that_counts_an_older_entry() -> None:
     checker = CommitOwnTerm()
     checker.commits(N1, 2, log(1, 2), 2, True, [VOTERS])
-    checker.commits(N2, 1, log(1), 2, False, [VOTERS])  # a follower is told
+    checker.commits(N2, 1, log(1), 2, False, [VOTERS])  # a follower learns it from the leader
     with pytest.raises(PropertyViolation, match="leads in term 2 and commits up to 1@1"):
         checker.commits(N1, 1, log(1), 2, True, [VOTERS])
 
@@ -209,7 +209,7 @@ def test_leader_completeness_fails_for_a_leader_that_lacks_a_committed_entry() -
         checker.leads(N3, 3, log(1, 3))
 
 
-def test_leader_completeness_lets_a_late_leader_of_an_older_term_be() -> None:
+def test_leader_completeness_accepts_a_late_leader_of_an_older_term() -> None:
     agreement = CommitAgreement(world((1, 1), (1, 1), (1,)))
     agreement.commits(N1, 2, log(1, 1), 5, False, [VOTERS])
     LeaderCompleteness(agreement).leads(N3, 4, log(1, 4))
@@ -223,7 +223,7 @@ def test_state_machine_safety_fails_for_unequal_commands_at_an_index() -> None:
         checker.applies(N2, entry(1, 2, b"b"), disk())
 
 
-def test_time_never_falls_fails_for_an_earlier_time_and_for_two_times_of_an_entry() -> None:
+def test_time_is_monotonic_fails_for_decreasing_or_inconsistent_timestamps() -> None:
     def at(index: int, time: int) -> Entry:
         return Entry(index, 1, EntryKind.COMMAND, b"x", time)
 
@@ -248,27 +248,25 @@ def test_apply_once_fails_for_a_repetition_a_hole_and_an_entry_that_is_not_durab
         checker.applies(N1, entry(2, 1), disk((1,)))
 
 
-def test_durable_before_told_fails_for_an_acknowledgement_that_the_disk_does_not_hold() -> None:
+def test_durable_before_sent_fails_for_an_acknowledgement_that_is_not_durable() -> None:
     checker = durable_before_told()
     checker.leads(N1, 2, log(1, 2, 2))
     reply = AppendEntriesReply(MEMBERS[2], MEMBERS[1], 2, 3)
     checker.sends(N2, reply, disk((1, 2, 2), 2))
-    checker.sends(N2, reply, disk((1, 3), 3))  # void: a newer term is durable
+    checker.sends(N2, reply, disk((1, 3), 3))  # obsolete: a newer term is durable
     for held in (disk((1, 2), 2), disk((1, 1, 1), 2), disk((1, 2, 2), 1)):
         with pytest.raises(PropertyViolation, match="durable-before-told"):
             checker.sends(N2, reply, held)
 
 
-def test_durable_before_told_fails_for_an_acknowledgement_of_what_the_leader_does_not_have() -> (
-    None
-):
+def test_durable_before_sent_fails_for_an_acknowledgement_beyond_the_leaders_log() -> None:
     checker = durable_before_told()
     checker.leads(N1, 2, log(1, 2))
     with pytest.raises(PropertyViolation, match="whose leader has only 2"):
         checker.sends(N2, AppendEntriesReply(MEMBERS[2], MEMBERS[1], 2, 3), disk((1, 2, 2), 2))
 
 
-def test_durable_before_told_lets_a_rejection_pass() -> None:
+def test_durable_before_sent_accepts_a_rejection() -> None:
     durable_before_told().sends(
         N2, AppendEntriesReply(MEMBERS[2], MEMBERS[1], 2, 0, rejected=7), disk((), 0)
     )
@@ -279,27 +277,27 @@ def test_durable_before_told_lets_a_rejection_pass() -> None:
     [disk((), 1, 1), disk((), 2, None), disk((), 2, 3)],
     ids=["term", "no-vote", "other-vote"],
 )
-def test_durable_before_told_fails_for_a_vote_that_the_disk_does_not_hold(held: GroupDisk) -> None:
+def test_durable_before_sent_fails_for_a_vote_that_is_not_durable(held: GroupDisk) -> None:
     granted = RequestVoteReply(MEMBERS[2], MEMBERS[1], 2, True)
     durable_before_told().sends(N2, granted, disk((), 2, 1))
     with pytest.raises(PropertyViolation, match="grants n1 its vote"):
         durable_before_told().sends(N2, granted, held)
 
 
-def test_durable_before_told_fails_for_a_candidate_whose_own_vote_is_not_durable() -> None:
+def test_durable_before_sent_fails_for_a_candidate_whose_own_vote_is_not_durable() -> None:
     asked = RequestVote(MEMBERS[1], MEMBERS[2], 2, EntryId(1, 1))
     durable_before_told().sends(N1, asked, disk((), 2, 1))
     with pytest.raises(PropertyViolation, match="asks for votes"):
         durable_before_told().sends(N1, asked, disk((), 2, None))
 
 
-def test_durable_before_told_fails_for_a_leader_whose_term_is_not_durable() -> None:
+def test_durable_before_sent_fails_for_a_leader_whose_term_is_not_durable() -> None:
     append = AppendEntries(MEMBERS[1], MEMBERS[2], 2, EntryId(0, 0), 0)
     with pytest.raises(PropertyViolation, match="leads in term 2"):
         durable_before_told().sends(N1, append, disk((), 1, 1))
 
 
-def test_votes_once_fails_for_a_second_vote_in_any_life() -> None:
+def test_votes_once_fails_for_a_second_vote_across_restarts() -> None:
     checker = VotesOnce()
     checker.sends(N1, RequestVoteReply(MEMBERS[1], MEMBERS[2], 2, True), disk())
     checker.sends(Who(1, 1, 2), RequestVoteReply(MEMBERS[1], MEMBERS[2], 2, True), disk())
@@ -326,7 +324,7 @@ def test_votes_once_fails_for_a_hard_state_that_goes_back(new: HardState) -> Non
         checker.synced(N1, GroupDisk(new))
 
 
-def test_votes_once_fails_for_entries_of_a_term_above_the_own() -> None:
+def test_votes_once_fails_for_entries_above_the_current_term() -> None:
     checker = VotesOnce()
     checker.started(N1, disk((), 1), ())
     with pytest.raises(PropertyViolation, match="a higher term than its own"):
@@ -352,7 +350,7 @@ def snapshot(history: LogWindow, configuration: Configuration = VOTERS) -> Snaps
 
 
 def agreed(*terms: int) -> CommitAgreement:
-    """Everything of these terms is committed; the second entry makes n4 a learner."""
+    """Commit one entry for each given term. The second entry makes n4 a learner."""
     agreement, held = CommitAgreement(world(terms, terms, ())), log(*terms)
     if len(terms) > 1:
         held.write(
@@ -393,7 +391,7 @@ def test_snapshot_safety_fails_for_another_configuration_than_the_one_at_its_ind
         SnapshotSafety(agreement).saves(N1, snapshot(held, globals()[wrong]), disk())
 
 
-def test_snapshot_safety_fails_for_a_life_that_begins_with_what_was_never_committed() -> None:
+def test_snapshot_safety_fails_for_a_restart_with_uncommitted_state() -> None:
     agreement = agreed(1, 1, 2)
     checker = SnapshotSafety(agreement)
     checker.started(N1, disk(start=EntryId(2, 3)), agreement.committed[1])
@@ -427,7 +425,7 @@ def test_installs_forward_fails_for_a_snapshot_that_is_old_absent_not_committed_
         )
 
 
-def test_installs_forward_fails_for_a_machine_that_is_ahead_of_its_log() -> None:
+def test_installs_forward_fails_for_a_state_machine_ahead_of_its_log() -> None:
     agreement = agreed(1, 1, 2)
     file = snapshot(committed(agreement, 3), LEARNING)
     InstallsForward(agreement).restores(N2, file, disk(start=file.at))
@@ -444,16 +442,16 @@ def test_apply_once_counts_a_snapshot_as_everything_up_to_it() -> None:
         checker.restores(N1, snapshot(log(1, 1, 2, 2)), held)
 
 
-def test_reads_what_it_has_fails_for_an_entry_that_is_nowhere() -> None:
+def test_reads_only_stored_entries_fails_for_a_missing_entry() -> None:
     checker, load = ReadsOnlyStoredEntries(), LoadEntries(None, 3, 4, 100)
     checker.reads(N1, load, entries_of(1, behind=2), log(1, 1, 1, 1), disk())
-    checker.reads(N1, load, (), log(1, start=EntryId(1, 3)), disk())  # cut since
+    checker.reads(N1, load, (), log(1, start=EntryId(1, 3)), disk())  # compacted since
     checker.reads(N1, load, (), log(1, 1), disk())  # truncated since
     with pytest.raises(PropertyViolation, match="needs entry 3"):
         checker.reads(N1, load, (), log(1, 1, 1, 1), disk((1, 1)))
 
 
-def test_log_is_bounded_fails_for_a_log_that_is_cut_too_late_or_too_far() -> None:
+def test_log_is_bounded_fails_for_compaction_that_is_too_late_or_too_far() -> None:
     checker = LogIsBounded(GroupConfig(keep_entries=2, stream_hold_entries=3))
     held = log(*[1] * 10)
     checker.compacts(N1, Compaction(EntryId(1, 8), EntryId(1, 6), 10), held)
@@ -463,13 +461,13 @@ def test_log_is_bounded_fails_for_a_log_that_is_cut_too_late_or_too_far() -> Non
         checker.compacts(N1, Compaction(EntryId(1, 8), EntryId(1, 9), 10), held)
 
 
-def test_log_is_bounded_knows_that_a_log_grows_in_the_turn_in_which_it_was_cut() -> None:
+def test_log_is_bounded_allows_growth_in_the_step_of_a_compaction() -> None:
     checker = LogIsBounded(GroupConfig(keep_entries=2, stream_hold_entries=3))
     checker.writes(N1, written(), log(*[1] * 8), None)
     checker.compacts(N1, Compaction(EntryId(1, 8), EntryId(1, 5), 10), log(*[1] * 10))
 
 
-def test_what_was_cut_off_counts_as_held_because_a_snapshot_holds_it() -> None:
+def test_compacted_entries_count_as_held() -> None:
     disks = {
         (1, 1): disk((1, 1), 1, node=1),
         (1, 2): disk((), 1, node=2, start=EntryId(1, 2)),
@@ -477,13 +475,13 @@ def test_what_was_cut_off_counts_as_held_because_a_snapshot_holds_it() -> None:
     }
     view = World({1: VOTERS}, disks)
     assert view.is_on_majority(1, entry(1, 1), VOTERS)
-    # A member of that node in another life has nothing.
+    # A replica with another number on that node does not hold the entry.
     assert not view.is_on_majority(
         1, entry(1, 1), Configuration({1, 2, 3}, replicas={2: EntryId(1, 7)})
     )
 
 
-def test_durable_before_told_fails_for_an_entry_that_is_not_in_the_leaders_log() -> None:
+def test_durable_before_sent_fails_for_an_entry_that_is_not_in_the_leaders_log() -> None:
     checker = durable_before_told()
     checker.leads(N1, 2, log(1, 2))
     checker.sends(
@@ -497,7 +495,7 @@ def test_durable_before_told_fails_for_an_entry_that_is_not_in_the_leaders_log()
         )
 
 
-def test_every_checker_has_a_name_and_quotes_its_property_and_hears_of_something() -> None:
+def test_every_checker_has_a_unique_name_a_docstring_and_a_hook() -> None:
     checkers = Checkers(world((), (), ()), GroupConfig(lease_reads=True))
     hooks = {
         name for name in vars(Checker) if not name.startswith("_") and name not in ("name", "fail")
@@ -509,7 +507,7 @@ def test_every_checker_has_a_name_and_quotes_its_property_and_hears_of_something
     assert all(getattr(checkers, hook) for hook in hooks), "a hook that no checker wants"
 
 
-def test_a_violation_survives_the_way_between_processes() -> None:
+def test_a_violation_survives_pickling() -> None:
     violation = PropertyViolation("votes-once", "n1 votes twice", 7, ("a line",))
     copy = pickle.loads(pickle.dumps(violation))
     assert (copy.name, copy.detail, copy.seed, copy.trace) == (

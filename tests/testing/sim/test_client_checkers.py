@@ -47,7 +47,7 @@ def changed(configuration: Configuration, index: int) -> Entry:
 
 
 def grown(index: int, *nodes: int, number: EntryId | None = None) -> Configuration:
-    """These voters, the last of which is new."""
+    """Return a configuration with these voters, the last of which was just added."""
     return Configuration(nodes, replicas={nodes[-1]: number or EntryId(1, index)}, index=index)
 
 
@@ -58,7 +58,7 @@ def log_of(*entries: Entry) -> LogWindow:
 
 
 def agreement_on(*entries: Entry) -> CommitAgreement:
-    """All of these are on all disks, and committed."""
+    """Return a checker for which these entries are on all disks and committed."""
     log = log_of(*entries)
     numbers = {
         1: EntryId(0, 0),
@@ -121,7 +121,7 @@ def test_reads_are_confirmed_fails_for_a_read_without_a_quorum(
         checker.tells(N1, "read", 4, 1, [VOTERS])
 
 
-def test_reads_of_a_sole_voter_need_nobody() -> None:
+def test_reads_of_a_sole_voter_need_no_confirmation() -> None:
     checker = ReadsAreConfirmed()
     checker.asks(N1, "read")
     checker.tells(N1, "read", 4, 1, [Configuration({1})])
@@ -144,7 +144,7 @@ def test_lease_is_backed_fails_when_no_quorum_is_bound_any_more_or_another_leads
 
 
 def promises() -> tuple[LeasePromisesAreKept, Clock]:
-    """At 500 n2 has confirmed n1, which had asked at 400."""
+    """n1 sends a heartbeat at time 400, and n2 confirms it at 500."""
     clock, elections = Clock(), ElectionSafety()
     elections.elected(N1, 1)
     checker = LeasePromisesAreKept(clock.world, elections, 1000)
@@ -168,16 +168,16 @@ def test_promises_are_kept_fails_for_a_vote_and_for_a_campaign() -> None:
     checker.sends(N2, campaign, DISK)
 
 
-def test_promises_do_not_bind_against_the_leaders_own_wish() -> None:
+def test_lease_promises_allow_votes_for_the_leader_or_its_transfer_target() -> None:
     checker, clock = promises()
     clock.now = 600
     checker.sends(N2, RequestVoteReply(M2, M1, 2, True), DISK)  # the leader itself
     checker.sends(N3, RequestVote(M3, M2, 3, EntryId(1, 4), transfer=True), DISK)
-    # whom the leader has told to campaign
+    # n3 is the target of a leadership transfer.
     checker.sends(N2, RequestVoteReply(M2, M3, 3, True), DISK)
 
 
-def test_configurations_follow_fails_for_quorums_that_need_not_meet() -> None:
+def test_configurations_follow_fails_for_disjoint_quorums() -> None:
     checker = ConfigurationsFollow(agreement_on(changed(grown(2, 1, 2, 3, 4), 2)))
     checker.commits(N1, 2, log_of(), 1, True, [])
     apart = Configuration({4, 5, 6}, replicas=dict.fromkeys((4, 5, 6), EntryId(1, 2)), index=2)
@@ -185,7 +185,7 @@ def test_configurations_follow_fails_for_quorums_that_need_not_meet() -> None:
         ConfigurationsFollow(agreement_on(changed(apart, 2))).commits(N1, 2, log_of(), 1, True, [])
 
 
-def test_configurations_follow_lets_joint_steps_pass() -> None:
+def test_configurations_follow_accepts_joint_consensus() -> None:
     joint = Configuration(
         {4, 5, 6}, {1, 2, 3}, replicas=dict.fromkeys((4, 5, 6), EntryId(1, 2)), index=2
     )
@@ -196,7 +196,7 @@ def test_configurations_follow_lets_joint_steps_pass() -> None:
 
 
 @pytest.mark.parametrize("number", [EntryId(0, 0), EntryId(1, 1), EntryId(1, 3)])
-def test_configurations_follow_fails_for_a_number_that_is_not_that_of_the_entry(
+def test_configurations_follow_fails_for_a_wrong_replica_number(
     number: EntryId,
 ) -> None:
     with pytest.raises(PropertyViolation, match="in which n4 has number"):
@@ -208,13 +208,13 @@ def test_configurations_follow_fails_for_a_number_that_is_not_that_of_the_entry(
 def test_one_change_at_a_time_fails_for_two_that_are_not_committed() -> None:
     first, second = changed(grown(2, 1, 2, 3, 4), 2), changed(grown(3, 1, 2, 3, 5), 3)
     OneChangeAtATime(agreement_on(first)).leads(N1, 1, log_of(first, second))
-    OneChangeAtATime(agreement_on()).leads(N1, 2, log_of(first, second))  # which it has found
+    OneChangeAtATime(agreement_on()).leads(N1, 2, log_of(first, second))  # inherited entries
     with pytest.raises(PropertyViolation, match="two configurations that are not committed"):
         OneChangeAtATime(agreement_on()).leads(N1, 1, log_of(first, second))
 
 
 @pytest.mark.parametrize("source", [Member(3, EntryId(1, 9)), NEW], ids=["former-life", "stranger"])
-def test_members_count_fails_for_a_leader_that_others_than_its_voters_have_elected(
+def test_members_count_fails_for_a_leader_elected_by_non_voters(
     source: Member,
 ) -> None:
     checker = MembersCount()
@@ -225,7 +225,7 @@ def test_members_count_fails_for_a_leader_that_others_than_its_voters_have_elect
         checker.leads(N1, 2, log_of())
 
 
-def test_goes_by_its_log_fails_for_entries_to_somebody_whose_configuration_is_gone() -> None:
+def test_uses_latest_configuration_fails_for_appends_to_a_former_member() -> None:
     checker, append = UsesLatestConfiguration(), AppendEntries(M1, NEW, 1, EntryId(0, 0), 0)
     checker.leads(N1, 1, log_of(changed(grown(2, 1, 2, 3, 4), 2)))
     checker.sends(N1, append, DISK)

@@ -15,7 +15,7 @@ def test_no_order_of_events_is_unsafe() -> None:
 
 
 @pytest.mark.parametrize("bug", ["ack-before-sync", "driver-sends-before-sync"])
-def test_a_planted_bug_is_found(bug: str) -> None:
+def test_an_injected_bug_is_found(bug: str) -> None:
     explorer = Explorer(3, Limits(deadlines=1, restarts=0, commands=0))
     explorer.elect()
     with planted(bug), pytest.raises(UnsafeError, match="arrives"):

@@ -39,7 +39,7 @@ RARE = {
         if plant.within
     ],
 )
-def test_a_planted_bug_is_found_and_replays(name: str) -> None:
+def test_an_injected_bug_is_found_and_replays(name: str) -> None:
     violation = _find(name)
     assert violation.seed is not None
     assert violation.trace
@@ -51,12 +51,12 @@ def test_a_planted_bug_is_found_and_replays(name: str) -> None:
         violation.detail,
         violation.trace,
     )
-    # and without the bug it is clean
+    # Without the bug, the same seed passes.
     run_seed(violation.seed, operations=PLANTS[name].operations, faults=25)
 
 
 @pytest.mark.parametrize("name", PLANTS)
-def test_a_plant_leaves_nothing_behind(name: str) -> None:
+def test_an_injected_bug_is_fully_reverted(name: str) -> None:
     before = dict(vars(Raft))
     owner, attribute, _ = PLANTS[name].place
     original = getattr(owner, attribute)
@@ -66,6 +66,6 @@ def test_a_plant_leaves_nothing_behind(name: str) -> None:
     assert dict(vars(Raft)) == before
 
 
-def test_an_unknown_plant_is_refused() -> None:
+def test_an_unknown_bug_name_is_rejected() -> None:
     with pytest.raises(KeyError), planted("no-such-bug"):
         pass

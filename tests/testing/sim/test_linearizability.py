@@ -20,7 +20,7 @@ from trioraft.testing.sim._disk import Command
 
 
 class Write(NamedTuple):
-    """Of the register, by the number of its value."""
+    """A write to the register. Values are consecutive numbers."""
 
     value: int
     called: int
@@ -80,7 +80,7 @@ BAD: dict[str, Case] = {
 
 
 def check(writes: Sequence[Write], order: Sequence[int], reads: Sequence[Read]) -> None:
-    """Have the clients of a simulation judge."""
+    """Run the simulator's linearizability check on a history."""
     nothing: Any = None
     clients, places = Clients(nothing, random.Random(0)), {v: n for n, v in enumerate(order, 1)}
     for value, called, returned, is_refused in writes:
@@ -101,18 +101,18 @@ def check(writes: Sequence[Write], order: Sequence[int], reads: Sequence[Read]) 
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_a_history_that_one_register_could_have_made(name: str) -> None:
+def test_a_linearizable_history_is_accepted(name: str) -> None:
     check(*GOOD[name])
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_history_that_no_register_could_have_made(name: str) -> None:
+def test_a_non_linearizable_history_is_rejected(name: str) -> None:
     with pytest.raises(PropertyViolation, match="linearizability"):
         check(*BAD[name])
 
 
 def _has_order(left: list[Write | Read], order: Sequence[int], held: int | None) -> bool:
-    """Try every place of each read. The writes come in their order."""
+    """Try every position for each read. The order of the writes is fixed."""
     if not left:
         return True
     for one in left:
@@ -146,7 +146,7 @@ def _histories(draw: st.DrawFn) -> Case:
 
 @settings(max_examples=500, deadline=None)
 @given(_histories())
-def test_it_agrees_with_a_search_through_all_orders(history: Case) -> None:
+def test_the_checker_agrees_with_brute_force(history: Case) -> None:
     writes, order, reads = history
     is_possible = _has_order([*(writes[value] for value in order), *reads], order, None)
     with (
@@ -155,7 +155,7 @@ def test_it_agrees_with_a_search_through_all_orders(history: Case) -> None:
         check(writes, order, reads)
 
 
-def test_thousands_of_calls_take_no_time() -> None:
+def test_thousands_of_calls_are_checked_quickly() -> None:
     calls = [Placeable(place, 4 * place, 4 * place + 5, [2 * place]) for place in range(1, 5001)]
     calls += [
         Placeable(one, one.began + 2, end.began + 3, [*one.places, one.places[0] + 1])

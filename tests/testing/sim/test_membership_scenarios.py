@@ -16,7 +16,7 @@ E = 1000
 
 
 class Answer:
-    """What a request is answered with, as a token."""
+    """A request token that records its outcome."""
 
     def __init__(self) -> None:
         self.said: list[object] = []
@@ -68,7 +68,7 @@ def load(sim: Simulator, count: int) -> None:
     sim.run_for(300)
 
 
-def test_a_change_whose_entry_was_replaced_in_the_same_turn_is_not_taken_for_a_wrong_one() -> None:
+def test_a_change_whose_entry_is_replaced_in_the_same_step_is_not_a_violation() -> None:
     sim, leader = cluster()
     token = Changing(sim.operator, 1, Target(frozenset({1, 2})))
     leader.unanswered.add(token)
@@ -77,7 +77,7 @@ def test_a_change_whose_entry_was_replaced_in_the_same_turn_is_not_taken_for_a_w
 
 
 def test_MB_a_leader_that_alone_has_its_own_demotion_is_elected_again() -> None:
-    """Dissertation 4.2.2, figure 4.6: n1 is out by its own log, n2 cannot be elected without it."""
+    """Dissertation 4.2.2, figure 4.6: n1's log demotes it, but n2 cannot win without its vote."""
     sim, leader = cluster(voters=2)
     sim.network.drops = lambda source, _target, packet: (
         source == 1 and isinstance(packet, tuple) and type(packet[1]) is AppendEntries
@@ -111,7 +111,7 @@ def test_MB_a_node_that_is_removed_and_added_again_has_another_number(wiped: boo
     replica = sim.nodes[3].replicas[1]
     assert replica.me == replica.disk.me == Member(3, number)
     assert (replica.disk.number == 2) is wiped
-    # It attaches too: the last thing that its node heard of before it had the number.
+    # The new replica also becomes an attached follower, so the group goes quiet.
     sim.run_for(20 * E)
     assert sim.group_messages == _after(sim, 20 * E)
 
@@ -121,7 +121,7 @@ def _after(sim: Simulator, span: int) -> int:
     return sim.group_messages
 
 
-def test_MB_8_a_removed_replica_is_told_and_goes_quiet() -> None:
+def test_MB_8_a_removed_replica_is_notified_and_goes_quiet() -> None:
     sim, leader = cluster()
     sim.isolate(3)
     change(sim, leader, {1, 2})
@@ -135,7 +135,7 @@ def test_MB_8_a_removed_replica_is_told_and_goes_quiet() -> None:
     assert leader.raft.term == term
 
 
-def test_a_replica_that_joined_takes_no_snapshot_of_a_time_whose_members_it_does_not_know() -> None:
+def test_a_joining_replica_takes_no_snapshot_before_it_knows_the_configuration() -> None:
     sim, leader = cluster(spares=1, snapshot_chance=1000, config=GroupConfig(apply_entries_max=1))
     leader.node.set_space(True)
     load(sim, 5)
@@ -157,9 +157,9 @@ def test_LT_a_transfer_moves_leadership_within_a_few_round_trips() -> None:
     sim.settle()
 
 
-def test_RD_a_lease_read_of_a_process_that_was_stopped_asks_again() -> None:
-    """It was to be answered at once, then the process stopped for seconds: another leads by
-    then, and has committed more.
+def test_RD_a_lease_read_is_retried_after_a_process_pause() -> None:
+    """The process is paused for seconds just before it would serve the read. Meanwhile another node
+    is elected and commits more entries.
     """
     sim, leader = cluster(config=GroupConfig(lease_reads=True))
     load(sim, 3)
@@ -168,7 +168,7 @@ def test_RD_a_lease_read_of_a_process_that_was_stopped_asks_again() -> None:
     assert leader.raft.lease_until > leader.node.local_now()
     leader.node.apply_ms = (50, 50)
     operation = sim.clients.issue(1, 8)
-    # It is committed here, and applied when the process goes on.
+    # The entry is committed now, but applied only after the process resumes.
     assert sim.run_until(
         lambda: leader.raft.commit_index > leader.applier.index, within=100, every=1
     )
@@ -188,10 +188,8 @@ def test_RD_a_lease_read_of_a_process_that_was_stopped_asks_again() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_CL_a_command_of_a_session_takes_effect_once_whoever_dies(seed: int) -> None:
-    """The leader dies while commands are under way, each is asked for again, and
-    snapshots are between the two.
-    """
+def test_CL_a_session_command_applies_once_across_leader_crashes(seed: int) -> None:
+    """The leader crashes with commands in flight, and snapshots are taken before the retries."""
     sim, _ = cluster(seed, config=GroupConfig(snapshot_entries=3, keep_entries=0))
     operations = []
     for _ in range(4):

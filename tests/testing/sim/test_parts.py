@@ -38,7 +38,7 @@ N1, N2 = Member(1), Member(2, EntryId(3, 7))
 
 
 class Scheduler:
-    """Virtual time for one part."""
+    """A virtual-time scheduler for testing one component."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -125,7 +125,7 @@ def test_a_batch_in_flight_at_a_crash_never_completes() -> None:
     assert held.told == []
 
 
-def test_a_full_disk_keeps_its_writes_and_goes_on_when_there_is_space() -> None:
+def test_a_full_disk_queues_its_writes_and_resumes_when_there_is_space() -> None:
     held = Disk()
     held.write(1, entry(1, 1))
     held.disk.is_full = True
@@ -156,7 +156,7 @@ def long_log() -> LogWindow:
     return held
 
 
-def test_a_log_that_is_cut_knows_its_terms_and_configurations() -> None:
+def test_a_compacted_log_keeps_its_terms_and_configurations() -> None:
     held = long_log()
     held.compact(EntryId(1, 2))
     assert (held.start, held.last, [held.term_at(index) for index in range(7)]) == (
@@ -168,7 +168,7 @@ def test_a_log_that_is_cut_knows_its_terms_and_configurations() -> None:
     assert held.configuration_at(2) == Configuration({1})
     held.compact(EntryId(2, 4))
     assert held.configurations == [(4, Configuration({1}, learners={2}))]
-    held.compact(EntryId(1, 2))  # cut off already
+    held.compact(EntryId(1, 2))  # already compacted
     assert [e.index for e in held.behind(0, 9)] == [5]
     assert held.holds(entry(3, 7))
     assert not held.holds(entry(5, 3))
@@ -177,7 +177,7 @@ def test_a_log_that_is_cut_knows_its_terms_and_configurations() -> None:
             held.compact(wrong)
 
 
-def test_a_truncation_takes_the_configuration_back() -> None:
+def test_a_truncation_rolls_back_the_configuration() -> None:
     held = long_log()
     held.write([entry(3, 3)])
     assert held.configurations == [(0, Configuration({1}))]
@@ -201,7 +201,7 @@ def test_an_install_keeps_what_follows_only_if_the_log_holds_the_snapshots_entry
     assert held.configurations == [(at.index, Configuration({1}, learners={2}))]
 
 
-def test_a_disk_cuts_its_log_and_prunes_its_snapshots() -> None:
+def test_a_disk_compacts_its_log_and_prunes_its_snapshots() -> None:
     disk = GroupDisk(HardState(4), long_log())
     for index, term in ((2, 1), (4, 2)):
         disk.files[EntryId(term, index)] = Snapshot(EntryId(term, index), Configuration({1}), ())
@@ -229,7 +229,7 @@ def test_a_disk_cuts_its_log_and_prunes_its_snapshots() -> None:
         disk.write(Write(1, 0, compaction=Compaction(EntryId(2, 4), EntryId(4, 5), 5)))
 
 
-def test_a_disk_reads_at_least_one_entry_and_nothing_that_was_cut_off() -> None:
+def test_a_disk_reads_at_least_one_entry_and_no_compacted_ones() -> None:
     disk = GroupDisk(HardState(4), long_log())
     assert [e.index for e in disk.read(LoadEntries(None, 1, 2, 0))] == [1]
     assert [e.index for e in disk.read(LoadEntries(None, 4, 9, 100))] == [4, 5]
@@ -238,7 +238,7 @@ def test_a_disk_reads_at_least_one_entry_and_nothing_that_was_cut_off() -> None:
     assert disk.read(LoadEntries(None, 4, 5, 100)) == ()
 
 
-def test_a_crash_loses_that_a_log_was_cut_or_does_not() -> None:
+def test_a_crash_may_or_may_not_lose_a_compaction() -> None:
     survivors = set()
     for seed in range(40):
         held = Disk(seed)
@@ -252,7 +252,7 @@ def test_a_crash_loses_that_a_log_was_cut_or_does_not() -> None:
     assert survivors == {0, 1}
 
 
-def test_a_replica_that_is_removed_takes_its_writes_with_it() -> None:
+def test_removing_a_replica_discards_its_pending_writes() -> None:
     held = Disk()
     held.write(1, entry(1, 1))
     held.write(2, entry(2, 1))
@@ -278,13 +278,13 @@ def deliveries(weather: Weather, count: int = 2000) -> tuple[list[tuple[int, obj
     return arrived, scheduler
 
 
-def test_a_calm_network_delivers_everything_once_within_its_delay() -> None:
+def test_a_reliable_network_delivers_everything_once_within_its_delay() -> None:
     arrived, _ = deliveries(Weather(delay=(2, 5)))
     assert sorted(packet for _, packet in arrived) == list(range(2000))  # type: ignore[type-var]  # packets are numbers here
     assert {at for at, _ in arrived} == {2, 3, 4, 5}
 
 
-def test_a_stormy_network_loses_repeats_and_delays() -> None:
+def test_a_faulty_network_loses_duplicates_and_delays() -> None:
     arrived, scheduler = deliveries(Weather(delay=(1, 10), loss=300, duplicate=300, straggle=50))
     packets = [packet for _, packet in arrived]
     assert 1250 < len(set(packets)) < 1550
@@ -293,7 +293,7 @@ def test_a_stormy_network_loses_repeats_and_delays() -> None:
     assert scheduler.now > 100
 
 
-def test_cuts_are_one_way_and_counted_and_a_history_is_replayed() -> None:
+def test_partitions_are_one_way_and_nest_and_packets_can_be_replayed() -> None:
     scheduler = Scheduler()
     arrived: list[tuple[int, int]] = []
     network = SimulatedNetwork(
@@ -384,7 +384,7 @@ def test_a_group_without_a_quorum_is_a_violation_of_liveness() -> None:
         Simulator(Schedule.calm(1, duration=100, left_dead=(1, 2))).run()
 
 
-def test_a_group_that_talks_for_ever_is_a_violation_of_quietness(
+def test_a_group_that_never_goes_quiet_is_a_violation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     sim = Simulator(Schedule.calm(1, duration=100))

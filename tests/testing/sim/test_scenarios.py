@@ -29,9 +29,9 @@ def cluster(seed: int = 1, **changes: Any) -> Simulator:
 
 
 def elected(sim: Simulator, *, node: int | None = None, within: int = 5 * E) -> SimulatedReplica:
-    """Wait until there is a leader, the given one or any, and the group has gone quiet."""
+    """Wait until there is a leader (`node`, if given) and the group is quiescent."""
     if node is not None:
-        sim.run_for(300)  # pulses first
+        sim.run_for(300)  # let node heartbeats establish liveness first
         sim.campaign(node)
     assert sim.run_until(lambda: _leads(sim, node), within=within), sim.describe(1)
     assert sim.run_until(lambda: _is_quiet(sim), within=within), sim.describe(1)
@@ -73,8 +73,8 @@ def is_group_message(packet: object) -> bool:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_TP_1_duplicate_and_reorder(seed: int) -> None:
-    """Every packet comes 0 to many times, in any order, p = 0.3, for 10,000 of them; progress
-    within the liveness bound afterwards.
+    """10,000 packets are lost or duplicated with p = 0.3, and reordered. Afterwards the group makes
+    progress within the liveness bound.
     """
     sim = cluster(seed)
     sim.network.weather = Weather(delay=(1, 100), loss=300, duplicate=300, straggle=50)
@@ -85,7 +85,7 @@ def test_TP_1_duplicate_and_reorder(seed: int) -> None:
     assert sim.statistics().acknowledged > 0
 
 
-def test_TP_1_replayed_past_is_harmless() -> None:
+def test_TP_1_replayed_packets_are_harmless() -> None:
     sim = cluster(5, loads=())
     leader = elected(sim)
     for _ in range(20):
@@ -162,7 +162,7 @@ def test_MG_5_must_not_sleep_while_a_live_follower_lags() -> None:
     sim = cluster(6)
     leader = elected(sim)
     behind = next(node for node in sim.node_ids if node != leader.node.id)
-    # Its node is well, but nothing of the group gets through.
+    # The follower's node is live, but none of the group's messages reach it.
     sim.network.drops = lambda _source, target, packet: (
         target == behind and is_group_message(packet)
     )
@@ -226,8 +226,8 @@ def test_MG_7_all_restart_at_once() -> None:
 
 
 def test_LR_10_a_hung_follower_costs_the_others_nothing() -> None:
-    """It takes everything and answers nothing: no growing traffic to it, and
-    commits go on as before.
+    """The follower receives everything and never responds. Traffic to it stays bounded, and commits
+    continue.
     """
     sim = cluster(10, config=GroupConfig(window_messages=4))
     leader = elected(sim)
@@ -256,7 +256,7 @@ class Figure8:
     """
 
     def __init__(self, *, whole: bool) -> None:
-        # An append takes one entry: the command is larger than a message may be.
+        # Each append carries one entry, because a command exceeds the message size limit.
         self.sim = sim = cluster(11, voters=5, config=GroupConfig(append_bytes_max=1))
         self.leader = elected(sim, node=1)
         assert self.leader.raft.commit_index == 1
@@ -284,8 +284,8 @@ class Figure8:
             if source != 1 or not is_group_message(packet) or type(packet[1]) is not AppendEntries:
                 return False
             newest = packet[1].entries[-1].term if packet[1].entries else 0
-            # The first no-op that S3 is sent is the probe that it rejects; one that
-            # it could append is lost.
+            # The first no-op sent to S3 is the probe, which it rejects. Drop any that it could
+            # append.
             return target == 4 or (
                 target == 3 and newest == 3 and s3.log.last_index > 1 and not whole
             )
@@ -294,10 +294,10 @@ class Figure8:
         self.sim.network.drops = drops
 
     def elect(self, node: int) -> None:
-        """Campaign until elected, as its timer would do in the end."""
+        """Campaign until elected, as the election timer eventually would."""
         for _ in range(40):
             if self.sim.nodes[node].replicas[1].raft.role is Role.LEADER:
-                # its no-op reaches its own disk
+                # Let its no-op reach its own disk.
                 self.sim.run_for(5)
                 return
             self.sim.campaign(node)
@@ -341,8 +341,8 @@ def test_CM_1_with_an_own_entry_on_a_majority_the_other_cannot_win() -> None:
 @pytest.mark.parametrize("moment", ["taken", "written", "sent", "synced"])
 @pytest.mark.parametrize("kind", [AppendEntriesReply, None], ids=["append", "anything"])
 def test_CM_5_crash_at_every_step_of_an_append(moment: str, kind: type | None) -> None:
-    """A follower dies at a step of each append, its unsynced data lost, over and over: nothing that
-    it acknowledged is gone.
+    """A follower repeatedly crashes at one stage of an append and loses its unsynced data. No
+    acknowledged entry is lost.
     """
     sim = cluster(12, sync_ms=(5, 20))
     leader = elected(sim)
@@ -361,8 +361,8 @@ def test_CM_5_crash_at_every_step_of_an_append(moment: str, kind: type | None) -
 
 @pytest.mark.parametrize("seed", range(20))
 def test_EL_1_and_EL_10_votes_survive_a_crash_at_any_moment(seed: int) -> None:
-    """Everybody campaigns and dies at a step of its turn, over and over; `VotesOnce` and
-    `DurableBeforeSent` watch.
+    """Nodes repeatedly campaign and crash at a random stage of a step. `VotesOnce` and
+    `DurableBeforeSent` check the outcome.
     """
     sim = cluster(seed, sync_ms=(1, 30))
     sim.run_for(200)
@@ -379,12 +379,13 @@ def test_EL_1_and_EL_10_votes_survive_a_crash_at_any_moment(seed: int) -> None:
     assert sim.checkers.elections.leaders
 
 
-def test_CM_3_idle_new_leader_commits_what_it_found() -> None:
+def test_CM_3_idle_new_leader_commits_inherited_entries() -> None:
     """No clients: the no-op of a new leader commits the old tail within two round trips."""
     sim = cluster(14)
     leader = elected(sim)
     sim.clients.believe(1, leader.node.id)
-    # Entries reach everybody; the leader hears no answers, so it cannot commit, and dies.
+    # All followers get the entries, but their responses are lost, so the leader crashes without
+    # committing.
     sim.network.drops = lambda _source, target, packet: (
         target == leader.node.id
         and is_group_message(packet)
@@ -405,7 +406,9 @@ def test_CM_3_idle_new_leader_commits_what_it_found() -> None:
 
 
 def test_a_node_with_a_hung_disk_does_not_keep_leadership() -> None:
-    """DESIGN 5: a node whose oldest sync is as old as E is not live, however well it talks."""
+    """A node whose oldest pending sync is an election timeout old is not live, even if it still
+    sends heartbeats.
+    """
     sim = cluster(14)
     leader = elected(sim)
     leader.node.disk.sync_ms = (60 * E, 60 * E)
@@ -426,9 +429,9 @@ def test_a_full_disk_hands_leadership_over_and_comes_back_without_a_restart() ->
     assert leader.node.life == 1
 
 
-def test_a_paused_leader_finds_out_before_it_says_anything() -> None:
-    """It wakes with a late `now`, and another node leads. The proposals whose outcome it had not
-    told yet are refused or unknown, never acknowledged twice.
+def test_a_paused_leader_steps_down_as_soon_as_it_resumes() -> None:
+    """The leader resumes after another node was elected. Its pending proposals are rejected or have
+    an unknown outcome, and are never acknowledged twice.
     """
     sim = cluster(16, loads=(Load(0, 0, ()),))
     leader = elected(sim)
@@ -449,8 +452,8 @@ def test_a_paused_leader_finds_out_before_it_says_anything() -> None:
 
 
 def test_a_late_heartbeat_of_an_old_term_deposes_nobody() -> None:
-    """The present leader answers it with its term. The node that gets that answer must not take the
-    leader for one of its followers.
+    """The current leader responds with its term. The recipient must not mistake that for a response
+    from one of its own followers.
     """
     sim = cluster(17)
     old = elected(sim)
@@ -466,7 +469,7 @@ def test_a_late_heartbeat_of_an_old_term_deposes_nobody() -> None:
     assert new is not None
     assert new is not old
     term = new.raft.term
-    # The two are the whole quorum: losing the one costs the other its leadership.
+    # With the third node down, disrupting the follower would cost the leader its quorum.
     sim.nodes[6 - old.node.id - new.node.id].crash()
     assert sim.run_until(lambda: _is_quiet(sim), within=5 * E), sim.describe(1)
     sim.deliver_forged(1, Heartbeat(old.me, new.me, old_term, 0), 1)
@@ -476,9 +479,9 @@ def test_a_late_heartbeat_of_an_old_term_deposes_nobody() -> None:
     sim.settle()
 
 
-def test_LR_9_a_follower_probed_in_vain_that_has_everything_gets_the_next_entry_at_once() -> None:
-    """Word of a loss while only the commit index is owed must not leave the follower waited for
-    when that has been told.
+def test_LR_9_a_caught_up_follower_gets_the_next_entry_despite_a_lost_probe() -> None:
+    """A follower is reported unreachable when it lacks only the commit index. Once it has that, the
+    leader must not keep waiting for a response to its probe.
     """
     sim = cluster(18)
     leader = elected(sim)
@@ -500,7 +503,7 @@ def test_LR_9_a_follower_probed_in_vain_that_has_everything_gets_the_next_entry_
     sim.settle()
 
 
-def test_a_leader_whose_machine_hangs_is_replaced_and_nothing_is_lost() -> None:
+def test_a_leader_with_a_hung_state_machine_is_replaced_without_loss() -> None:
     sim = cluster(7, loads=())
     leader = elected(sim)
     leader.node.apply_ms = (20 * E, 20 * E)

@@ -16,8 +16,8 @@ from trioraft.testing.sim._faults import FAULTS
 
 
 @pytest.mark.parametrize("seeds", [10, pytest.param(30, marks=pytest.mark.slow)])
-def test_seeds_hold_every_property_and_do_enough(seeds: int) -> None:
-    """Most of them cut logs, and have followers that lag and clients that read."""
+def test_seeds_satisfy_every_property_and_reach_enough_coverage(seeds: int) -> None:
+    """Most runs include log compaction, lagging followers and reads."""
     runs = [run_seed(seed) for seed in range(seeds)]
     for done in runs:
         assert done.faults >= 10
@@ -56,7 +56,7 @@ def test_a_seed_gives_the_same_trace_whatever_the_hash_seed_is(seed: int) -> Non
     assert _digest("1", seed) == _digest("4711", seed)
 
 
-def test_equal_seeds_give_equal_traces_and_others_other_ones() -> None:
+def test_traces_are_equal_only_for_equal_seeds() -> None:
     def digest(seed: int) -> str:
         trace = Trace(keep=None)
         run_seed(seed, operations=20, trace=trace)
@@ -68,18 +68,18 @@ def test_equal_seeds_give_equal_traces_and_others_other_ones() -> None:
 
 @pytest.mark.parametrize("seeds", [4, pytest.param(12, marks=pytest.mark.slow)])
 def test_the_fast_path_and_the_slow_path_are_equivalent(seeds: int) -> None:
-    """The same messages, writes and answers at the same time, whichever way each turn takes."""
+    """Both paths produce the same messages, writes and results at the same times."""
     for seed in range(seeds):
         compare_paths(seed, operations=60, duration=6000)
 
 
 @pytest.mark.parametrize("seed", [376, 530])
-def test_entries_leave_memory_in_the_same_turn_either_way(seed: int) -> None:
-    """In these seeds, entries can leave memory in a turn that hands out nothing."""
+def test_both_paths_evict_entries_in_the_same_step(seed: int) -> None:
+    """With these seeds, entries can be evicted from memory in a step that has no output."""
     compare_paths(seed)
 
 
-def test_the_command_tells_where_the_short_way_differs(
+def test_the_command_reports_where_the_fast_path_differs(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(_fast_path, "count_own_write", lambda *_: None)  # only slower
@@ -96,8 +96,8 @@ def test_every_fault_has_a_weight_and_a_function_and_is_drawn() -> None:
 
 
 @pytest.mark.parametrize("kind", sorted(FAULTS))
-def test_each_fault_by_itself_is_survived(kind: str) -> None:
-    """With nothing else going on, and each more than once."""
+def test_each_fault_alone_is_survived(kind: str) -> None:
+    """Each kind of fault occurs several times, with no other faults."""
     schedule = Schedule.draw(7, operations=40, faults=8, duration=12_000)
     faults = tuple(fault._replace(kind=kind) for fault in schedule.faults)
     Simulator(
@@ -144,6 +144,6 @@ def test_the_command_lists_all_failing_seeds_when_told_to_keep_going(
     assert "3 of 3 seeds violate a property: [0, 1, 2]" in capsys.readouterr().out
 
 
-def test_the_command_refuses_to_run_nothing() -> None:
+def test_the_command_rejects_zero_seeds() -> None:
     with pytest.raises(SystemExit, match="--seeds"):
         main(["--seeds", "0"])

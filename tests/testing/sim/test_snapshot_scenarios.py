@@ -24,7 +24,7 @@ def cluster(seed: int = 1, **changes: Any) -> Simulator:
 
 def lead(sim: Simulator, node: int) -> SimulatedReplica:
     """Campaign until elected."""
-    sim.run_for(300)  # pulses first
+    sim.run_for(300)  # let node heartbeats establish liveness first
     replica = sim.nodes[node].replicas[1]
     for _ in range(100):
         if replica.raft.role is Role.LEADER:
@@ -56,8 +56,8 @@ def test_SN_a_dead_follower_does_not_let_the_log_grow_and_catches_up_by_a_snapsh
     sim.nodes[3].crash()
     for _ in range(5):
         load(sim, 100)
-        # The interval between two snapshots, what is kept before one, and what was
-        # applied while it was written.
+        # The bound is the snapshot interval, plus the retained entries, plus those applied while
+        # the snapshot was written.
         assert leader.log.last_index - leader.log.start.index <= 10 + 3 + 15
         assert len(leader.disk.files) <= 2
     assert leader.log.start.index > 450
@@ -95,8 +95,8 @@ def test_SN_all_restart_with_no_entry_in_memory(durable: bool) -> None:
     sim.settle()
 
 
-def test_SN_2_snapshots_of_the_past_change_nothing() -> None:
-    """All streams come again, long after: none of them is installed, and no leader is deposed."""
+def test_SN_2_replayed_snapshots_change_nothing() -> None:
+    """Old snapshot streams are replayed much later. None is installed or deposes the leader."""
     sim = cluster()
     leader = lead(sim, 1)
     for _ in range(3):
@@ -141,15 +141,15 @@ def _add_learners(sim: Simulator, leader: SimulatedReplica, learners: set[int]) 
 
 
 class LateLoad:
-    """n1 has read entries for n3 that are in no other log. Before they are handed over, they are
-    replaced, and n1 leads again.
+    """n1 loads entries for n3 that no other log has. Before the load completes, they are replaced
+    and n1 is re-elected.
     """
 
     def __init__(self) -> None:
         self.sim = sim = cluster(5, config=GroupConfig(log_memory_bytes_max=1))
         lead(sim, 1)
         load(sim, 5)
-        # 7@1 to 9@1 reach only the disk of n1, and are not in memory when it comes back.
+        # 7@1 to 9@1 reach only n1's disk, and are not in memory after its restart.
         self.cut_appends = {(1, 2), (1, 3)}
         sim.network.drops = self.drops
         for _ in range(3):
@@ -164,14 +164,14 @@ class LateLoad:
         sim.nodes[2].pause()  # n2 and n3 could elect another leader before n1 is back
         leader = lead(sim, 1)
         sim.nodes[2].resume()
-        # They say what they lack, but nothing arrives.
+        # n2 and n3 report what they lack, but receive no entries.
         self.cut_appends = {(1, 2)}
         sim.run_for(2 * E)
         self.loads = [load for load in leader.raft.loading.values() if load.reader is not None]
         self.replace()
 
     def replace(self) -> None:
-        """n2 leads; n3 votes for it and hears nothing more; n1 gets 7@ of another term."""
+        """n2 wins with n3's vote and replaces n1's entry 7. n3 receives no appends."""
         sim = self.sim
         self.cut_appends = {(2, 3), (1, 3)}
         sim.nodes[1].pause()
@@ -200,7 +200,7 @@ def test_entries_that_were_read_and_have_been_replaced_since_are_not_sent() -> N
     story.sim.settle()
 
 
-def test_the_plant_of_a_stale_load_is_found() -> None:
+def test_the_injected_stale_load_bug_is_found() -> None:
     with (
         planted("stale-load-used"),
         pytest.raises(PropertyViolation, match="which is not in the log of the leader"),

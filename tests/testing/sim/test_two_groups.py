@@ -17,28 +17,30 @@ from trioraft.testing.sim._simulator import Simulator
 
 
 class OneName(Simulator):
-    """Groups 1 and 2 are one to the nodes: what a replica of one is sent, that of the other hears,
-    too. For the checkers they are two.
+    """Delivers each message for group 1 or 2 to the other group as well, as if they shared an id.
+
+    The checkers still treat them as two groups.
     """
 
     heard = 0
     is_one = True
 
     def settle(self, *, left_dead: tuple[NodeId, ...] | None = None) -> None:
-        # Each node has a replica of both, and no real node has. They would never be silent.
+        # Unlike real nodes, these host replicas of both groups, which would never go quiet.
         self.is_one = False
         super().settle(left_dead=left_dead)
 
     def _deliver(self, source: NodeId, target: NodeId, packet: Any) -> None:
         if target not in self.nodes:
-            return  # it answers a forged message
+            return  # a response to a forged message
         super()._deliver(source, target, packet)
-        # A node that answers requests for one of the groups has no replica of the other.
+        # Mirror only Raft messages: a node that serves requests for one group would have no replica
+        # of the other.
         if isinstance(packet, tuple) and self.is_one and isinstance(packet[1], get_args(Message)):
             group, message = packet
             replica = self.nodes[target].replicas.get(3 - group)
-            # One that joins belongs to the group that calls it first. For the checkers it belongs
-            # to its own.
+            # A joining replica adopts the first group that contacts it, while the checkers expect
+            # it to stay in its own. So skip replicas that have no genesis yet.
             if replica is not None and replica.raft.me.genesis:
                 self.heard += 1
                 super()._deliver(source, target, (3 - group, message))
@@ -47,7 +49,7 @@ class OneName(Simulator):
 def begun_by(
     monkeypatch: pytest.MonkeyPatch, schedule: Schedule, *founders: set[NodeId]
 ) -> OneName:
-    """A simulation whose two groups have the same members by now, and were begun by these."""
+    """Simulate two groups that have the same members now, but these initial voters."""
 
     def configurations(schedule: Schedule) -> dict[GroupId, Configuration]:
         made = original(schedule)
@@ -62,7 +64,7 @@ def begun_by(
 
 
 @pytest.mark.parametrize("number", range(4))
-def test_neither_takes_anything_from_the_other(
+def test_groups_ignore_each_others_messages(
     number: int, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     heard = 0
@@ -73,11 +75,11 @@ def test_neither_takes_anything_from_the_other(
                 simulator = begun_by(patch, schedule, {1}, {1, 2, 3})
                 simulator.run()
             heard += simulator.heard
-        if heard:  # seldom, faults cut off all nodes from beginning to end
+        if heard:  # rarely, faults partition all nodes for the whole run
             break
 
 
-def test_without_a_genesis_they_would_mix(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the tests above would find."""
+def test_groups_with_the_same_genesis_would_mix(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shows that the tests above can fail."""
     with pytest.raises(PropertyViolation):
         begun_by(monkeypatch, Schedule.draw(1, operations=60, duration=6000), {1}, {1}).run()

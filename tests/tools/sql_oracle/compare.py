@@ -15,17 +15,17 @@ from .record import Call, Contents, Record
 from .rejections import Evidence, find_broken_rule, find_rule
 
 Counts = defaultdict[str, Counter[str]]
-"""By heading and kind."""
+"""Counters by heading and kind."""
 
 _NOW_IN_AN_INDEX = "non-deterministic use of"
 _ORPHAN = Outcome("IntegrityError", "FOREIGN KEY constraint failed")
 _LOCKED = Outcome("OperationalError", "database table is locked")
 _OF_THE_PROCEDURE = re.compile("PRAGMA foreign_keys |BEGIN$|COMMIT$")
-"""The steps around a migration, which the oracle takes whether or not the script has them."""
+"""Statements that wrap a migration. The oracle runs them whether or not the script has them."""
 
 
 class Difference(BaseException):
-    """It is not an `Exception`, so that a `Body` does not take it for a statement's error."""
+    """Not an `Exception`, so that `Body` does not mistake it for a statement's error."""
 
     def __init__(self, kind: str, where: object, **sides: object) -> None:
         lines = [f"{kind}: {where}", *(f"  {side}: {what}" for side, what in sides.items())]
@@ -164,7 +164,7 @@ class Oracle:
         *,
         has_triggers: bool = False,
     ) -> Outcome | None:
-        """Run a method, and return its outcome. None: it continued after a rollback."""
+        """Run a method and return its outcome, or None if it continued after a rollback."""
         with plain.connect(self.path, call.time, "foreign_keys = ON") as db:
             set_up(db)
             if has_triggers:
@@ -200,7 +200,7 @@ class Oracle:
 
 
 class _Follower(Body):
-    """Runs a method on the oracle, and leaves out the statements that were rightly rejected."""
+    """Runs a method on the oracle, and skips the statements that were correctly rejected."""
 
     def __init__(
         self, oracle: Oracle, db: Any, call: Call, found: list[Outcome], skip: Outcome | None
@@ -247,7 +247,7 @@ class _Follower(Body):
 
 
 def _adopt(outcome: Outcome) -> str:
-    """Return or raise what a replica did."""
+    """Reproduce a replica's outcome: return its result or raise its error."""
     if outcome.error:
         raise getattr(sqlite3, outcome.error, LookupError)(outcome.text)
     return outcome.text

@@ -1,4 +1,4 @@
-"""Bugs that `ReplicatedDatabase` once had, put back one at a time into a copy of the library."""
+"""Former bugs of `ReplicatedDatabase`, injected one at a time into a copy of the library."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def run_with(fault: Mutant, *options: str) -> str:
         file.write_text(fault.apply(file.read_text()))
         run = _run(tree, *options)
     replay = re.search(r"^to replay: nox -s sql -- (.*)", run.stdout, re.MULTILINE)
-    # The failure is the fault's only if the same program passes without it.
+    # The fault caused the failure only if the same program passes without it.
     is_found = replay and _run(ROOT, *replay[1].split(), "--no-shrink").returncode == 0
     return run.stdout if is_found else ""
 
@@ -58,5 +58,5 @@ def _run(tree: Path, *options: str) -> subprocess.CompletedProcess[str]:
         stdout=subprocess.PIPE,
         text=True,
         timeout=3600,
-        check=False,  # a failure is what is looked for
+        check=False,  # a failure is expected
     )

@@ -1,7 +1,7 @@
-"""A program from a seed.
+"""Generates a program from a seed.
 
-The generator runs what it writes on a scratch database, so that later statements mostly name tables
-and columns that exist.
+The generator runs its output on a scratch database, so that later statements mostly name tables and
+columns that exist.
 """
 
 from __future__ import annotations
@@ -29,8 +29,9 @@ from .program import (
 from .statements import Catalog, Writer
 
 SEEDS_PER_OUTLINE = 20
-"""So many consecutive seeds give programs with the same outline: the same kinds of steps at the
-same nodes. Such programs can share a cluster."""
+"""This many consecutive seeds give programs with the same outline: the same kinds of steps on the
+same nodes. Such programs can share a cluster.
+"""
 
 _NOT_TRIED = re.compile(r"random|922337203685477580[67]|temp\b|^PRAGMA|^ATTACH", re.IGNORECASE)
 """On the scratch database, these would make the program depend on more than its seed."""
@@ -46,7 +47,7 @@ class Generator:
         write = self.write
         parts = [write.create_table] * write.one(1, 2, 3) + [write.create] * write.one(0, 2, 4)
         parts += [lambda: [write.insert().sql]] * write.one(0, 3, 6)
-        # One failure ends the whole program here, so few schemas may have one.
+        # A failing schema ends the whole program, so only a few schemas may fail.
         schema = self.script(parts, may_fail=write.chance(0.04))
         steps: list[Step] = [Commands(tuple(self.filling() for _ in range(4)), self.node())]
         for _ in range(self.outline.rng.randrange(8, 18)):
@@ -206,7 +207,7 @@ class Generator:
         return [Event(kind, self.node())]  # type: ignore[arg-type]  # they are kinds
 
     def lag(self) -> list[Step]:
-        """A node misses some commands, and gets them in one batch, or by a snapshot."""
+        """A node misses some commands, then catches up in one batch or from a snapshot."""
         node = self.node()
         missed = self.commands() + self.commands()
         end = Event("catch up", node) if self.outline.chance(0.6) else Event("start", node)

@@ -64,7 +64,7 @@ def is_available() -> bool:
 
 @contextlib.contextmanager
 def connect(path: Path, time: float = 0.0, *pragmas: str) -> Iterator[sqlite3.Connection]:
-    """Open a database whose clock stands at `time`, in seconds since 1970."""
+    """Open a database whose clock is frozen at `time`, in seconds since the Unix epoch."""
     _clock().milliseconds = round(time * 1e6) // 1000
     db = sqlite3.connect(f"{path.as_uri()}?vfs=oracle", uri=True, isolation_level=None)
     with contextlib.closing(db):

@@ -1,4 +1,4 @@
-"""What a program consists of, and the method body that runs its statements on either side."""
+"""The structure of a program, and the method body that runs it on replicas and on the oracle."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ COUNTERS = "SELECT last_insert_rowid(), changes()"
 
 
 class Statement(NamedTuple):
-    """One thing that a method does. It is a tuple, so that it can be an argument of a command."""
+    """One action of a method. It is a tuple, so that it can be an argument of a command."""
 
     sql: str
     parameters: tuple[Any, ...] = ()
@@ -93,7 +93,7 @@ Step: TypeAlias = Commands | Query | Migration | Event
 @attrs.frozen
 class Program:
     seed: int
-    """Decides the order of tasks in the cluster."""
+    """Seeds the task scheduling in the cluster."""
     schema: Migration
     steps: tuple[Step, ...]
 
@@ -122,9 +122,9 @@ class Outcome(NamedTuple):
     """What a statement, or a whole call, returned or raised."""
 
     error: str
-    """The name of the exception's class; empty: there was none."""
+    """The name of the exception class, or empty on success."""
     text: str
-    """The message, or the `repr` of the result, which tells 1 from 1.0."""
+    """The message, or the `repr` of the result, which distinguishes 1 from 1.0."""
 
     @classmethod
     def of(cls, error: BaseException) -> Outcome:
@@ -202,10 +202,10 @@ def set_up(db: sqlite3.Connection) -> None:
 
 
 WORDS = ("ant", "bee", "cat", "dog", "elk")
-"""What texts are made of."""
+"""The vocabulary of generated text."""
 
 OWN_OBJECTS = "tbl_name NOT LIKE 'trioraft%'"
-"""Leaves out the tables that the library keeps in the same file."""
+"""Excludes the library's own tables, which are in the same file."""
 
 
 def read_contents(db: sqlite3.Connection) -> dict[str, str]:

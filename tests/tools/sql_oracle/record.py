@@ -1,4 +1,4 @@
-"""What the replicas did with a program."""
+"""The record of a program's run on the replicas."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ class Contents:
 @attrs.define
 class Record:
     schema: Outcome = Outcome("", "")  # noqa: RUF009  # immutable
-    """What became of ``schema[1]``."""
+    """The outcome of ``schema[1]``."""
     history: list[Call | Contents] = attrs.Factory(list)
     """In the order of the log."""
     failure: tuple[str, str] | None = None
-    """Why the program did not run to its end: the kind, and details."""
+    """Why the program did not finish: the kind of failure, and details."""
     counts: Counter[str] = attrs.Factory(Counter)

@@ -98,7 +98,7 @@ class Rule:
     """A pattern in the message of the rejection."""
     applies: Callable[[Evidence], bool]
     is_certain: bool = True
-    """Where it applies, the statement must fail. False: that depends on the rows."""
+    """Whether the statement must fail if the rule applies. If False, that depends on the rows."""
 
 
 RULES = (

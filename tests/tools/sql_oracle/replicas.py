@@ -45,7 +45,7 @@ from .program import (
 from .record import Call, Contents, Record
 
 STEP_SECONDS = 60
-"""Of virtual time."""
+"""The time limit per step, in virtual seconds."""
 
 
 class Subject(ReplicatedDatabase, on_connect=set_up):
@@ -74,7 +74,7 @@ class ReplicaStoppedError(Exception):
 
 
 class Group:
-    """One program, and its replicas on the nodes that run."""
+    """One program, and its replicas on the running nodes."""
 
     def __init__(self, program: Program, directory: Path) -> None:
         self.program, self.directory = program, directory
@@ -95,7 +95,7 @@ class Group:
             self.replicas[manager.node_id] = group, database
 
     def make_database(self, node: int) -> Subject:
-        """Make a replica with the current schema, which notes where each call is in the log."""
+        """Create a replica with the current schema that records the log index of each call."""
         kind: Any = type("Subject", (Subject,), {"schema": self.schema})
         batch = list[Call]()
 
@@ -176,7 +176,7 @@ class Group:
             self.schema = {each: self.schema[each] for each in range(1, len(self.schema))}
 
     async def settle(self) -> None:
-        """Wait until the replicas that run have applied everything."""
+        """Wait until the running replicas have applied everything."""
         for group, _ in self.replicas.values():
             while True:
                 try:
@@ -214,7 +214,7 @@ class Cluster:
         self.network = MemoryNetwork(random.Random(self.seed))
         self.disks = {node: SimulatedDisk(random.Random(self.seed)) for node in NODES}
         self.running = dict[int, tuple[trio.Event, trio.Event]]()
-        """For each node, the events that it shall stop, and that it has stopped."""
+        """For each node, an event that requests its shutdown, and one that reports completion."""
 
     async def run(self) -> None:
         with trio.fail_after(STEP_SECONDS):
@@ -264,7 +264,7 @@ class Cluster:
             group.check_running()
 
     async def start(self) -> None:
-        """Start the nodes that do not run."""
+        """Start the stopped nodes."""
         async with trio.open_nursery() as starting:
             for node in NODES:
                 if node not in self.running:

@@ -23,7 +23,7 @@ class Failure:
     program: Program
     difference: Difference
     replay: str
-    """The options that show it again."""
+    """The command-line options that reproduce it."""
 
     def shrunk(self) -> Failure:
         smallest = self
@@ -48,7 +48,7 @@ class Failure:
 
 @contextlib.contextmanager
 def _directory() -> Iterator[Path]:
-    """A directory in memory, if there is one: the replicas sync their files."""
+    """Yield a directory on tmpfs if possible, because the replicas sync their files."""
     with tempfile.TemporaryDirectory(dir="/dev/shm" if Path("/dev/shm").is_dir() else None) as name:
         yield Path(name)
 

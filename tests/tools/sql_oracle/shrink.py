@@ -1,4 +1,4 @@
-"""Makes a failing program shorter, by leaving out parts as long as it still fails."""
+"""Shrinks a failing program by removing parts for as long as it still fails."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 def shrink(program: Program, fails: Callable[[Program], bool], attempts: int = 400) -> Program:
-    """Return a part of `program` that `fails`, after at most so many runs."""
+    """Return a subset of `program` that `fails`, using at most `attempts` runs."""
     for parts in (_fewer_steps, _fewer_statements) * 2:
         position = 0
         while attempts and position < len(candidates := [*parts(program)]):

@@ -76,7 +76,7 @@ OF_THE_CONNECTION = (
 class Table:
     name: str
     columns: tuple[str, ...]
-    """Those that can be written."""
+    """The writable columns."""
     sql: str
 
     @property
@@ -533,7 +533,7 @@ class Writer:
         return Statement(self.one(*choices))
 
     def stored_time(self) -> list[Statement]:
-        """The current time on its way into an index or a generated column."""
+        """Statements that try to store the current time in an index or a generated column."""
         name, time = self.name("n"), self.one(*NOW, *["date(a)"] * 8)
         table = f"CREATE TABLE {name} (a)"
         index = f"CREATE INDEX {self.name('i')} ON {name}"

@@ -53,7 +53,7 @@ def test_replicas_agree_with_plain_sqlite(caplog: pytest.LogCaptureFixture) -> N
     assert counts["events"]["commands that shared a batch"] > 100
 
 
-def test_a_seed_decides_the_program(tmp_path: Path) -> None:
+def test_a_seed_determines_the_program(tmp_path: Path) -> None:
     one, again, other = (generate(seed, tmp_path / str(n)) for n, seed in enumerate((7, 7, 8)))
     assert one == again
     assert one.steps != other.steps
@@ -98,7 +98,7 @@ def test_a_missing_rejection_is_found(
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
-def test_a_fault_still_fits_the_code(fault: Mutant) -> None:
+def test_a_fault_still_applies_to_the_source(fault: Mutant) -> None:
     text = (ROOT / "trioraft" / fault.path).read_text()
     compile(changed := fault.apply(text), fault.path, "exec")
     assert changed != text

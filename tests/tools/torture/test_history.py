@@ -56,16 +56,16 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_a_history_that_a_register_could_have_given(name: str) -> None:
+def test_a_linearizable_history_is_accepted(name: str) -> None:
     assert find_violation(GOOD[name]) is None
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_history_that_no_register_could_have_given(name: str) -> None:
+def test_a_non_linearizable_history_is_rejected(name: str) -> None:
     assert find_violation(BAD[name])
 
 
-def test_the_first_wrong_answer_ends_what_is_shown() -> None:
+def test_the_reported_history_ends_at_the_first_wrong_result() -> None:
     wrong = read(1, 4, 5)
     found = find_violation([*BAD["from the past"], read(2, 6, 7)])
     assert found is not None
@@ -73,7 +73,7 @@ def test_the_first_wrong_answer_ends_what_is_shown() -> None:
 
 
 def _is_possible(calls: list[Call]) -> bool:
-    """Try every order that the times allow, with and without the calls that have no answer."""
+    """Try every order consistent with real time, with and without the calls that never returned."""
     answered = [call for call in calls if call.ended < math.inf]
     others = [call for call in calls if call.ended == math.inf and call.kind != "read"]
     return any(
@@ -95,7 +95,7 @@ def _is_possible_order(order: Sequence[Call]) -> bool:
     return True
 
 
-def test_like_the_search_through_every_order() -> None:
+def test_the_checker_agrees_with_brute_force() -> None:
     rng = random.Random(1)
     verdicts = []
     for _ in range(1500):
@@ -120,8 +120,9 @@ def test_like_the_search_through_every_order() -> None:
 
 
 def possible_history(rng: random.Random, key: str) -> list[Call]:
-    """Return what 15 clients may have seen of a register that works. All of them call it all the
-    time, and some calls get no answer.
+    """Return a linearizable history of 15 clients that call one register continuously.
+
+    Some calls never return.
     """
     free = [rng.random() for _ in range(15)]
     moments = []
@@ -136,7 +137,7 @@ def possible_history(rng: random.Random, key: str) -> list[Call]:
         if rng.random() < 0.03:
             call.ended = math.inf
             if rng.random() < 0.5:
-                continue  # it never happens
+                continue  # it never takes effect
         if call.kind == "change":
             call.expected = rng.choice((register, seen))
             call.done = call.expected == register
@@ -148,7 +149,7 @@ def possible_history(rng: random.Random, key: str) -> list[Call]:
 
 
 def test_long_histories_of_many_clients() -> None:
-    """100,000 calls take some ten seconds. This is a tenth of them."""
+    """100,000 calls take about ten seconds, so this uses a tenth as many."""
     rng = random.Random(2)
     histories = [possible_history(rng, str(number)) for number in range(70)]
     assert find_violation(itertools.chain.from_iterable(histories)) is None
