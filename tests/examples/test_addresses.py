@@ -86,11 +86,13 @@ def test_one_node_alone() -> None:
         (1, A, ["0.0.0.0:5002"], "is a wildcard address"),
     ],
 )
-def test_contradictions_are_named(own_id: int, own_text: str, peers: list[str], match: str) -> None:
+def test_contradictory_options_are_reported(
+    own_id: int, own_text: str, peers: list[str], match: str
+) -> None:
     with pytest.raises(AddressError, match=match):
         number_nodes(own_id, own(own_text), peers)
 
 
-def test_listening_on_every_interface_names_no_node() -> None:
+def test_a_wildcard_address_is_rejected() -> None:
     with pytest.raises(AddressError, match="is a wildcard address"):
         make_address("::", 5001)

@@ -100,7 +100,7 @@ def test_a_duplicated_write_is_found(cluster: Cluster) -> None:
     assert "applied 2 times" in findings.problems()[0]
 
 
-def test_an_unknown_write_may_be_there_or_not_but_once(cluster: Cluster) -> None:
+def test_a_write_with_an_unknown_outcome_may_be_applied_at_most_once(cluster: Cluster) -> None:
     there, nowhere = cluster.ledger.open(1, client=1), cluster.ledger.open(1, client=1)
     cluster.hold_everywhere(there, index=7)
     findings = cluster.audit()
@@ -111,7 +111,7 @@ def test_an_unknown_write_may_be_there_or_not_but_once(cluster: Cluster) -> None
     assert list(cluster.audit().duplicated) == [there.key]
 
 
-def test_a_refused_write_that_is_there_is_found(cluster: Cluster) -> None:
+def test_a_rejected_write_that_was_applied_is_found(cluster: Cluster) -> None:
     write = cluster.ledger.open(1, client=1)
     cluster.ledger.reject(write)
     assert cluster.audit().problems() == []
@@ -130,7 +130,7 @@ def test_a_key_in_the_wrong_group_is_found(cluster: Cluster) -> None:
     assert list(cluster.audit().phantom) == [write.key]
 
 
-def test_keys_of_other_runs_are_nobody_s_business(cluster: Cluster) -> None:
+def test_keys_of_other_runs_are_ignored(cluster: Cluster) -> None:
     cluster.replica(1, 1).rows["earlier-c0-1"] = StoredRow(3, 7, None)
     assert cluster.audit().problems() == []
 

@@ -36,14 +36,14 @@ def apply(machine: StateMachine, index: int, command: bytes) -> Any:
 
 
 def through_bytes(records: Iterable[Any]) -> Iterator[Any]:
-    """What the records are when they come back from a file."""
+    """Round-trip records through the codec, as a snapshot file would."""
     return (decode_value(encode_value(record)) for record in records)
 
 
-# --- machines -------------------------------------------------------------------------------------
+# --- state machines -------------------------------------------------------------------------------
 
 
-def test_a_restored_counting_machine_goes_on_counting() -> None:
+def test_a_restored_counting_machine_continues_counting() -> None:
     machine, restored = CountingMachine(), CountingMachine()
     apply(machine, 1, b"x")
     apply(machine, 2, b"x")
@@ -72,7 +72,7 @@ def test_a_ring_does_not_grow() -> None:
     assert sorted(machine.ring.slots) == [b"6", b"7", b"8", b"9"]
 
 
-def test_a_generated_state_is_as_large_as_it_says_and_checked_when_it_comes_back() -> None:
+def test_a_generated_state_has_the_requested_size_and_is_verified_on_restore() -> None:
     machine, restored = GeneratedMachine(40), GeneratedMachine(0)
     apply(machine, 1, b"x")
     records = list(through_bytes(machine.snapshot()))
@@ -89,13 +89,13 @@ def test_a_generated_state_is_as_large_as_it_says_and_checked_when_it_comes_back
 # --- arithmetic -----------------------------------------------------------------------------------
 
 
-def test_only_millions_of_proposals_run_with_the_settings_of_the_library() -> None:
+def test_only_large_runs_use_the_default_log_limits() -> None:
     assert years.limits_for(5_000_000) == LogLimits()
     small = years.limits_for(200_000)
     assert (small.snapshot_entries, small.log_file_size) == (20_000, 3_520_000)
 
 
-def test_a_proposal_of_the_years_takes_no_more_than_the_bound_says() -> None:
+def test_a_proposal_of_the_years_scenario_stays_within_its_size_bound() -> None:
     payload = encode_value(bytes(years.COMMAND_BYTES))
     assert (
         len(seal(GroupKey(1), Entry(1 << 40, 1 << 20, EntryKind.COMMAND, payload)))
@@ -104,13 +104,13 @@ def test_a_proposal_of_the_years_takes_no_more_than_the_bound_says() -> None:
     assert len(payload) <= years.SLOT_BYTES_MAX
 
 
-def test_what_happens_near_a_roll_over_is_told_apart() -> None:
+def test_samples_near_a_rollover_are_separated() -> None:
     samples = [(9.0, 0.1), (9.9, 0.2), (10.5, 0.3), (11.4, 0.5), (11.6, 0.4), (20.0, 12.0)]
     assert groups._split(samples, [10.0]) == ([0.2, 0.3, 0.5, 12.0], [0.1, 0.4])
     assert groups._split(samples, []) == ([], [0.1, 0.2, 0.3, 0.5, 0.4, 12.0])
 
 
-def test_a_gap_is_the_longest_time_without_a_count_also_while_it_lasts() -> None:
+def test_a_gap_is_the_longest_time_without_progress() -> None:
     counts = [0]
     gap = Gap(lambda: counts[-1])
     start = gap._since
@@ -122,7 +122,7 @@ def test_a_gap_is_the_longest_time_without_a_count_also_while_it_lasts() -> None
 
 
 class Group:
-    """Refuses every other proposal."""
+    """Rejects every other proposal."""
 
     def __init__(self) -> None:
         self.asked = 0
@@ -141,7 +141,7 @@ class Manager:
         return self.group
 
 
-async def test_a_steady_load_counts_what_was_acknowledged_and_repeats_what_was_refused(
+async def test_a_steady_load_counts_acknowledgements_and_retries_rejections(
     autojump_clock: Any,
 ) -> None:
     manager: Any = Manager()
@@ -162,7 +162,7 @@ async def test_a_steady_load_counts_what_was_acknowledged_and_repeats_what_was_r
         (["--seconds", "0"], "--seconds must be from"),
     ],
 )
-def test_the_benchmark_refuses_what_cannot_be(
+def test_the_benchmark_rejects_invalid_arguments(
     arguments: list[str], text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as caught:
@@ -183,7 +183,7 @@ def run(*arguments: str) -> dict[str, Any]:
 
 
 @pytest.mark.processes
-def test_a_process_tells_what_it_has_in_memory() -> None:
+def test_a_process_reports_its_memory_use() -> None:
     with Child("benchmarks.baseline", "--file", "/dev/null") as child:
         child.receive()
         child.reset_peak()
@@ -193,9 +193,9 @@ def test_a_process_tells_what_it_has_in_memory() -> None:
 
 
 @pytest.mark.processes
-def test_a_node_goes_on_while_its_answer_is_not_read(tmp_path: Path) -> None:
-    """Answers are read from one node after the other. A node that stood still meanwhile would
-    make the writes of the others fail.
+def test_a_node_keeps_running_while_its_response_is_unread(tmp_path: Path) -> None:
+    """Responses are read from one node at a time. A node that blocked meanwhile would make the
+    writes of the others fail.
     """
     ports = free_ports(2)
     with (
@@ -206,7 +206,7 @@ def test_a_node_goes_on_while_its_answer_is_not_read(tmp_path: Path) -> None:
             nodes.start(number)
         leader = nodes.running[nodes.leader()]
         [follower] = [node for node in nodes.running.values() if node is not leader]
-        # NB: the answer to these reads is larger than a pipe.
+        # The response to these reads exceeds the pipe buffer.
         reads = {"groups": [1], "clients": 64, "level": "stale", "seconds": 0.3, "warm_up": 0}
         fcntl.fcntl(follower.process.stdout, fcntl.F_SETPIPE_SZ, 4096)
         follower.send({"do": "measure", **reads})
@@ -266,7 +266,7 @@ def _find_nothing(_folder: Path) -> str:
     raise Missing("there is no etcd")
 
 
-def test_a_write_to_etcd_is_what_its_protocol_says() -> None:
+def test_an_etcd_put_is_encoded_as_protobuf() -> None:
     value = bytes(range(256)) * 2
     request = put_request(b"key", value)
     assert request[:5] == b"\x0a\x03key"  # field 1, 3 bytes

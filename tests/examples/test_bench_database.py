@@ -6,7 +6,7 @@ import trio
 from benchmarks.database import measure
 
 
-async def test_each_object_answers() -> None:
+async def test_each_object_is_measured() -> None:
     with trio.fail_after(60):
         found = await measure(0.01, rounds=1)
     assert len(found) == 3 * 2 * 3

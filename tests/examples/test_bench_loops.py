@@ -8,7 +8,7 @@ from benchmarks import loops
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_each_way_has_its_figures(capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_variant_has_a_row(capsys: pytest.CaptureFixture[str]) -> None:
     loops.main(["--rounds", "1", "--seconds", "0.01"])
     rows = [line.split("|")[1:-1] for line in capsys.readouterr().out.splitlines() if line]
     assert [row[0].strip() for row in rows if row[1].strip()[:1].isdigit()] == [

@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 class Server:
-    """The other end of a connection."""
+    """The server side of a connection."""
 
     def __init__(self, kind: type[Connection]) -> None:
         with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -33,7 +33,7 @@ class Server:
         return self._socket.recv(1 << 16)
 
     def answer(self, data: bytes) -> list[int]:
-        """Send an answer byte by byte; return the clients that are answered."""
+        """Send a response byte by byte, and return the clients whose writes it acknowledges."""
         answered = []
         for byte in data:
             self._socket.sendall(bytes((byte,)))
@@ -87,7 +87,7 @@ def test_an_etcd_write_is_acknowledged_by_its_stream(etcd: Server) -> None:
     assert etcd.answer(frame(DATA, 0, 1)) == [7]
 
 
-def test_a_write_that_etcd_refuses_is_an_error(etcd: Server) -> None:
+def test_a_write_that_etcd_rejects_is_an_error(etcd: Server) -> None:
     etcd.client.write(7, 1, b"command")
     with pytest.raises(SystemExit, match="rejected"):
         etcd.answer(frame(HEADERS, 4 | END, 1, b"grpc-status"))
@@ -140,7 +140,7 @@ RESULT = {
 }
 
 
-def test_a_page_gets_its_parts_and_plots_and_keeps_the_rest(tmp_path: Path) -> None:
+def test_writing_a_page_replaces_only_marked_sections_and_plots(tmp_path: Path) -> None:
     path = tmp_path / "page.md"
     parts = [f"<!-- {part} -->\nold\n<!-- end of {part} -->\nkept\n" for part in PARTS]
     path.write_text("".join(parts))
@@ -155,18 +155,18 @@ def test_a_page_gets_its_parts_and_plots_and_keeps_the_rest(tmp_path: Path) -> N
         assert "other & <more>" in drawn
 
 
-def test_a_page_without_a_place_is_refused_before_anything_is_measured(tmp_path: Path) -> None:
+def test_a_page_without_markers_is_rejected_before_measuring(tmp_path: Path) -> None:
     path = tmp_path / "page.md"
     path.write_text("<!-- systems -->")
     with pytest.raises(SystemExit, match="lacks the markers"):
         peers.run_peers(1, 10, tmp_path, path)
 
 
-def test_the_page_of_the_documentation_has_all_places() -> None:
+def test_the_performance_page_has_all_markers() -> None:
     Page(ROOT / "docs" / "performance.md")
 
 
-def test_the_table_says_what_must_be_known() -> None:
+def test_the_table_shows_settings_and_caveats() -> None:
     head, own, _ = peers.cells(RESULT)
     assert len(head) == len(own)
     assert own[:3] == ["trioraft\n1.2", "yes\ndefault", "1,234 *\n1.23, 123"]
@@ -178,7 +178,7 @@ def test_the_table_says_what_must_be_known() -> None:
 # --- short runs -----------------------------------------------------------------------------------
 
 
-def test_what_is_not_installed_is_left_out_with_a_word(
+def test_a_missing_system_is_skipped_with_an_install_hint(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(peers, "find_program", lambda name: None)
@@ -222,7 +222,7 @@ def test_a_short_round(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFi
     assert cli.main(["--peers", "--seconds", "1", "--groups", "10"]) == 0
     output = capsys.readouterr()
     assert re.search(r"trioraft .* yes ", output.out)
-    assert "PySyncObj" in output.out  # left out with a word if its leader falls on a busy machine
+    assert "PySyncObj" in output.out  # reported as skipped if it loses its leader on a busy host
     assert "broken is skipped" in output.err
     [seconds] = re.findall(r"one node is killed: \D*([\d.]+)", output.out)
     assert float(seconds) > 0.5, "no group has a new leader before the old one counts as dead"

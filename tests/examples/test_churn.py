@@ -54,7 +54,7 @@ def view(
 
 @attrs.define
 class FakeClient:
-    """Notes what it is asked, and answers everything with yes, or as it is told."""
+    """Records requests. They all succeed, unless `answers` is overridden."""
 
     asked: list[tuple[int, str, str, Any]] = attrs.Factory(list)
     answers: Callable[[int, str, str], HttpResponse | Exception] = lambda *_request: yes()
@@ -83,7 +83,7 @@ def yes(body: bytes = b'{"leader": 2, "index": 5}') -> HttpResponse:
     return HttpResponse(200, {}, body)
 
 
-# --- what is possible -----------------------------------------------------------------------------
+# --- possible actions -----------------------------------------------------------------------------
 
 
 def test_a_group_of_three_voters_loses_none() -> None:
@@ -99,7 +99,7 @@ def test_a_group_of_three_voters_loses_none() -> None:
     assert more == ["demote", "remove_and_leave", "remove_for_good", "transfer", "snapshot"]
 
 
-def test_nobody_who_is_down_is_brought_in() -> None:
+def test_a_node_that_is_down_is_never_added() -> None:
     acts = ChurnActions(FakeClient(), random.Random(1))
     assert acts.possible(1, view(voters={1, 2, 3}, learners={4}, up={1, 2, 3})) == [
         "remove_and_leave",
@@ -108,7 +108,7 @@ def test_nobody_who_is_down_is_brought_in() -> None:
     ]
 
 
-async def test_no_act_leaves_fewer_voters_than_needed_and_each_says_what_it_goes_by() -> None:
+async def test_actions_keep_enough_voters_and_name_the_expected_configuration() -> None:
     for seed in range(200):
         rng = random.Random(seed)
         nodes = rng.sample(range(1, 6), 5)
@@ -134,7 +134,7 @@ async def test_no_act_leaves_fewer_voters_than_needed_and_each_says_what_it_goes
         )
 
 
-async def test_a_new_member_has_a_replica_before_anybody_counts_on_it() -> None:
+async def test_a_replica_is_created_before_it_becomes_a_member() -> None:
     client = FakeClient()
     await ChurnActions(client, random.Random(1)).all["replace"](
         1, view(voters={1, 2, 3}, up={1, 2, 3, 4})
@@ -148,14 +148,14 @@ async def test_a_new_member_has_a_replica_before_anybody_counts_on_it() -> None:
     assert len(client.changes[0]["voters"]) == 3
 
 
-async def test_only_who_has_applied_something_takes_a_snapshot() -> None:
+async def test_only_replicas_with_applied_entries_take_snapshots() -> None:
     client = FakeClient()
     for seed in range(20):
         await ChurnActions(client, random.Random(seed)).all["snapshot"](1, view(voters={1, 2, 3}))
     assert {node_id for node_id, *_ in client.asked} == {1}
 
 
-async def test_a_replica_goes_for_good_once_its_removal_is_committed_and_may_come_again() -> None:
+async def test_a_replica_is_deleted_after_its_removal_commits_and_may_rejoin() -> None:
     client = FakeClient()
     acts = ChurnActions(client, random.Random(1))
     await acts.all["remove_for_good"](1, view(voters={1, 2, 3}, learners={4}))
@@ -171,7 +171,9 @@ async def test_a_replica_goes_for_good_once_its_removal_is_committed_and_may_com
     assert {method for _, method, _, _ in client.asked} == {"PUT"}
 
 
-async def test_who_is_never_told_is_removed_all_the_same(autojump_clock: MockClock) -> None:
+async def test_a_replica_unaware_of_its_removal_is_deleted_by_force(
+    autojump_clock: MockClock,
+) -> None:
     client = FakeClient()
     client.answers = lambda _node_id, method, path: (
         RejectedError("group-exists", "it votes")
@@ -210,7 +212,7 @@ def act(kind: str, seen: GroupView, tmp_path: Path, response: Exception | None) 
     return made
 
 
-def test_what_succeeds_and_what_does_not_is_counted(tmp_path: Path) -> None:
+def test_successes_and_failures_are_counted(tmp_path: Path) -> None:
     seen = view(voters={1, 2, 3})
     assert act("snapshot", seen, tmp_path, None).done["snapshot"] == 1
     rejected = act("snapshot", seen, tmp_path, RejectedError("not-leader", "no"))
@@ -223,12 +225,12 @@ def test_what_succeeds_and_what_does_not_is_counted(tmp_path: Path) -> None:
     assert (unknown.unknown, unknown._problems) == (1, [])
 
 
-def test_a_refusal_that_nobody_documented_fails_the_run(tmp_path: Path) -> None:
+def test_an_undocumented_rejection_fails_the_run(tmp_path: Path) -> None:
     made = act("transfer", view(voters={1, 2, 3}), tmp_path, RejectedError("needs_joint", "no"))
     assert "needs_joint" in made.problems()[0]
 
 
-def test_an_act_that_never_succeeded_fails_the_run(tmp_path: Path) -> None:
+def test_an_action_that_never_succeeded_fails_the_run(tmp_path: Path) -> None:
     made = make_churn(tmp_path, FakeClient())
     made.done.update({kind: 1 for kind in made.done if kind != "demote"})
     assert made.problems() == ["these churn actions never succeeded: demote"]
@@ -236,7 +238,7 @@ def test_an_act_that_never_succeeded_fails_the_run(tmp_path: Path) -> None:
     assert made.problems() == []
 
 
-async def test_an_act_that_takes_for_ever_fails_the_run(
+async def test_an_action_that_takes_too_long_fails_the_run(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
     made = make_churn(tmp_path, FakeClient())
@@ -250,7 +252,7 @@ async def test_an_act_that_takes_for_ever_fails_the_run(
     assert "took 26.0 s" in made.problems()[0]
 
 
-def test_what_was_done_least_often_is_next(tmp_path: Path) -> None:
+def test_the_least_frequent_action_is_chosen_next(tmp_path: Path) -> None:
     made = make_churn(tmp_path, FakeClient())
     made.done.update(add=2, replace=2, transfer=1, snapshot=2)
     assert made._choose(1, view(voters={1, 2, 3})) == "transfer"
@@ -268,7 +270,7 @@ def test_the_kinds_are_those_of_the_documentation() -> None:
     } <= documented
 
 
-# --- groups that come and go ----------------------------------------------------------------------
+# --- scratch groups -------------------------------------------------------------------------------
 
 
 def make_scratch(tmp_path: Path, client: FakeClient) -> ScratchGroups:
@@ -280,7 +282,7 @@ def make_scratch(tmp_path: Path, client: FakeClient) -> ScratchGroups:
     return ScratchGroups(nodes, client, 9, random.Random(1), Counter())
 
 
-async def test_a_life_is_begun_on_three_nodes_checked_and_ended_there(
+async def test_a_scratch_group_is_created_checked_and_removed_on_three_nodes(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
     client = FakeClient()
@@ -301,11 +303,11 @@ async def test_a_life_is_begun_on_three_nodes_checked_and_ended_there(
     assert [node_id for node_id, method, _, _ in client.asked if method == "DELETE"][5:] == [
         node_id for node_id, _ in begun
     ]
-    assert len(scratch.problems) == 2  # both readers saw what was never written in this life
+    assert len(scratch.problems) == 2  # both readers saw a value from an earlier incarnation
     assert "b'old'" in scratch.problems[0]
 
 
-async def test_a_node_that_never_does_it_ends_the_lives(
+async def test_an_unresponsive_node_aborts_the_scratch_cycle(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
     client = FakeClient()
@@ -315,7 +317,7 @@ async def test_a_node_that_never_does_it_ends_the_lives(
     assert len(client.asked) > scratch_groups.STUCK_SECONDS
 
 
-async def test_the_operator_stops_when_told(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_the_operator_stops_on_request(tmp_path: Path, autojump_clock: MockClock) -> None:
     client = FakeClient(seen=view(voters={1, 2, 3}))
     made = make_churn(tmp_path, client)
     made._scratch.clear()
@@ -327,7 +329,9 @@ async def test_the_operator_stops_when_told(tmp_path: Path, autojump_clock: Mock
     assert made._idle == {1}
 
 
-async def test_answers_are_told_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_error_responses_are_classified(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     nodes = ClusterNodes(1, 1, tmp_path, LogLimits(), lambda _: None)
     nodes.nodes[1] = NodeProcess(1, 1, 1, tmp_path, (), state=NodeState.UP)
     answers: list[HttpResponse] = []

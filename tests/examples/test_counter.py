@@ -16,7 +16,7 @@ PROGRAM = Path(counter.__file__)
 
 
 @pytest.mark.processes
-def test_it_counts_on_when_it_is_run_again(tmp_path: Path) -> None:
+def test_the_count_survives_a_restart(tmp_path: Path) -> None:
     for said in ("5\n", "10\n"):
         done = subprocess.run(
             [sys.executable, "-X", "dev", "-W", "error", str(PROGRAM)],
@@ -30,7 +30,7 @@ def test_it_counts_on_when_it_is_run_again(tmp_path: Path) -> None:
 
 
 def test_it_is_fifteen_lines() -> None:
-    """What a reader has to take in: the class and `main`."""
+    """Counts only the class and `main`."""
     text = PROGRAM.read_text()
     parts = [
         node

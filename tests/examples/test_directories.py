@@ -56,7 +56,7 @@ def test_small_settings_make_a_small_bound() -> None:
     assert LIMITS.storage_config(Path("x")).max_log_file_size == 1 << 20
 
 
-def test_a_write_of_the_load_takes_no_more_than_the_bound_says() -> None:
+def test_a_write_of_the_load_stays_within_its_size_bound() -> None:
     write = Ledger("0123abcd").open(group_id=9999, client=999)
     write.key = "0123abcd-c999-10000000"
     payload = encode_call(
@@ -87,7 +87,7 @@ def nodes(tmp_path: Path) -> ClusterNodes:
     return nodes
 
 
-async def test_a_directory_beyond_its_bound_is_a_problem_told_once(nodes: ClusterNodes) -> None:
+async def test_a_directory_beyond_its_bound_is_reported_once(nodes: ClusterNodes) -> None:
     told: list[str] = []
     watch = DiskMonitor(nodes, Observer(nodes, told.append), LIMITS, 1, told.append)
     wal = nodes.nodes[1].directory / "wal"

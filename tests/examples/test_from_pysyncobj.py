@@ -1,5 +1,5 @@
-"""The page for users of PySyncObj: it has everything that they may look for, and its program does
-what it did before.
+"""The PySyncObj migration guide covers its whole public API, and the ported program behaves like
+the original.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def public(thing: Any) -> set[str]:
     return {name for name in dir(thing) if not name.startswith("_")}
 
 
-def test_the_page_has_everything_that_is_public() -> None:
+def test_the_page_covers_the_public_api_of_pysyncobj() -> None:
     pysyncobj = pytest.importorskip("pysyncobj")
     batteries = pytest.importorskip("pysyncobj.batteries")
     names = public(pysyncobj.SyncObj) - NOT_FOR_USERS

@@ -32,7 +32,7 @@ GROUP = 7
 
 @pytest.fixture
 async def connection(tmp_path: Path, nursery: trio.Nursery) -> AsyncIterator[HttpConnection]:
-    """A client of a node that is its own cluster."""
+    """A client of a single-node cluster."""
     async with open_manager(
         node_id=1,
         cluster_id="test",
@@ -72,7 +72,7 @@ async def test_an_empty_value_is_a_value(connection: HttpConnection) -> None:
 @pytest.mark.parametrize(
     "level, status", [("linearizable", 200), ("follower", 200), ("stale", 200), ("any", 400)]
 )
-async def test_levels_of_reading(connection: HttpConnection, level: str, status: int) -> None:
+async def test_read_levels(connection: HttpConnection, level: str, status: int) -> None:
     await connection.request("PUT", "/groups/7/keys/k", b"v")
     before = (await connection.request("GET", "/groups/7")).json()["last"]
     got = await connection.request("GET", f"/groups/7/keys/k?level={level}")
@@ -81,10 +81,10 @@ async def test_levels_of_reading(connection: HttpConnection, level: str, status:
         assert (got.body, got.headers[b"raft-version"]) == (b"v", b"1")
     assert (await connection.request("GET", "/groups/7")).json()[
         "last"
-    ] == before  # a read is in no log
+    ] == before  # reads append no entries
 
 
-async def test_who_is_in_a_group_is_told(connection: HttpConnection) -> None:
+async def test_the_group_report_lists_its_members(connection: HttpConnection) -> None:
     told = (await connection.request("GET", "/groups/7")).json()
     assert (told["voters"], told["learners"], told["outgoing"], told["configuration"]) == (
         [1],
@@ -101,7 +101,7 @@ async def test_members_leader_and_snapshot(connection: HttpConnection) -> None:
         said = answer.json()
         return answer.status, said.get("kind", said)
 
-    # until then the leader has committed nothing of its term
+    # Membership changes require that the leader has committed an entry in its term.
     await connection.request("PUT", "/groups/7/keys/k", b"v")
     assert await put("/groups/7/members", {"voters": [1], "expect": 0}) == (
         200,
@@ -117,7 +117,7 @@ async def test_members_leader_and_snapshot(connection: HttpConnection) -> None:
     assert (taken.status, taken.json()) == (200, {"index": written.json()["index"]})
 
 
-async def test_replicas_come_and_go(connection: HttpConnection) -> None:
+async def test_replicas_can_be_added_and_removed(connection: HttpConnection) -> None:
     async def ask(method: str, path: str, value: Any = None) -> tuple[int, str | None]:
         answer = await connection.request(
             method, path, b"" if value is None else json.dumps(value).encode()
@@ -191,7 +191,7 @@ async def test_status_and_local_copy(connection: HttpConnection) -> None:
         ("PUT", "/groups/9", 400),
     ],
 )
-async def test_bad_input_is_named(
+async def test_bad_input_gets_an_error_response(
     connection: HttpConnection, method: str, path: str, status: int
 ) -> None:
     answer = await connection.request(method, path)
@@ -217,7 +217,7 @@ async def test_bad_input_is_named(
         ("/groups/9", b'{"join": true, "incarnation": 0}'),
     ],
 )
-async def test_a_bad_body_is_named_and_nothing_changes(
+async def test_a_bad_body_is_rejected_and_nothing_changes(
     connection: HttpConnection, path: str, body: bytes
 ) -> None:
     answer = await connection.request("PUT", path, body)
@@ -225,7 +225,7 @@ async def test_a_bad_body_is_named_and_nothing_changes(
     assert (await connection.request("GET", "/groups/9")).status == 404
 
 
-async def test_a_value_that_is_too_large_is_refused(connection: HttpConnection) -> None:
+async def test_a_value_that_is_too_large_is_rejected(connection: HttpConnection) -> None:
     assert (
         await connection.request("PUT", "/groups/7/keys/k", bytes(1024 * 1024 + 1))
     ).status == 413
@@ -234,7 +234,7 @@ async def test_a_value_that_is_too_large_is_refused(connection: HttpConnection) 
 
 @attrs.define
 class FailingGroup:
-    """A group whose object raises what it is told to, in each method."""
+    """A group whose state machine raises the given error from every method."""
 
     error: BaseException | None = None
     leader: int | None = 2
@@ -284,7 +284,7 @@ async def ask(
         (trioraft.ConfigError("bad"), 400, "bad-request"),
     ],
 )
-async def test_every_failure_says_whether_to_try_again(
+async def test_every_failure_reports_whether_to_retry(
     error: Exception, status: int, name: str, method: str
 ) -> None:
     response, body, headers = await ask(FailingGroup(error), method)
@@ -305,7 +305,7 @@ async def test_without_a_leader_none_is_named() -> None:
     assert "raft-leader" not in headers
 
 
-async def test_a_replica_that_is_no_member_serves_nothing() -> None:
+async def test_a_non_member_replica_serves_nothing() -> None:
     response, body, _ = await ask(FailingGroup(replicas=(2, 3)))
     assert (response.status, body["error"]) == (404, "no-such-group")
 
@@ -317,7 +317,7 @@ async def test_a_replica_that_is_no_member_serves_nothing() -> None:
         (trioraft.OutcomeUnknownError("removed"), 410, True),
     ],
 )
-async def test_a_replica_that_is_removed_meanwhile_says_what_it_knows(
+async def test_removal_during_a_call_reports_whether_it_may_have_applied(
     error: Exception, status: int, may_be_applied: bool | None
 ) -> None:
     node = SimpleNamespace(groups={}, node_id=1)
@@ -337,7 +337,7 @@ async def test_a_replica_that_is_removed_meanwhile_says_what_it_knows(
     )
 
 
-async def test_an_outcome_that_does_not_come_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_timeout_is_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_api, "CALL_SECONDS", 0.05)
     response, body, _ = await ask(FailingGroup())
     assert (response.status, body["may_be_applied"]) == (504, True)

@@ -21,7 +21,7 @@ LIMITS = HttpLimits(
 
 
 class Echo:
-    """Answers with what it was asked; `hold` keeps requests waiting."""
+    """Echoes each request. Requests for `/hold` wait until they are released."""
 
     def __init__(self) -> None:
         self.release = trio.Event()
@@ -98,7 +98,7 @@ async def test_expect_continue(served: Served) -> None:
         assert b'"hi"' in await everything(stream)
 
 
-async def test_a_failing_handler_is_a_500_and_the_server_goes_on(
+async def test_a_failing_handler_is_a_500_and_the_server_keeps_running(
     served: Served, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with served.connection() as connection:
@@ -124,7 +124,7 @@ async def test_a_failing_handler_is_a_500_and_the_server_goes_on(
         (b"GET /k HTTP/1.1\r\n\r\n", b"400"),
     ],
 )
-async def test_bad_requests_get_an_answer_and_the_connection_is_closed(
+async def test_bad_requests_get_a_response_and_the_connection_is_closed(
     served: Served, sent: bytes, status: bytes
 ) -> None:
     async with await served.dial() as stream:
@@ -134,7 +134,7 @@ async def test_bad_requests_get_an_answer_and_the_connection_is_closed(
     assert b"connection: close" in answer.lower()
 
 
-async def test_a_body_that_is_too_large_is_refused_before_it_is_read(served: Served) -> None:
+async def test_a_body_that_is_too_large_is_rejected_before_it_is_read(served: Served) -> None:
     async with await served.dial() as stream:
         await stream.send_all(
             b"PUT /k HTTP/1.1\r\nhost: x\r\ncontent-length: 99999999999999\r\n\r\n"
@@ -171,7 +171,7 @@ async def test_connections_are_bounded(served: Served) -> None:
         await stream.aclose()
 
 
-async def test_stop_answers_what_is_in_flight_and_closes_what_is_idle(served: Served) -> None:
+async def test_stop_finishes_requests_in_flight_and_closes_idle_connections(served: Served) -> None:
     answers = []
 
     async def ask() -> None:
@@ -190,7 +190,7 @@ async def test_stop_answers_what_is_in_flight_and_closes_what_is_idle(served: Se
         await served.connection().request("GET", "/late")
 
 
-async def test_stop_does_not_wait_for_ever(served: Served) -> None:
+async def test_stop_does_not_wait_forever(served: Served) -> None:
     async with served.connection() as connection, trio.open_nursery() as nursery:
 
         async def ask() -> None:

@@ -19,7 +19,7 @@ def apply(
     term: int = 1,
     node_id: int = 1,
 ) -> None:
-    """Run a command's body, as a replica does with an entry of its log."""
+    """Apply a command, as a replica applies a log entry."""
     arguments = dict(zip(("key", "value"), (key, *value), strict=False))
     assert store.codec is not None
     store.apply(
@@ -61,7 +61,7 @@ def test_digest_is_equal_for_equal_histories_on_different_nodes() -> None:
         (2, 1, ("delete", "a")),
     ],
 )
-def test_digest_tells_every_difference(index: int, term: int, command: tuple[Any, ...]) -> None:
+def test_digest_detects_every_difference(index: int, term: int, command: tuple[Any, ...]) -> None:
     one, two = KeyValueStore(), KeyValueStore()
     apply(one, 2, "put", "a", b"1")
     apply(two, index, *command, term=term)
@@ -81,7 +81,7 @@ def test_pages_are_equal_on_replicas_with_equal_histories() -> None:
 
 
 def through_bytes(records: Iterable[Any]) -> Iterator[Any]:
-    """What the records are when they come back from a file."""
+    """Round-trip records through the codec, as a snapshot file would."""
     return (decode_value(encode_value(record)) for record in records)
 
 
@@ -104,7 +104,7 @@ def test_a_restored_machine_is_in_the_same_state(machine: KeyValueStore) -> None
     assert list(restored.store.page(0, 10)) == list(machine.store.page(0, 10))
 
 
-def test_a_restored_machine_goes_on_with_the_chain_and_still_sees_a_second_time() -> None:
+def test_a_restored_machine_continues_its_digest_and_versions() -> None:
     machine, restored = filled(), KeyValueStore()
     restored.load(through_bytes(machine.save()))
     for each in (machine, restored):
@@ -125,7 +125,7 @@ def test_a_snapshot_is_frozen_and_made_of_small_records() -> None:
     assert restored.store == before
 
 
-def test_a_restore_that_breaks_off_changes_nothing() -> None:
+def test_an_interrupted_restore_changes_nothing() -> None:
     machine, restored = filled(), filled()
 
     def broken() -> Iterator[Any]:

@@ -15,7 +15,7 @@ def test_quantiles_are_right_to_within_five_percent() -> None:
         assert share <= quantile <= share * 1.051
 
 
-def test_nothing_has_no_quantile() -> None:
+def test_an_empty_histogram_has_no_quantile() -> None:
     assert Histogram().quantile(0.5) is None
 
 

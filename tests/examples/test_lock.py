@@ -9,7 +9,7 @@ import pytest
 
 
 @pytest.mark.processes
-def test_the_program_says_what_happens(tmp_path: Any) -> None:
+def test_the_program_prints_the_expected_output(tmp_path: Any) -> None:
     done = subprocess.run(
         [sys.executable, "-X", "dev", "-W", "error", lock.__file__],
         cwd=tmp_path,

@@ -20,7 +20,7 @@ def make_nodes(count: int, tmp_path: Path, replicas: int | None = None) -> Clust
 
 
 class Watched:
-    """An observer of three nodes and one group, and what it told."""
+    """An observer of three nodes and one group, and the messages that it reported."""
 
     def __init__(self, tmp_path: Path) -> None:
         self.told: list[str] = []
@@ -68,7 +68,7 @@ def watched(tmp_path: Path) -> Watched:
     return Watched(tmp_path)
 
 
-def test_each_leader_of_a_term_is_told_and_counted_once(watched: Watched) -> None:
+def test_each_leader_of_a_term_is_reported_and_counted_once(watched: Watched) -> None:
     for _ in range(2):
         watched.see(1, role="leader", term=2)
     watched.see(2, role="leader", term=3)
@@ -126,7 +126,7 @@ def test_settled_means_a_leader_and_everything_applied_everywhere(watched: Watch
     assert not observer.is_settled(1)
 
 
-def test_only_members_need_hold_everything_and_learners_are_members(watched: Watched) -> None:
+def test_only_members_including_learners_must_be_caught_up(watched: Watched) -> None:
     observer = watched.observer
     watched.see(1, role="leader", voters=[1], outgoing=[], learners=[2])
     watched.see(3, applied=4)
@@ -134,18 +134,18 @@ def test_only_members_need_hold_everything_and_learners_are_members(watched: Wat
     assert (observer.members(1), observer.unsettled(1)) == ([1, 2], [1])
     watched.see(2)
     assert observer.is_settled(1)
-    watched.see(3, role="leader", term=0)  # an older one, which does not know yet
+    watched.see(3, role="leader", term=0)  # a deposed leader that has not noticed yet
     assert observer.members(1) == [1, 2]
 
 
-def test_syncs_are_counted_over_all_lives(watched: Watched) -> None:
+def test_syncs_are_counted_across_restarts(watched: Watched) -> None:
     watched.see(1, syncs=10)
     watched.see(1, syncs=15)
     watched.see(1, incarnation=2, syncs=3)
     assert watched.observer.views[1].syncs == 18
 
 
-def test_counters_and_replicas_that_began_with_a_snapshot_are_counted_over_all_lives(
+def test_snapshot_counters_and_restores_are_counted_across_restarts(
     watched: Watched,
 ) -> None:
     watched.see(1, received=0)
@@ -156,13 +156,13 @@ def test_counters_and_replicas_that_began_with_a_snapshot_are_counted_over_all_l
     assert (view.counted("snapshots_received"), view.restored) == (3, 1)
 
 
-def test_keys_and_commits_are_those_of_the_replica_that_knows_most(watched: Watched) -> None:
+def test_keys_and_commits_are_the_maximum_over_replicas(watched: Watched) -> None:
     watched.see(1, keys=7, commit=9)
     watched.see(2, keys=8, commit=6)
     assert (watched.observer.keys, watched.observer.commits()) == (8, {1: 9})
 
 
-def test_commit_rate_counts_within_one_life_only(watched: Watched) -> None:
+def test_commit_rate_resets_at_a_restart(watched: Watched) -> None:
     watched.see(1, now=0.0, commit=100)
     watched.see(1, now=2.0, commit=300)
     assert watched.observer.views[1].commit_rate == pytest.approx(100)
@@ -196,7 +196,7 @@ def test_faults_leave_a_majority(
 @pytest.mark.parametrize(
     "text", ["{", '"x"', "[1, 2]x", "[1, 2]", '{"replicas": 3, "ports": [0, 1, 2, 3, 4, 5]}']
 )
-async def test_a_damaged_directory_is_a_clear_error(tmp_path: Path, text: str) -> None:
+async def test_a_corrupt_directory_is_a_clear_error(tmp_path: Path, text: str) -> None:
     (tmp_path / "ports.json").write_text(text)
     with pytest.raises(StartError, match="ports.json"):
         await ClusterNodes(3, 1, tmp_path, LogLimits(), lambda _: None).start()

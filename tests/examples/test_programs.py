@@ -107,7 +107,7 @@ def test_a_contradiction_is_an_error_on_stderr_with_status_2(
         (["--snapshot-entries", "0"], "snapshot_entries"),
     ],
 )
-def test_the_launcher_refuses_what_cannot_be(
+def test_the_launcher_rejects_invalid_arguments(
     arguments: list[str], text: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as caught:
@@ -116,7 +116,7 @@ def test_the_launcher_refuses_what_cannot_be(
     assert text in capsys.readouterr().err
 
 
-def test_groups_begin_on_some_of_the_nodes_in_turn() -> None:
+def test_initial_members_are_assigned_round_robin() -> None:
     peers = [word for number in (2, 3, 4, 5) for word in ("--peer", f"{number}=127.0.0.1:{number}")]
     options = raft_multi_node.parse_options(
         ["--node-id", "1", "--port", "1", *peers, "--replicas", "3"]
@@ -137,7 +137,7 @@ def test_with_churn_there_are_five_nodes_and_three_replicas() -> None:
     assert (options.nodes, options.replicas) == (3, 3)
 
 
-def test_free_ports_are_distinct_and_out_of_the_way_of_outgoing_connections() -> None:
+def test_free_ports_are_distinct_and_below_the_ephemeral_range() -> None:
     ports = free_ports(20)
     assert len(set(ports)) == 20
     assert all(is_free(port) for port in ports)
@@ -189,7 +189,7 @@ def test_a_foreign_directory_is_a_clear_error(tmp_path: Path) -> None:
 
 
 class Running:
-    """A program that runs, its stderr, and its end."""
+    """A subprocess with piped output, killed at the end of the `with` block."""
 
     def __init__(self, *command: str) -> None:
         self.process = subprocess.Popen(
@@ -232,7 +232,7 @@ def node(tmp_path: Path, node_id: int, *more: str) -> Running:
 
 @processes
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_a_node_in_order(tmp_path: Path, number: signal.Signals) -> None:
+def test_a_signal_shuts_a_node_down_cleanly(tmp_path: Path, number: signal.Signals) -> None:
     with node(tmp_path, 1) as running:
         running.wait_line("serves")
         running.process.send_signal(number)
@@ -253,7 +253,7 @@ def test_the_end_of_a_watched_stdin_ends_a_node(tmp_path: Path) -> None:
 
 
 def nodes_of(data_dir: Path) -> list[int]:
-    """The processes that were started on a directory."""
+    """Return the ids of the node processes that use a directory."""
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
         try:
@@ -272,7 +272,7 @@ def no_nodes_left(tmp_path: Path) -> Iterator[None]:
     yield
     deadline = time.monotonic() + 10
     while (left := nodes_of(tmp_path)) and time.monotonic() < deadline:
-        time.sleep(0.05)  # their parent is gone, so no event tells of their end
+        time.sleep(0.05)  # they are orphans, so they can only be polled
     for pid in left:
         os.kill(pid, signal.SIGKILL)
     assert not left, f"nodes left behind: {left}"
@@ -326,7 +326,7 @@ def test_a_cluster_survives_kill_9_and_a_stopped_node(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
 def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
-    """The nodes begin with the oldest version whose formats count."""
+    """The nodes start on the oldest release whose formats are supported."""
     try:
         unpack(tmp_path / "before")
     except NoHistoryError as error:
@@ -343,7 +343,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(tmp_path: Path) -> None:
 @processes
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
-def test_a_cluster_survives_members_and_leaders_and_groups_that_come_and_go(tmp_path: Path) -> None:
+def test_a_cluster_survives_churn_of_members_leaders_and_groups(tmp_path: Path) -> None:
     ended = run(
         *(
             CLUSTER,
@@ -360,7 +360,7 @@ def test_a_cluster_survives_members_and_leaders_and_groups_that_come_and_go(tmp_
         *("--data-dir", str(tmp_path), "--json"),
     )
     result = json.loads(ended.stdout.splitlines()[-1])
-    # So short a run need not come to every kind of act, on a slow machine.
+    # On a slow host, a run this short may not reach every kind of action.
     problems = [
         problem
         for problem in result["problems"]
@@ -397,7 +397,7 @@ def test_a_cluster_survives_a_power_cut_of_all_nodes_and_continues_on_its_direct
 @processes
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_nodes_left")
-def test_SN_15_a_node_that_was_away_for_long_comes_back_by_snapshot_and_is_equal(
+def test_SN_15_a_node_that_was_down_for_long_catches_up_by_snapshot(
     tmp_path: Path,
 ) -> None:
     small = ["--log-file-size", "65536", "--snapshot-entries", "40", "--lag", "80"]
@@ -476,7 +476,7 @@ def test_a_killed_launcher_leaves_no_orphans_not_even_a_stopped_one(tmp_path: Pa
 
 
 @processes
-def test_a_directory_of_another_cluster_size_is_refused(tmp_path: Path) -> None:
+def test_a_directory_of_another_cluster_size_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "ports.json").write_text(json.dumps({"replicas": 2, "ports": [1, 2, 3, 4]}))
     ended = run(CLUSTER, "--seconds", "1", "--data-dir", str(tmp_path), "--json")
     assert ended.returncode == 1

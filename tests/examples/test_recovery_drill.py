@@ -18,9 +18,9 @@ PAGE = (ROOT / "docs" / "backup.md").read_text()
 BLOCKS = dict(re.findall(r"<!-- name: ([\w-]+) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL))
 
 UNTIL_UP = "until trioraft status > /dev/null 2>&1; do sleep 0.1; done"
-"""The reader of the page types more slowly than a node starts."""
+"""Waits for a node to start. A person typing the commands is slow enough not to need this."""
 STOP = "kill $(jobs -p); wait"
-"""What the page says in words: stop the nodes."""
+"""Stops the nodes, which the page describes only in prose."""
 
 SCRIPT = [
     BLOCKS["three-nodes"],
@@ -42,7 +42,7 @@ SCRIPT = [
 
 
 def three_ports() -> int:
-    """The first of three ports in a row."""
+    """Return the first of three consecutive free ports."""
     while True:
         [first] = free_ports(1)
         if all(is_free(first + more) for more in (1, 2)):
@@ -79,7 +79,7 @@ def test_the_drill_runs_as_printed(tmp_path: Path) -> None:
         status = shell.wait(60)
     finally:
         with contextlib.suppress(ProcessLookupError):
-            os.killpg(shell.pid, signal.SIGKILL)  # the nodes of a shell that failed
+            os.killpg(shell.pid, signal.SIGKILL)  # nodes left behind by a failed script
         shell.wait()
     printed = (tmp_path / "out").read_text()
     assert status == 0, printed + (tmp_path / "errors").read_text()

@@ -35,7 +35,7 @@ async def test_requests_go_to_the_leader_mostly() -> None:
 
 
 @pytest.mark.parametrize("leader", [b"", b"9", b"x", b"-1"])
-async def test_a_leader_that_is_none_is_forgotten(leader: bytes) -> None:
+async def test_an_invalid_leader_hint_clears_the_known_leader(leader: bytes) -> None:
     routes = Routes([1, 2])
     route = routes.choose(1, RNG)
     assert route is not None
@@ -44,7 +44,7 @@ async def test_a_leader_that_is_none_is_forgotten(leader: bytes) -> None:
     assert chosen(routes).count(2) < 700
 
 
-async def test_who_knows_no_leader_says_nothing_about_the_one_that_is_known() -> None:
+async def test_a_node_without_a_leader_hint_does_not_clear_the_known_leader() -> None:
     routes = Routes([1, 2])
     routes.responded(routes._routes[1], 1, b"2")
     routes.responded(routes._routes[1], 1, b"")
@@ -63,7 +63,7 @@ async def test_a_node_without_the_group_is_not_asked_for_it_for_a_while(
     assert set(chosen(routes)) == {1, 2}
 
 
-async def test_a_node_that_failed_gets_one_request_at_a_time_until_it_answers(
+async def test_a_failed_node_gets_one_request_at_a_time_until_it_responds(
     autojump_clock: MockClock,
 ) -> None:
     routes = Routes([1])
@@ -79,7 +79,7 @@ async def test_a_node_that_failed_gets_one_request_at_a_time_until_it_answers(
     assert routes.choose(1, RNG) is route
 
 
-async def test_whoever_waits_for_a_silent_node_is_freed(autojump_clock: MockClock) -> None:
+async def test_requests_to_an_unresponsive_node_are_cancelled(autojump_clock: MockClock) -> None:
     routes = Routes([1, 2])
     silent, busy = routes._routes[1], routes._routes[2]
     async with trio.open_nursery() as nursery:

@@ -39,7 +39,7 @@ def processes() -> Iterator[list[subprocess.Popen[bytes]]]:
 
 
 def start(command: str | list[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    """Start a command of the deployment files, with the Python and the program of this checkout."""
+    """Run a command from the deployment files, with this interpreter and this checkout."""
     words = shlex.split(command) if isinstance(command, str) else command
     assert [Path(word).name for word in words] == ["python", "service.py"]
     return subprocess.Popen(
@@ -48,7 +48,7 @@ def start(command: str | list[str], environment: Mapping[str, str]) -> subproces
 
 
 def ask(url: str) -> int:
-    """Return the status of an answer; 0: there is none."""
+    """Return the HTTP status, or 0 if there is no response."""
     try:
         with urllib.request.urlopen(url, timeout=5) as answer:
             return int(answer.status)
@@ -62,11 +62,11 @@ def until(url: str, status: int) -> None:
     deadline = time.monotonic() + SECONDS
     while ask(url) != status:
         assert time.monotonic() < deadline, f"{url} does not answer {status}"
-        time.sleep(0.05)  # another process, which tells in no other way
+        time.sleep(0.05)  # another process can only be polled
 
 
 def make_certificates(directory: Path) -> None:
-    """Do what the comments of the files say."""
+    """Create certificates as the comments in the deployment files describe."""
     assert main(["certificates", "init", str(directory), "--cluster", "counter"]) == 0
     for node_id in "123":
         assert main(["certificates", "add-node", str(directory), "--node", node_id]) == 0
@@ -107,11 +107,11 @@ def test_kubernetes_runs_three_nodes(
     assert [process.wait(SECONDS) for process in processes] == [0, 0, 0]
 
 
-def test_systemd_hears_when_the_node_is_ready(
+def test_systemd_is_notified_when_the_node_is_ready(
     tmp_path: Path, processes: list[subprocess.Popen[bytes]]
 ) -> None:
     unit = configparser.ConfigParser(strict=False, interpolation=None)
-    unit.optionxform = str  # type: ignore[assignment,method-assign]  # as the documentation of Python says
+    unit.optionxform = str  # type: ignore[assignment,method-assign]  # the idiom from Python's documentation
     unit.read(EXAMPLES / "deploy" / "counter.service")
     service = unit["Service"]
     rows = (EXAMPLES / "deploy" / Path(service["EnvironmentFile"]).name).read_text().splitlines()

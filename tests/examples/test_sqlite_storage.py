@@ -27,9 +27,7 @@ from trioraft.testing.storage_suite._parts import ONE, TWO, entries, entry, serv
 
 
 class TestSqlite(StorageSuite):
-    """The power goes between two transactions: what the next process finds is a copy of
-    the files as they are then.
-    """
+    """Simulates a power cut by copying the files between two transactions."""
 
     @pytest.fixture(autouse=True)
     def _directory(self, tmp_path: Path) -> None:
@@ -54,7 +52,7 @@ class TestSqlite(StorageSuite):
 
 
 async def test_groups_share_a_transaction(tmp_path: Path) -> None:
-    """The writes that arrive during one transaction make up the next one, from all groups."""
+    """Writes of all groups that arrive during one transaction are batched into the next."""
     async with serving(storage := SqliteStorage(tmp_path / "raft.db")):
         groups = [await start_group(storage, key) for key in (ONE, TWO)]
         before = storage.sync_count
@@ -87,7 +85,7 @@ async def test_a_full_database_waits_for_space(
         assert storage.has_room
 
 
-async def test_a_transaction_that_fails_is_the_end(tmp_path: Path) -> None:
+async def test_a_failed_transaction_stops_the_storage(tmp_path: Path) -> None:
     async with serving(storage := SqliteStorage(tmp_path / "raft.db")):
         one, two = await start_group(storage, ONE), await start_group(storage, TWO)
         await storage.transact(lambda db: db.execute("DROP TABLE entries"))
@@ -112,7 +110,7 @@ async def test_nothing_is_confirmed_in_a_file_that_is_gone(tmp_path: Path, suffi
         assert group.listener.confirmed == 1
 
 
-async def test_rot_in_a_record_is_not_served(tmp_path: Path) -> None:
+async def test_a_corrupt_record_is_not_served(tmp_path: Path) -> None:
     async with serving(storage := SqliteStorage(tmp_path / "raft.db")):
         group = await start_group(storage, ONE)
         await group.write_and_wait(*entries(ONE, 1, 4, payload=b"payload"))
@@ -125,7 +123,7 @@ async def test_rot_in_a_record_is_not_served(tmp_path: Path) -> None:
             await group.log.read(LoadEntries(None, 1, 3, 1000))
 
 
-async def test_a_file_that_is_no_database_is_refused(tmp_path: Path) -> None:
+async def test_a_file_that_is_not_a_database_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "raft.db"
     path.write_bytes(b"something else " * 100)
     storage = SqliteStorage(path)
@@ -144,7 +142,7 @@ class Sum(StateMachine):
 
 
 async def test_a_node_runs_on_it(tmp_path: Path) -> None:
-    """A group of one node, over two processes."""
+    """A single-node group keeps its state across a restart."""
     for expected in (5, 10):
         with trio.fail_after(20):
             async with open_manager(

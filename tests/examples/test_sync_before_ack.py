@@ -1,5 +1,5 @@
-"""P1, CM-5, seen from outside: strace shows that a follower's sync ends before
-its acknowledgement leaves.
+"""A black-box test of P1 and CM-5: strace shows that a follower's sync completes before it sends
+its acknowledgement.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ CALLS = {
     "thread": "recvfrom,sendto,pwrite64,fdatasync",
     "io_uring": "recvfrom,sendto,eventfd2,read,io_uring_enter",
 }
-# Starts the program as where there is no io_uring.
+# Runs the program as if io_uring were unavailable.
 BY_A_THREAD = (
     "import os, runpy, sys; sys.modules['caio'] = None; del sys.argv[0]; "
     "sys.path[0] = os.path.dirname(sys.argv[0]); runpy.run_path(sys.argv[0], run_name='__main__')"
@@ -76,7 +76,7 @@ def start(
 
 
 def end_traced(process: subprocess.Popen[bytes]) -> None:
-    """End the program that strace runs; strace ends with it."""
+    """Terminate the traced program, which also makes strace exit."""
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
     for child in children:
         os.kill(int(child), signal.SIGTERM)
@@ -103,14 +103,12 @@ class Call(NamedTuple):
 
 
 def calls_of(trace: str) -> list[Call]:
-    """The traced calls in the order in which they *ended*, except sends: these
-    count from their beginning.
-    """
+    """Return the traced calls in order of *completion*. Sends are ordered by their start."""
     found: list[Call] = []
     begun: dict[str, str] = {}
     for line in trace.splitlines():
         if " read(" in line[:20] and not line.endswith(" = 8"):
-            continue  # the sources of the program; an event descriptor gives 8 bytes
+            continue  # a read of a source file; an eventfd read returns 8 bytes
         thread, _, text = line.partition(" ")
         text = text.strip()
         is_resumed, is_unfinished = text.startswith("<... "), text.endswith("<unfinished ...>")
@@ -134,7 +132,7 @@ def calls_of(trace: str) -> list[Call]:
 
 
 def messages(data: bytes) -> list[GroupMessage]:
-    """The messages of the frames that one call carried."""
+    """Decode the messages in the data of one system call."""
     reader = FrameReader(16 << 20)
     found: list[GroupMessage] = []
     try:
@@ -153,7 +151,7 @@ def messages(data: bytes) -> list[GroupMessage]:
 
 
 def marked_index(data: bytes) -> int:
-    """The index of the marked entry, if these bytes append it."""
+    """Return the index of the marked entry if these bytes append it, otherwise 0."""
     for message in messages(data):
         if isinstance(message, AppendEntries):
             for entry in message.entries:
@@ -170,7 +168,7 @@ def acknowledges(data: bytes, index: int) -> bool:
 
 
 def is_synced_by_a_thread(calls: list[Call]) -> bool:
-    """Whether the marked entry was written, and a sync ended after that."""
+    """Whether the marked entry was written, and a sync completed after that."""
     names = [
         call.name if call.name != "pwrite64" or MARKER.encode() in call.data else ""
         for call in calls
@@ -179,12 +177,12 @@ def is_synced_by_a_thread(calls: list[Call]) -> bool:
 
 
 def operations_of_a_batch(process: subprocess.Popen[bytes]) -> int:
-    """How many operations make a batch of a traced node durable: a write and a sync, or a write
-    alone if the log is open with `O_DSYNC`.
+    """Return how many operations make a batch durable on a traced node: a write and a sync, or only
+    a write if the log is open with `O_DSYNC`.
     """
     [node] = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
     for link in Path(f"/proc/{node}/fd").iterdir():
-        with suppress(FileNotFoundError):  # the node closes a connection meanwhile
+        with suppress(FileNotFoundError):  # the node may close a connection meanwhile
             if link.readlink().suffix == ".wal":
                 _, _, _, flags, *_ = Path(f"/proc/{node}/fdinfo/{link.name}").read_text().split()
                 if int(flags, 8) & os.O_DSYNC:
@@ -193,8 +191,8 @@ def operations_of_a_batch(process: subprocess.Popen[bytes]) -> int:
 
 
 def is_synced_by_a_ring(before: list[Call], calls: list[Call], operations: int) -> bool:
-    """Whether the `operations` of a batch were handed over, and the kernel had counted as many
-    ends as there were operations.
+    """Whether a batch's `operations` were submitted, and the kernel had signalled a completion for
+    every submitted operation.
     """
     doorbells = {call.result for call in before if call.name == "eventfd2"}
     ended = sum(
@@ -210,12 +208,10 @@ def is_synced_by_a_ring(before: list[Call], calls: list[Call], operations: int) 
 @pytest.mark.processes
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 @pytest.mark.parametrize("method", ["io_uring", "thread"])
-def test_CM_5_a_followers_sync_ends_before_its_acknowledgement_leaves(
-    tmp_path: Path, method: str
-) -> None:
-    # NB: a ring may ring the doorbell for its last operation after the node has seen the end of
-    # that operation. Then the sync seems to end too late. A node that does not wait for its sync
-    # is too early each time.
+def test_CM_5_a_follower_syncs_before_it_acknowledges(tmp_path: Path, method: str) -> None:
+    # io_uring may signal the eventfd for its last operation after the node has already seen the
+    # completion, so the sync appears to finish too late. Retry: a node that does not wait for its
+    # sync fails every time.
     early: list[str] = []
     for attempt in range(3):
         (directory := tmp_path / str(attempt)).mkdir()
@@ -226,8 +222,8 @@ def test_CM_5_a_followers_sync_ends_before_its_acknowledgement_leaves(
 
 
 def early_acknowledgements(tmp_path: Path, method: str) -> list[str]:
-    """Write one marked value, and return the calls of each follower that acknowledged it before
-    its sync had ended.
+    """Write one marked value, and return the system calls of each follower that acknowledged it
+    before its sync completed.
     """
     early: list[str] = []
     *ports, http1, http2, http3 = free_ports(6)
@@ -269,7 +265,7 @@ def early_acknowledgements(tmp_path: Path, method: str) -> list[str]:
             None,
         )
         if told is None:
-            continue  # the slower follower: the nodes were stopped before it had answered
+            continue  # the slower follower was stopped before it responded
         is_synced = (
             is_synced_by_a_thread(after[:told])
             if method == "thread"

@@ -28,7 +28,7 @@ def test_steps_are_summed_for_each_task() -> None:
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_the_way_of_a_proposal_is_shown_as_a_table(
+def test_the_path_of_a_proposal_is_shown_as_a_table(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(trace_proposal, "PROPOSALS", 5)
@@ -41,7 +41,7 @@ def test_the_way_of_a_proposal_is_shown_as_a_table(
 
 
 @pytest.mark.processes
-def test_the_way_of_a_proposal_stays_short() -> None:
+def test_the_path_of_a_proposal_stays_short() -> None:
     program = Path(trace_proposal.__file__)
     run = subprocess.run(
         [sys.executable, program], capture_output=True, text=True, check=True, timeout=60

@@ -19,7 +19,7 @@ HOST = "127.0.0.1"
 
 
 class Service:
-    """Three machines, on one."""
+    """Three service processes on one host."""
 
     def __init__(self, directory: Path) -> None:
         ports = free_ports(6, HOST)
@@ -41,7 +41,7 @@ class Service:
         async with HttpConnection(HOST, self.http[node]) as connection:
             while (await _ask(connection, "GET", "/jobs/none")) is None:
                 assert self.processes[node].poll() is None
-                await trio.sleep(0.05)  # nothing else tells when a process listens
+                await trio.sleep(0.05)  # poll until the process listens
 
     async def end(self, node: int, number: signal.Signals) -> int:
         self.processes[node].send_signal(number)
@@ -50,7 +50,7 @@ class Service:
     async def ask(
         self, connections: list[HttpConnection], first: int, method: str, path: str
     ) -> HttpResponse:
-        """What a load balancer does: go to another node if one does not answer."""
+        """Act as a load balancer: try another node if one does not respond."""
         while True:
             for node in (first, (first + 1) % 3, (first + 2) % 3):
                 if (answer := await _ask(connections[node], method, path)) is not None:

@@ -21,7 +21,7 @@ HOST = "127.0.0.1"
 
 
 class Machine:
-    """One machine, with a node and two workers."""
+    """One host with a node and two workers."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -29,7 +29,7 @@ class Machine:
         self.processes: list[subprocess.Popen[str]] = []
 
     def start(self, *command: str, sign: str, times: int = 1) -> subprocess.Popen[str]:
-        """Start a program, and wait for the lines that say it is ready."""
+        """Start a program, and wait until it has logged `sign` the given number of times."""
         process = subprocess.Popen(
             [sys.executable, *command], cwd=self.directory, stderr=subprocess.PIPE, text=True
         )
@@ -60,7 +60,7 @@ trio.run(workers.run_node, 1, {{1: "{HOST}:{self.peer_port}"}})
         ]
         command = ["-m", "uvicorn", "workers:app", *options]
         server = self.start(*command, sign="startup complete", times=2)
-        while True:  # it says so shortly before it listens
+        while True:  # it logs readiness shortly before it listens
             try:
                 self.ask("GET", "alice")
             except ConnectionRefusedError:
@@ -87,11 +87,11 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine
     finally:
         for process in machine.processes:
             process.terminate()
-            print(process.communicate(timeout=30)[1])  # for the report of a failure
+            print(process.communicate(timeout=30)[1])  # shown if the test fails
 
 
 @pytest.mark.processes
-def test_workers_share_the_node_of_their_machine(machine: Machine) -> None:
+def test_workers_share_the_node_of_their_host(machine: Machine) -> None:
     node = machine.start_node()
     server = machine.start_workers()
     with ThreadPoolExecutor(8) as threads:

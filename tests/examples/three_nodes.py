@@ -14,7 +14,7 @@ import trioraft
 
 @asynccontextmanager
 async def three_nodes() -> AsyncIterator[list[trioraft.MultiRaftManager]]:
-    """The managers of nodes 1 to 3, within a minute of the test's clock."""
+    """Yield the managers of nodes 1 to 3. The block times out after a minute of Trio time."""
     network = trioraft.MemoryNetwork()
     with trio.fail_after(60):
         async with AsyncExitStack() as stack:
@@ -34,7 +34,7 @@ async def three_nodes() -> AsyncIterator[list[trioraft.MultiRaftManager]]:
 
 
 async def until_done(call: Callable[[], Awaitable[Any]]) -> Any:
-    """Call, again after each refusal that says it is safe to."""
+    """Retry a call after errors that guarantee it had no effect."""
     while True:
         try:
             return await call()

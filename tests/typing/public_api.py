@@ -1,8 +1,7 @@
-"""The whole public API, written out once as a user would type it. Checked by
-``nox -s typing``; never run.
+"""Uses the whole public API as a user would. ``nox -s typing`` checks it, and it never runs.
 
-What stands in an annotation here is what the type checker of a user will see: `assert_type` fails
-when an inferred type changes.
+The types here are those that a user's type checker sees: `assert_type` fails when an inferred type
+changes.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ from trioraft.objects import (
 
 
 class Overdrawn(Exception):
-    """A result, not an accident."""
+    """A declared error, which is a normal outcome of a command."""
 
 
 class Digits:
-    """A codec of one's own."""
+    """A custom codec."""
 
     def encode(self, command: int) -> bytes:
         return str(command).encode()
@@ -49,7 +48,7 @@ class Digits:
 
 
 class Account(trioraft.StateMachine):
-    """Money: the smallest machine that can refuse."""
+    """A minimal state machine that can reject a command."""
 
     blocking: ClassVar[bool] = False
     codec: ClassVar[trioraft.Codec | None] = Digits()
@@ -82,7 +81,7 @@ class Account(trioraft.StateMachine):
 
 
 def make_account(group_id: int) -> trioraft.StateMachine:
-    """A factory for the groups of a disk."""
+    """Create the state machines of the groups found on disk."""
     return Account()
 
 
@@ -141,7 +140,7 @@ class Watcher(trioraft.Instrument):
 
 
 def settings() -> tuple[trioraft.MultiRaftConfig, trioraft.GroupConfig]:
-    """Every class of configuration, by keyword."""
+    """The configuration classes, with keyword arguments."""
     return (
         trioraft.MultiRaftConfig(heartbeat_interval=0.1, election_timeout=1.0),
         trioraft.GroupConfig(entry_bytes_max=1 << 20, window_messages=16),
@@ -149,7 +148,7 @@ def settings() -> tuple[trioraft.MultiRaftConfig, trioraft.GroupConfig]:
 
 
 async def embed() -> None:
-    """The form that owns everything."""
+    """Open a node with `open_manager`."""
     node, limits = settings()
     storage = trioraft.WalStorage(
         trioraft.StorageConfig(base_dir="raft-data", sync_on_write=True, max_log_file_size=64 << 20)
@@ -243,7 +242,7 @@ async def recover(group: trioraft.RaftGroup) -> None:
 
 
 def start() -> None:
-    """Every error of a start."""
+    """The errors that starting a node can raise."""
     try:
         trio.run(embed)
     except (trioraft.CorruptLogError, trioraft.CorruptSnapshotError) as error:
@@ -262,14 +261,14 @@ def start() -> None:
 
 
 async def watch(manager: trioraft.MultiRaftManager) -> None:
-    """What operators see."""
+    """The monitoring API."""
     async with trioraft.open_http(manager, "127.0.0.1:0", token="x" * 16, pages={2: "http://b/"}):
         assert_type(manager.get_group(1).explain(), str | None)
     trioraft.http_app(manager)
 
 
 def positions() -> None:
-    """The value that names a place in a log."""
+    """Log positions."""
     position = trioraft.EntryId(term=2, index=7)
     assert_type(position.term, int)
     assert_type(str(position), str)
@@ -308,7 +307,7 @@ class Shelf(trioraft.Replicated):
 
 
 async def replicate(manager: trioraft.MultiRaftManager) -> None:
-    """What a type checker sees of it: the parameters of the bodies, and results to be awaited."""
+    """Decorated methods keep their parameter types, and return awaitables."""
     shelf = Shelf(places=4)
     assert_type(shelf, Shelf)
     await manager.add_group(1, shelf, members={1, 2, 3})
@@ -319,7 +318,7 @@ async def replicate(manager: trioraft.MultiRaftManager) -> None:
     assert_type(await shelf.upgrade(), int)
     assert_type(shelf.version_in_use, int)
     await shelf.put("Emma", 474)  # type: ignore[call-arg]  # pages is a keyword
-    await shelf.put(5)  # type: ignore[arg-type]  # a title is a text
+    await shelf.put(5)  # type: ignore[arg-type]  # a title is a str
     async with trio.open_nursery() as nursery:
         nursery.start_soon(shelf.put, "Persuasion")
     try:
@@ -377,7 +376,7 @@ async def use_database(manager: trioraft.MultiRaftManager) -> None:
 
 
 async def use_objects(manager: trioraft.MultiRaftManager) -> None:
-    """Ready-made objects: the type of a map's values goes through all its methods."""
+    """Built-in types: a map's value type propagates through all its methods."""
     ages: Map[int] = Map()
     await manager.add_group(1, ages, members={1, 2, 3})
     assert_type(await ages.put("ada", 36, ttl=60), int)
@@ -408,16 +407,16 @@ class BlockingShelf(trioraft.blocking.Blocking, Shelf):
 
 
 def use_in_blocking_code() -> None:
-    """The class says whether calls are awaited."""
+    """The class determines whether calls are awaited."""
     with trioraft.blocking.connect(["10.0.0.1:5001"], cluster_id="books", patience=5) as cluster:
         assert_type(cluster, trioraft.blocking.Portal)
         shelf = cluster.open(7, BlockingShelf, timeout=2)
         assert_type(shelf.put("Emma"), int)
-        shelf.put(5)  # type: ignore[arg-type]  # a title is a text
+        shelf.put(5)  # type: ignore[arg-type]  # a title is a str
         assert_type(cluster.open(7, Shelf), Any)
-        cluster.open(7, str)  # type: ignore[type-var]  # no replicated class
+        cluster.open(7, str)  # type: ignore[type-var]  # not a Replicated subclass
         cluster.close()
-    trioraft.blocking.connect(5, cluster_id="books")  # type: ignore[arg-type]  # no addresses
+    trioraft.blocking.connect(5, cluster_id="books")  # type: ignore[arg-type]  # not a list of addresses
 
 
 async def use_on_any_loop(manager: trioraft.MultiRaftManager) -> None:

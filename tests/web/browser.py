@@ -21,7 +21,7 @@ import trio
 _OPTIONS = (
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
-    # Its protection needs rights that a root user in a container does not have.
+    # The sandbox needs privileges that root in a container lacks.
     *(("--no-sandbox",) if hasattr(os, "geteuid") and os.geteuid() == 0 else ()),
 )
 
@@ -29,11 +29,11 @@ _OPTIONS = (
 _PIPES = 'exec "$0" "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1'
 
 _PAUSE = 0.05
-"""Seconds between two looks at the page."""
+"""The polling interval in seconds."""
 
 
 class Browser:
-    """One tab. For one task."""
+    """One browser tab. Only one task may use it at a time."""
 
     def __init__(self, process: trio.Process) -> None:
         assert process.stdin is not None
@@ -43,7 +43,7 @@ class Browser:
         self._number = 0
         self._session: dict[str, str] = {}
         self.complaints: list[str] = []
-        """What the browser had against the page: exceptions, refused resources."""
+        """Errors that the browser logged: exceptions and blocked resources."""
 
     async def call(self, method: str, **parameters: Any) -> dict[str, Any]:
         self._number += 1
@@ -88,8 +88,10 @@ class Browser:
         return str(await self.evaluate("document.body?.innerText ?? ''"))
 
     async def wait_text(self, wanted: str, seconds: float = 10) -> tuple[float, float]:
-        """Wait until the page shows a text. Return the seconds that it took, and how many of them
-        were pauses between two looks. On a machine that is fast enough, both are nearly the same.
+        """Wait until the page shows a text.
+
+        Return the elapsed seconds, and how many of them were spent sleeping between polls. On a
+        fast host, the two are nearly equal.
         """
         began, shown, pauses = trio.current_time(), "", 0
         with trio.move_on_after(seconds):

@@ -1,4 +1,4 @@
-"""Takes the pictures of the page that the documentation shows: ``python -m tests.web.pictures``."""
+"""Takes the documentation's screenshots of the status page: ``python -m tests.web.pictures``."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def main() -> None:
             await browser.resize(1200, 500)
             await browser.go(url)
             await browser.wait_text("All is well", 20)
-            await trio.sleep(100)  # until the curve is long enough
+            await trio.sleep(100)  # until the chart has enough data
             await browser.photograph(f"{DOCS}/page-well.webp")
             await cluster.crash(2, 3)
             await browser.wait_text("unavailable", 20)

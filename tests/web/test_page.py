@@ -16,11 +16,11 @@ from tests.manager.cluster import Cluster, Journal, propose_until_done
 from tests.web.browser import Browser, open_browser
 
 WITHIN = 3.0
-"""Seconds in which the page names what has gone wrong."""
+"""The page must report a fault within this many seconds."""
 
 
 class Hanging(Journal):
-    """Hangs at one command, on all nodes alike."""
+    """A state machine that hangs on one command, on all nodes."""
 
     blocking = True
     released = threading.Event()
@@ -32,7 +32,7 @@ class Hanging(Journal):
 
 
 async def lead(cluster: Cluster, node_id: int) -> None:
-    """Have a node lead group 1."""
+    """Transfer the leadership of group 1 to a node."""
     while not (group := cluster.nodes[node_id].group()).is_leader:
         try:
             await group.transfer_leadership(node_id)
@@ -74,8 +74,9 @@ async def hanging_machine(cluster: Cluster) -> AsyncIterator[None]:
 async def check(
     browser: Browser, wanted: str, trouble: Callable[[], AbstractAsyncContextManager[None]]
 ) -> None:
-    """The page names a trouble in time, and says when all is well again. If it was late because
-    this machine was busy, it gets the same trouble once more.
+    """Check that the page reports a fault in time, and then the recovery.
+
+    If it was late only because the host was busy, inject the fault again.
     """
     seconds = WITHIN
     while seconds >= WITHIN:
@@ -85,7 +86,7 @@ async def check(
         await all_is_well(browser)
 
 
-async def test_the_page_names_what_goes_wrong() -> None:
+async def test_the_page_reports_each_fault() -> None:
     with trio.fail_after(90):
         async with open_browser() as browser, trio.open_nursery() as nursery:
             cluster = Cluster(nursery, groups=3, machine=Hanging)

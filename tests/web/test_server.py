@@ -78,7 +78,7 @@ async def test_requests_on_one_connection(node: trioraft.MultiRaftManager) -> No
         (b"GET /status HTTP/1.1\r\nhost: [::1]:80\r\nconnection: close\r\n\r\n", b"200"),
     ],
 )
-async def test_bad_requests_get_an_answer(
+async def test_bad_requests_get_a_response(
     node: trioraft.MultiRaftManager, sent: bytes, status: bytes
 ) -> None:
     async with trioraft.open_http(node, "127.0.0.1:0") as url:
@@ -86,7 +86,7 @@ async def test_bad_requests_get_an_answer(
 
 
 @pytest.mark.parametrize("sent", [b"", b"GET /k HT"])
-async def test_slow_clients_are_left(
+async def test_slow_clients_are_disconnected(
     node: trioraft.MultiRaftManager, sent: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_server, "IDLE_SECONDS", 0.2)
@@ -119,7 +119,7 @@ async def test_streams_that_use_all_connections_are_bounded(
                 while b"event: status" not in received:
                     received += await stream.receive_some()
             assert b"503" in await get(port_of(url), "/events")
-        with trio.fail_after(5):  # the place is free once the server has noticed
+        with trio.fail_after(5):  # the slot is freed once the server notices
             while b"503" in (await exchange_start(port_of(url), "/events")):
                 await trio.sleep(0.05)
 
@@ -130,7 +130,7 @@ async def exchange_start(port: int, path: str) -> bytes:
         return bytes(await stream.receive_some())
 
 
-async def test_streams_that_begin_at_once_leave_room_for_health_checks(
+async def test_simultaneous_streams_leave_capacity_for_health_checks(
     node: trioraft.MultiRaftManager,
 ) -> None:
     async with trioraft.open_http(node, "127.0.0.1:0") as url:
@@ -144,7 +144,7 @@ async def test_streams_that_begin_at_once_leave_room_for_health_checks(
             await stream.send_all(f"GET {path} HTTP/1.1\r\nhost: localhost\r\n\r\n".encode())
             statuses.append(bytes(await stream.receive_some())[9:12])
 
-        for path in ("/health/live", "/events"):  # the first answer shows that the server is there
+        for path in ("/health/live", "/events"):  # the first path ensures that the server is up
             statuses.clear()
             with trio.fail_after(10):
                 async with trio.open_nursery() as nursery:
@@ -171,13 +171,13 @@ async def test_a_stop_ends_streams_and_idle_connections(node: trioraft.MultiRaft
         await get(port_of(url), "/health/live")
 
 
-async def test_an_error_of_the_block_is_raised_as_it_is(node: trioraft.MultiRaftManager) -> None:
+async def test_an_error_in_the_block_propagates_unwrapped(node: trioraft.MultiRaftManager) -> None:
     with pytest.raises(KeyError):
         async with trioraft.open_http(node, "127.0.0.1:0"):
             raise KeyError
 
 
-async def test_beyond_loopback_it_wants_to_know_who_reads(
+async def test_a_non_loopback_address_requires_authentication(
     node: trioraft.MultiRaftManager,
 ) -> None:
     for refused in ("0.0.0.0:0", "*:0", "[::]:0", "raft.example:0"):
@@ -191,7 +191,7 @@ async def test_beyond_loopback_it_wants_to_know_who_reads(
         assert b"200" in await get(port_of(url), "/status", "raft.example")
 
 
-async def test_what_is_not_installed_is_named(
+async def test_errors_name_the_missing_extra(
     node: trioraft.MultiRaftManager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with trioraft.open_http(node, "127.0.0.1:0") as url:
@@ -206,14 +206,14 @@ async def test_what_is_not_installed_is_named(
             pass
 
 
-async def test_an_address_in_use_is_named(node: trioraft.MultiRaftManager) -> None:
+async def test_the_error_names_an_address_in_use(node: trioraft.MultiRaftManager) -> None:
     async with trioraft.open_http(node, "127.0.0.1:0") as url:
         with pytest.raises(trioraft.TransportError, match=f"127.0.0.1:{port_of(url)}"):
             async with trioraft.open_http(node, f"127.0.0.1:{port_of(url)}"):
                 pass
 
 
-async def test_https_with_certificates_of_clients(node: trioraft.MultiRaftManager) -> None:
+async def test_https_with_client_certificates(node: trioraft.MultiRaftManager) -> None:
     authority = trustme.CA()
     contexts = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH), ssl.create_default_context()
     for context in contexts:
@@ -264,7 +264,7 @@ async def test_the_application_in_a_framework(node: trioraft.MultiRaftManager) -
         assert end == {"type": "http.response.body", "body": b""}
 
 
-async def test_streams_of_the_application_that_begin_at_once_are_bounded(
+async def test_simultaneous_asgi_streams_are_bounded(
     node: trioraft.MultiRaftManager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("trioraft.web._site.STREAMS_MAX", 1)
@@ -285,7 +285,7 @@ async def test_streams_of_the_application_that_begin_at_once_are_bounded(
     assert sorted(statuses) == [200, 503, 503]
 
 
-def test_the_application_says_that_it_needs_trio() -> None:
+def test_the_asgi_application_reports_that_it_needs_trio() -> None:
     async def main() -> Any:
         async with open_node() as manager:
             return trioraft.http_app(manager)

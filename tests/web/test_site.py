@@ -21,7 +21,7 @@ TOKEN = "a token of the test"
 DOCS = Path(__file__).parents[2] / "docs" / "monitoring.md"
 
 
-async def test_what_there_is(autojump_clock: trio.testing.MockClock) -> None:
+async def test_all_routes_respond(autojump_clock: trio.testing.MockClock) -> None:
     async with open_node(groups=3) as manager:
         site = Site(manager)
         for path in ("/", "/page.css", "/page.js", "/icon.svg"):
@@ -57,20 +57,20 @@ async def test_what_there_is(autojump_clock: trio.testing.MockClock) -> None:
         ("/groups", "&".join("a=1" for _ in range(99)), 200),
     ],
 )
-async def test_bad_requests_are_named(path: str, query: str, status: int) -> None:
+async def test_bad_requests_get_an_error_status(path: str, query: str, status: int) -> None:
     async with open_node() as manager:
         response = ask(Site(manager), path, query)
         assert response.status == status
         assert response.body
 
 
-async def test_nothing_can_be_changed() -> None:
+async def test_the_site_is_read_only() -> None:
     async with open_node() as manager:
         for method in ("POST", "PUT", "DELETE", "OPTIONS"):
             assert Site(manager).answer(Request(method, "/status")).status == 405
 
 
-async def test_a_token_is_asked_for_except_by_health_checks() -> None:
+async def test_a_token_is_required_except_for_health_checks() -> None:
     async with open_node() as manager:
         site = Site(manager, token=TOKEN)
         basic = base64.b64encode(f"operator:{TOKEN}".encode()).decode()
@@ -83,7 +83,7 @@ async def test_a_token_is_asked_for_except_by_health_checks() -> None:
         assert ask(site, "/health/live").status == 200
         for short in ("", "short", "ü" * 20, 12345678901234567890):
             with pytest.raises(trioraft.ConfigError, match="token"):
-                Site(manager, token=short)  # type: ignore[arg-type]  # that is tested
+                Site(manager, token=short)  # type: ignore[arg-type]  # on purpose
 
 
 async def test_only_web_pages_are_linked() -> None:
@@ -125,7 +125,7 @@ def numbers_of(piece: bytes) -> list[int]:
     return [int(number) for number in re.findall(rb"^id: \d+-(\d+)$", piece, re.MULTILINE)]
 
 
-async def test_events_go_on_where_the_reader_was(autojump_clock: trio.testing.MockClock) -> None:
+async def test_events_resume_from_the_last_event_id(autojump_clock: trio.testing.MockClock) -> None:
     async with open_node(groups=3) as manager:
         site = Site(manager)
         stream = ask(site, "/events").stream
@@ -164,7 +164,7 @@ async def test_readers_are_bounded() -> None:
         assert ask(site, "/events").status == 503
 
 
-async def test_a_node_whose_groups_need_no_other_is_ready_alone(
+async def test_a_node_with_only_single_voter_groups_is_ready_without_peers(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(members=(1,)) as cluster:
@@ -180,7 +180,7 @@ async def test_a_node_whose_groups_need_no_other_is_ready_alone(
         assert second["text"].endswith("If it is permanently gone, run: trioraft forget-node 2.")
 
 
-async def test_a_look_at_busy_groups_that_fails_does_not_stop_the_node(
+async def test_a_failing_health_monitor_does_not_stop_the_node(
     autojump_clock: trio.testing.MockClock,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
