@@ -28,17 +28,17 @@ KEEPS: tuple[Keep, ...] = ("none", "all", "random")
 
 
 class State(NamedTuple):
-    """All that matters of one group at one moment."""
+    """The expected state of one group at one point in time."""
 
     incarnation: int
-    """0: there never was one; negative: removed."""
+    """0 if the group never existed; negative if it was removed."""
     hard_state: HardState = HardState()
     start: EntryId = NOTHING
     snapshot: EntryId = NOTHING
     log: tuple[str, ...] = ()
-    """Behind `start`: position and payload of each."""
+    """The id and payload of each entry after `start`."""
     number: EntryId = NOTHING
-    """The newest replica number; of a removed one, the highest that is barred."""
+    """The latest replica number; for a removed group, the highest barred one."""
     awaits_number: bool = False
 
     @property
@@ -52,7 +52,7 @@ class State(NamedTuple):
 
 
 def cleaning(storage: WalStorage) -> CleanerStatistics:
-    """What the cleaner of an open storage has done."""
+    """Return the cleaner statistics of an open storage."""
     return storage._opened().cleaner.statistics()
 
 
@@ -66,16 +66,14 @@ def snapshot_bytes(key: GroupKey, at: EntryId) -> bytes:
 
 @attrs.define(eq=False)
 class Story:
-    """What one group was told to do: its state after each step, and how
-    many of them are certain.
-    """
+    """One group's expected state after each operation, and which of these states are durable."""
 
     number: int
     states: list[State] = attrs.Factory(lambda: [State(0)])
     certain: int = 0
-    """The last state that was confirmed as durable."""
+    """The index of the last state confirmed as durable."""
     sequences: list[tuple[int, int]] = attrs.Factory(list)
-    """Number of a write, number of the state after it."""
+    """Pairs of a write sequence and the index of the state after that write."""
     group: Group | None = None
 
     @property
@@ -87,7 +85,7 @@ class Story:
         return GroupKey(self.number, abs(self.state.incarnation))
 
     def allowed(self) -> list[State]:
-        """What recovery may find."""
+        """Return the states that recovery may find."""
         confirmed = 0 if self.group is None else self.group.listener.confirmed
         return self.states[
             max(
@@ -100,7 +98,7 @@ class Story:
 
 
 class Moment(NamedTuple):
-    """The disk at one step, and what recovery may find of each group."""
+    """A copy of the disk at one step, and the states that recovery may find for each group."""
 
     disk: SimulatedDisk
     step: str
@@ -108,7 +106,7 @@ class Moment(NamedTuple):
 
 
 class History:
-    """Groups on one disk, and everything that they did."""
+    """Several groups on one disk, and a record of their operations."""
 
     def __init__(self, rng: random.Random, groups: int = 3, **options: int | bool) -> None:
         self.rng, self.options = rng, options
@@ -122,7 +120,7 @@ class History:
         step = f"{call.number} {call.verb} {call.path}"
         self.moments.append(Moment(self.disk.fork(random.Random(self.rng.random())), step, allowed))
 
-    # -- what groups do ----------------------------------------------------------------------------
+    # -- operations --------------------------------------------------------------------------------
 
     async def create(self, number: int) -> None:
         story = self.stories[number]
@@ -130,7 +128,7 @@ class History:
         await self._begin(story, record(story.key))
 
     async def come_back(self, number: int) -> None:
-        """Join the group that was removed."""
+        """Rejoin the group after its removal."""
         story = self.stories[number]
         story.states.append(
             State(abs(story.state.incarnation), number=story.state.number, awaits_number=True)
@@ -161,9 +159,7 @@ class History:
         size: int | None = None,
         learns: bool = False,
     ) -> None:
-        """Entries at the end of the log, or in place of its end; maybe
-        with a new replica number.
-        """
+        """Append entries or overwrite the log's tail, optionally with a new replica number."""
         story, rng = self.stories[number], self.rng
         assert story.group is not None
         state = story.state
@@ -193,7 +189,7 @@ class History:
         )
 
     async def compact(self, number: int, index: int | None = None, keep: int = 0) -> None:
-        """Take a snapshot, and cut the log."""
+        """Take a snapshot and compact the log."""
         story = self.stories[number]
         assert story.group is not None
         state = story.state
@@ -210,9 +206,7 @@ class History:
         story.group.log.compact(Compaction(at, start, index))
 
     async def install(self, number: int) -> None:
-        """A snapshot from elsewhere, over a log that ends before it, differs from
-        it, or goes on behind it.
-        """
+        """Install a snapshot that is past the end of the log, conflicts with it, or matches it."""
         story, rng = self.stories[number], self.rng
         assert story.group is not None
         state = story.state
@@ -239,7 +233,7 @@ class History:
         await writer.commit()
 
     async def furnish(self) -> None:
-        """Groups 1 and 2; of group 1 there are files at rest, and snapshots."""
+        """Create groups 1 and 2, and give group 1 segment files and snapshots."""
         await self.create(1)
         await self.create(2)
         for _ in range(3):
@@ -257,7 +251,7 @@ class History:
             await story.group.listener.wait_confirmed(story.sequences[-1][0])
 
     async def live(self, steps: int) -> None:
-        """Do anything, some of it at once, some of it after the cleaner has come to rest."""
+        """Run random operations, occasionally waiting for the cleaner to become idle."""
         rng = self.rng
         for number in self.stories:
             await self.create(number)
@@ -281,11 +275,11 @@ class History:
                 await trio.testing.wait_all_tasks_blocked()
 
 
-# -- what is found ---------------------------------------------------------------------------------
+# -- checking recovery -----------------------------------------------------------------------------
 
 
 async def found_by(storage: WalStorage, number: int) -> State:
-    """A group as a storage has it; its entries are read, and its snapshot is opened."""
+    """Return a group's recovered state, reading its entries and verifying its snapshot."""
     found = storage.recovered.get(number)
     if found is None:
         return State(0)
@@ -316,7 +310,7 @@ async def found_by(storage: WalStorage, number: int) -> State:
 async def check(
     moment: Moment, keep: Keep, *, goes_on: bool = False, **options: int | bool
 ) -> None:
-    """Cut the power; what is there then must be what may be there, and stay so."""
+    """Crash the disk, and check that recovery finds an allowed state, and the same one twice."""
     disk = moment.disk.fork(random.Random(f"{moment.step}{keep}"))
     disk.crash(keep)
     where = f"after a power cut at {moment.step}, keeping {keep}"
@@ -329,7 +323,7 @@ async def check(
             f"group {number} {where}: {found[number]} is none of {states}"
         )
     if goes_on:
-        # The cleaner goes on, and changes nothing of that.
+        # Running the cleaner must not change the recovered state.
         async with trio.open_nursery() as nursery:
             await nursery.start(storage.serve)
             await trio.testing.wait_all_tasks_blocked()
@@ -344,8 +338,9 @@ async def check(
 
 
 async def check_all(history: History, *, share: float = 1.0, goes_on: float = 0.1) -> Counter[str]:
-    """Cut the power at each step that changes a directory or a group's own files, and
-    at a share of the others.
+    """Check a power failure at each step that changes a directory or a per-group file.
+
+    Of the remaining steps, a random fraction `share` is checked.
     """
     counts: Counter[str] = Counter()
     rng = random.Random(len(history.moments))
@@ -366,7 +361,7 @@ async def check_all(history: History, *, share: float = 1.0, goes_on: float = 0.
 
 
 async def check_removals(history: History) -> Counter[str]:
-    """Cut the power at each step, some of which took a group's own files away."""
+    """Check a power failure at every step of a history that deletes per-group files."""
     history.disk.hook = None
     counts = await check_all(history)
     print(f"{len(history.moments)} steps, {sum(counts.values())} power cuts: {dict(counts)}")

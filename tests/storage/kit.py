@@ -32,23 +32,23 @@ FIRST = "data/wal/00000001.wal"
 SECOND = "data/wal/00000002.wal"
 THIRD = "data/wal/00000003.wal"
 OWN_FIRST = "data/group-1/wal/00000001.wal"
-"""The first log file of group 1, if it has a log of its own."""
+"""Group 1's first log file when each group has a separate log."""
 
 G1, G2, G3 = GroupKey(1), GroupKey(2), GroupKey(3)
 
 
 class Group(HeldGroup):
-    """A group as its driver would hold it."""
+    """A group's storage as its driver uses it."""
 
     def compact(self, start: int, *, commit: int = 0) -> None:
-        """Cut the log, behind a snapshot that reaches up to there."""
+        """Compact the log up to a snapshot at index `start`."""
         terms = self.storage.recovered[self.key.group_id].durable.outline
         at = EntryId(terms.at(start), start)
         self.log.compact(Compaction(at, at, max(start, commit)))
 
 
 def hold(storage: MultiRaftStorage, key: GroupKey) -> Group:
-    """A group that exists."""
+    """Attach to an existing group."""
     log, listener = storage.get_log_storage(key.group_id), Listener()
     log.attach(listener)
     return Group(
@@ -70,7 +70,7 @@ def installing(at: EntryId, *voters: int) -> InstallSnapshot:
 
 
 class UncleanedStorage(WalStorage):
-    """Its files stay as they were written, for tests that look into them."""
+    """A storage with the cleaner disabled, for tests that inspect its files."""
 
     async def _open(self, node_id: NodeId, cluster_id: str) -> NodeRecord:
         record = await super()._open(node_id, cluster_id)
@@ -87,7 +87,7 @@ def wal(disk: Disk, seed: int = 0, *, cleaning: bool = False, **options: Any) ->
 
 @asynccontextmanager
 async def serving(storage: MultiRaftStorage) -> AsyncIterator[trio.Nursery]:
-    """Open a storage and let it work for a while."""
+    """Open a storage and serve it for the duration of the block."""
     await storage.open(1, "demo")
     try:
         async with trio.open_nursery() as nursery:
@@ -99,7 +99,7 @@ async def serving(storage: MultiRaftStorage) -> AsyncIterator[trio.Nursery]:
 
 
 class Found(NamedTuple):
-    """A group as found at a start, in a form that can be compared."""
+    """A recovered group in comparable form."""
 
     record: GroupRecord | None
     tombstone: GroupKey | None
@@ -113,7 +113,7 @@ class Found(NamedTuple):
 
 
 async def read_all(log: LogStorage, found: RecoveredGroup) -> tuple[Entry, ...]:
-    """All entries of a group that is there."""
+    """Read all entries of a live group."""
     terms = found.durable.outline
     if terms.last_index == terms.start.index:
         return ()
@@ -141,7 +141,7 @@ def _found(found: RecoveredGroup, entries: tuple[Entry, ...]) -> Found:
 
 
 async def state_of(storage: MultiRaftStorage) -> dict[int, Found]:
-    """All that a storage found."""
+    """Return the recovered state of every group."""
     state = {}
     for group_id, found in storage.recovered.items():
         is_live = found.record is not None and found.failure is None
@@ -152,7 +152,7 @@ async def state_of(storage: MultiRaftStorage) -> dict[int, Found]:
 
 
 async def found_on(disk: SimulatedDisk) -> dict[int, Found]:
-    """What the next process finds."""
+    """Return the state that a restarted process recovers from `disk`."""
     storage = wal(disk.mount(), seed=99)
     await storage.open(1, "demo")
     try:
@@ -163,7 +163,7 @@ async def found_on(disk: SimulatedDisk) -> dict[int, Found]:
 
 @attrs.frozen
 class Log:
-    """What a look at the log shows, with all entries."""
+    """The result of recovering a log, with all its entries."""
 
     recovery: Recovery
     entries: dict[int, tuple[Entry, ...]]
@@ -189,7 +189,7 @@ class Log:
 
 
 async def read(disk: SimulatedDisk, store_id: bytes | None = None) -> Log:
-    """Read the log only, which changes nothing."""
+    """Read the log without modifying it."""
     if store_id is None:
         store_id = disk.contents(f"{LOG}/{disk.names(LOG)[0]}")[64:80]
     mount = disk.mount()
@@ -231,12 +231,12 @@ def log_of(log: Log, group_id: int) -> list[str]:
 
 
 def batches(data: bytes) -> list[int]:
-    """Where the batches of a log file start."""
+    """Return the offsets of the batches in a log file."""
     return [offset for offset in range(512, len(data), 512) if data.startswith(b"TRIORBAT", offset)]
 
 
 def body_end(data: bytes, start: int) -> int:
-    """Where the body of the batch at `start` ends, and its padding begins."""
+    """Return the offset at which the padding of the batch at `start` begins."""
     header = decode_batch_header(data, start, data[32:48])
     assert header is not None
     return start + header.body_offset + header.body_bytes
@@ -249,8 +249,9 @@ def patched(data: bytes, offset: int, new: bytes) -> bytes:
 async def three_batches(
     disk: SimulatedDisk, *, last: Sequence[Entry] | None = None, **options: Any
 ) -> bytes:
-    """The log of a killed process, with groups 1 and 2. Its last batch (of group 1) spans several
-    sectors. Returns its one file.
+    """Write to groups 1 and 2, kill the process, and return the contents of its only log file.
+
+    The last batch belongs to group 1 and spans several sectors.
     """
     storage = wal(disk.mount(), **options)
     async with serving(storage):

@@ -44,7 +44,7 @@ from trioraft.storage._contract import (
     WriteListener,
 )
 
-# One group as `PlainStorage` has it: what a disk would hold of it.
+# The durable state of one group in `PlainStorage`.
 
 IN_MEMORY = "<memory>"
 
@@ -58,16 +58,14 @@ class LogState:
     snapshot: EntryId = NOTHING
     commit: Index = 0
     configurations: list[tuple[Index, Configuration]] = attrs.Factory(list)
-    """The one at ``terms.start``, unless that is the group's first; then those
-    of the entries behind it.
-    """
+    """The configuration at ``terms.start`` (unless it is the initial one), then all later ones."""
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Apply one write.
 
         Raises:
-            InvariantError: the entries do not follow what is there.
-            BadConfigurationError: an entry says that it is a configuration, and is not.
+            InvariantError: the entries are not contiguous with the log.
+            BadConfigurationError: a configuration entry is malformed.
         """
         if hard_state is not None:
             self.hard_state = hard_state
@@ -88,11 +86,9 @@ class LogState:
                 self.configurations.append((index, decode_configuration(entry.payload)))
 
     def install(self, at: EntryId, configuration: Configuration) -> None:
-        """The log begins behind the snapshot `at`: what follows it stays, if the
-        log holds that very entry.
-        """
+        """Install the snapshot `at`, keeping later entries only if the log contains that entry."""
         if at.index < self.terms.start.index:
-            return  # older than what is cut off
+            return  # already compacted
         if self.terms.at(at.index) == at.term:
             self.terms.compact(at.index)
         else:
@@ -104,10 +100,10 @@ class LogState:
         self._advance(at, at.index)
 
     def compact(self, compaction: Compaction) -> None:
-        """The log is cut, unless it is already.
+        """Compact the log; a repeated compaction has no effect.
 
         Raises:
-            InvariantError: it ends before the place where it shall begin.
+            InvariantError: the new start is past the end of the log.
         """
         self.terms.compact(compaction.start.index)
         before = [item for item in self.configurations if item[0] <= self.terms.start.index]
@@ -119,11 +115,11 @@ class LogState:
         self.commit = max(self.commit, commit)
 
     def durable(self, first: Configuration, log_bytes: int) -> Durable:
-        """What a replica is told at its start.
+        """Return the state that a replica starts from.
 
         Args:
-            first: the configuration that the group began with.
-            log_bytes: what the entries take.
+            first: the group's initial configuration.
+            log_bytes: the total size of the entries.
         """
         configurations = self.configurations
         if configurations and configurations[0][0] > self.terms.start.index:
@@ -144,10 +140,10 @@ class MemoryGroup:
     record: GroupRecord | None = None
     tombstone: GroupKey | None = None
     barred: EntryId = NOTHING
-    """With a tombstone."""
+    """Only meaningful if `tombstone` is set."""
     state: LogState = attrs.Factory(LogState)
     entries: list[Entry] = attrs.Factory(list)
-    """Those behind ``state.terms.start``."""
+    """The entries after ``state.terms.start``."""
     snapshots: dict[EntryId, bytes] = attrs.Factory(dict)
 
     def write(
@@ -203,11 +199,11 @@ class MemoryGroup:
 
 @attrs.define(eq=False)
 class MemorySnapshots(SnapshotStorage):
-    """What `PlainStorage` gives out as a group's snapshots."""
+    """One group's snapshots in `PlainStorage`."""
 
     key: GroupKey
     find_group: Callable[[], MemoryGroup]
-    """Raises once the storage or the group is no more: nothing is kept for the dead."""
+    """Raises if the storage is closed or the group was removed."""
     check_space: Callable[[], None]
 
     def path(self, at: EntryId) -> str:
@@ -277,7 +273,7 @@ class _Reader(SnapshotReader):
 
 @attrs.define(eq=False)
 class _Metal:
-    """What survives: as a disk would have it."""
+    """The state that survives a restart."""
 
     node: NodeRecord | None = None
     peers: dict[NodeId, PeerRecord] = attrs.Factory(dict)
@@ -290,7 +286,7 @@ class _Write:
     group_id: GroupId
     carry_out: Callable[[], None]
     sequence: int | None = None
-    """None: its listener does not hear of it."""
+    """None if the listener is not notified of this write."""
     size: int = 0
     done: trio.Event | None = None
 
@@ -299,8 +295,8 @@ class PlainStorage(MultiRaftStorage):
     """A node's state in memory.
 
     Args:
-        write_seconds: time from the hand-over of a batch to its confirmation.
-        queue_bytes_max: `has_room` is False while more than this waits.
+        write_seconds: time from submitting a batch to its confirmation.
+        queue_bytes_max: `has_room` is False while more bytes than this are queued.
     """
 
     def __init__(
@@ -330,8 +326,9 @@ class PlainStorage(MultiRaftStorage):
     # -- for tests ---------------------------------------------------------------------------------
 
     def restart(self) -> PlainStorage:
-        """Cut the power: what is not confirmed is lost, this object is dead, and the one
-        returned is to be opened next.
+        """Simulate a power failure, and return the storage for the next process.
+
+        Unconfirmed writes are lost, and this object becomes unusable.
         """
         following = PlainStorage(
             write_seconds=self._write_seconds,
@@ -340,7 +337,7 @@ class PlainStorage(MultiRaftStorage):
         )
         following._metal, self._metal = self._metal, _Metal()
         following._metal.owner = None
-        # NB: no listener hears of it. The dead hear nothing.
+        # A crashed process gets no notifications.
         self._listeners.clear()
         self._failure = StorageError("closed", IN_MEMORY, "the power was cut")
         self._end_waits()
@@ -351,12 +348,12 @@ class PlainStorage(MultiRaftStorage):
         self._paused = True
 
     def resume(self) -> None:
-        """Let writes be confirmed again."""
+        """Resume confirming writes."""
         self._paused = False
         self._wake.set()
 
     def set_space(self, available: bool) -> None:
-        """Fill the disk, or make space."""
+        """Simulate the disk filling up or regaining space."""
         if available != self._available:
             self._available = available
             for listener in list(self._listeners.values()):
@@ -492,9 +489,7 @@ class PlainStorage(MultiRaftStorage):
     async def _settle(
         self, group_id: GroupId, change: Callable[[MemoryGroup], MemoryGroup]
     ) -> None:
-        """Make another of a group, as a write like any other: it is decided when all that was asked
-        for before has happened.
-        """
+        """Queue a replacement of the group, which `change` computes after all earlier writes."""
         done, refusals = trio.Event(), list[RaftError]()
 
         def carry_out() -> None:
@@ -572,10 +567,10 @@ class PlainStorage(MultiRaftStorage):
             listener.space_changed(False)
 
     def _group(self, key: GroupKey) -> MemoryGroup:
-        """A group as it is on the metal.
+        """Return a group's durable state.
 
         Raises:
-            StorageError: ``closed``: this storage, or the group, is no more.
+            StorageError: ``closed``: the storage is closed or the group was removed.
         """
         if self._metal.owner is not self:
             raise StorageError("closed", IN_MEMORY, "the storage is closed")
@@ -591,18 +586,17 @@ class PlainStorage(MultiRaftStorage):
 
 @attrs.define(eq=False)
 class HeldLog(LogStorage):
-    """The log of one life of a replica, as its driver holds it.
+    """The log of one replica, as its driver uses it.
 
-    A life ends when the replica is removed. The log is closed then, because a new replica may begin
-    under the same key.
+    Removing the replica closes the log, because a new replica may reuse the key.
 
-    The public methods check what every storage has to check. The rest is done in `_attach`,
+    The public methods perform the checks that every storage needs, and delegate to `_attach`,
     `_write` and `_compact`, which take the same arguments.
     """
 
     key: GroupKey
     me: Member
-    """The replica, with the newest replica number that was handed over."""
+    """The replica, with the latest replica number submitted."""
     is_closed: bool = attrs.field(default=False, init=False)
     """The group was removed, or is about to be."""
 
@@ -653,7 +647,7 @@ class HeldLog(LogStorage):
 class _MemoryLog(HeldLog):
     storage: PlainStorage
     group: MemoryGroup
-    """One life of it: another of the same key is another object."""
+    """Compared by identity: a later replica with the same key gets a new object."""
     _snapshots: MemorySnapshots = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -685,7 +679,7 @@ class _MemoryLog(HeldLog):
         self._submit(lambda group: group.compact(compaction))
 
     def _find(self) -> MemoryGroup:
-        """Raises once the group is no more, or another life of it is there."""
+        """Return the group, or raise if it was removed or replaced by a later replica."""
         if self.is_closed or self.storage._group(self.key) is not self.group:
             raise StorageError("removed", IN_MEMORY, f"group {self.key} was removed")
         return self.group

@@ -22,7 +22,7 @@ Patch = pytest.MonkeyPatch
 
 
 class Broken(StorageSuite):
-    """Not collected: its tests are run one by one."""
+    """Not collected by pytest: the tests below call its methods individually."""
 
     __test__ = False
 
@@ -73,7 +73,7 @@ def writes_a_vote_only_with_entries(patch: Patch) -> None:
 
 @found_by("test_each_confirmation_is_true", "test_what_is_confirmed_is_found", HISTORY)
 def confirms_before_it_is_durable(patch: Patch) -> None:
-    """Each write is carried out with the next one."""
+    """Each write is applied only when the next one is."""
     submit = PlainStorage._submit
     late: list[Callable[[], None]] = []
 
@@ -97,7 +97,7 @@ def confirms_before_it_is_durable(patch: Patch) -> None:
 
 @found_by("test_a_shorter_write_of_the_same_term_truncates_too", HISTORY)
 def loses_truncations(patch: Patch) -> None:
-    """What is behind a write stays, wherever the terms allow it."""
+    """Entries after an overwrite survive if their terms allow it."""
     write = MemoryGroup.write
 
     def write_in_place(self: MemoryGroup, state: Any, new: Any, install: Any) -> None:
@@ -212,7 +212,7 @@ def never_compacts(patch: Patch) -> None:
 
 @found_by("test_a_compaction_loses_nothing_above_its_start", HISTORY)
 def compacts_in_halves(patch: Patch) -> None:
-    """The beginning of the log is cut, and the snapshot is not noted."""
+    """The log is compacted, but the snapshot is not recorded."""
     compact = MemoryGroup.compact
 
     def compact_half(self: MemoryGroup, compaction: Any) -> None:
@@ -290,7 +290,7 @@ def reads_nothing_that_is_too_large(patch: Patch) -> None:
 
 @found_by("test_compactions_bound_the_log")
 def reads_from_where_the_log_begins_now(patch: Patch) -> None:
-    """Asked for what was cut off, it answers with what follows."""
+    """A read of compacted entries returns later entries instead."""
     read = MemoryGroup.read
 
     def read_later(self: MemoryGroup, load: Any) -> Any:
@@ -375,7 +375,7 @@ def takes_any_number(patch: Patch) -> None:
 
 @found_by("test_a_tombstone_bars_the_newest_number")
 def bars_what_is_confirmed(patch: Patch) -> None:
-    """The number that is on its way is not."""
+    """A replica number that is still in flight is not barred."""
     remove = PlainStorage.remove_group
 
     async def remove_at_once(self: PlainStorage, key: Any, barred: Any = None) -> None:
@@ -407,14 +407,14 @@ def lets_anybody_come_back(patch: Patch) -> None:
 
 @found_by("test_who_held_the_first_life_has_nothing_to_do_with_the_second")
 def takes_one_life_for_the_other(patch: Patch) -> None:
-    """What was given out for the first life goes on with the second."""
+    """The log handle of a removed replica operates on its successor."""
     patch.setattr(plain_storage._MemoryLog, "_check_open", lambda self: None)
     patch.setattr(plain_storage._MemoryLog, "_find", lambda self: self.storage._group(self.key))
 
 
 @found_by("test_a_second_life_inherits_nothing", "test_many_lives_of_one_key")
 def goes_on_with_the_first_life(patch: Patch) -> None:
-    """Entries of the first life are there again."""
+    """A rejoining replica inherits the entries of the removed one."""
     settle = PlainStorage._settle
     kept: dict[int, MemoryGroup] = {}
 
@@ -480,7 +480,7 @@ def reads_what_replaced_it(patch: Patch) -> None:
     async def open_live(self: MemorySnapshots, at: EntryId) -> Any:
         reader = await opened(self, at)
 
-        class Live(type(reader)):  # type: ignore[misc]  # of any type
+        class Live(type(reader)):  # type: ignore[misc]  # loosely typed test value
             async def read(_, offset: int, size: int) -> bytes:
                 return self.find_group().snapshots[at][offset : offset + size]
 
@@ -495,7 +495,7 @@ def reads_what_replaced_it(patch: Patch) -> None:
 @pytest.mark.parametrize(
     "defect, test", [(name, test) for name, (_, tests) in DEFECTS.items() for test in tests]
 )
-async def test_the_suite_finds(
+async def test_suite_detects_injected_bug(
     defect: str, test: str, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     DEFECTS[defect][0](monkeypatch)
@@ -508,7 +508,7 @@ async def test_the_suite_finds(
 
 
 @pytest.mark.parametrize("test", sorted({test for _, tests in DEFECTS.values() for test in tests}))
-async def test_and_nothing_where_nothing_is_wrong(test: str) -> None:
+async def test_suite_passes_without_injected_bug(test: str) -> None:
     await getattr(Broken(), test)()
 
 

@@ -52,12 +52,12 @@ def disk() -> SimulatedDisk:
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A checkpoint of a few groups takes several batches."""
+    """Make a checkpoint of a few groups span several batches."""
     monkeypatch.setattr(committer_module, "CHECKPOINT_BATCH_BYTES", 520)
 
 
 async def fill(storage: WalStorage) -> dict[int, Group]:
-    """Several groups and a tombstone in the first file, which is full then."""
+    """Fill the first file with several groups and a tombstone."""
     groups = {key.group_id: await start_group(storage, key) for key in GROUPS}
     for key, group in (await_order := list(zip(GROUPS, groups.values(), strict=True))):
         group.write(*entries(key, 1, 4), state=HardState(key.group_id, key.group_id))
@@ -67,7 +67,7 @@ async def fill(storage: WalStorage) -> dict[int, Group]:
     return groups
 
 
-async def test_a_new_file_begins_with_all_rows(disk: SimulatedDisk) -> None:
+async def test_new_file_begins_with_metadata_of_all_groups(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=12_000)
     async with serving(storage):
         groups = await fill(storage)
@@ -84,9 +84,10 @@ async def test_a_new_file_begins_with_all_rows(disk: SimulatedDisk) -> None:
     assert recovery.end.checkpoint_size == batches(disk.contents(SECOND))[-1]
 
 
-async def test_a_start_may_begin_with_any_file_that_has_a_checkpoint(disk: SimulatedDisk) -> None:
-    """The checkpoint has votes, tombstones, configurations and everything else. Only entries that
-    were not moved are missing, and are named.
+async def test_recovery_can_start_from_any_file_with_a_checkpoint(disk: SimulatedDisk) -> None:
+    """A checkpoint holds all metadata: votes, tombstones and configurations.
+
+    Only entries that were not moved are lost with the earlier file, and the error lists them.
     """
     storage = wal(disk.mount(), max_log_file_size=12_000)
     async with serving(storage):
@@ -115,7 +116,7 @@ async def test_a_start_may_begin_with_any_file_that_has_a_checkpoint(disk: Simul
     assert log_of(await read(disk), 1) == ["1@1", "2@1", "3@1", "4@1", "5@1", "6@1"]
 
 
-async def test_a_log_that_begins_with_no_checkpoint_refuses_everything(disk: SimulatedDisk) -> None:
+async def test_log_without_initial_checkpoint_fails_all_groups(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=12_000)
     async with serving(storage):
         groups = await fill(storage)
@@ -130,8 +131,8 @@ async def test_a_log_that_begins_with_no_checkpoint_refuses_everything(disk: Sim
     assert all(group.failure is not None for group in log.groups.values())
 
 
-async def test_a_row_that_contradicts_what_was_read_is_damage(disk: SimulatedDisk) -> None:
-    """As if the first file had been put back from a copy, in a way that no sequence shows."""
+async def test_metadata_that_contradicts_the_log_is_corruption(disk: SimulatedDisk) -> None:
+    """Simulates a first file restored from a copy, undetected by the sequence numbers."""
     storage = wal(disk.mount(), max_log_file_size=12_000)
     async with serving(storage):
         groups = await fill(storage)
@@ -188,7 +189,7 @@ async def test_a_crash_at_every_operation_of_a_roll_over(
 
 
 async def _goes_on(disk: SimulatedDisk, found: dict[int, object]) -> None:
-    """The log takes more; a file whose checkpoint was not finished has one then."""
+    """Check that the log accepts writes, and that an interrupted checkpoint is completed."""
     storage = wal(disk.mount(), max_log_file_size=12_000)
     async with serving(storage):
         await start_group(storage, GroupKey(30))
@@ -257,13 +258,11 @@ async def test_an_error_within_a_checkpoint_poisons_the_log(disk: SimulatedDisk)
     assert await found_on(disk) == before
 
 
-# -- rot -------------------------------------------------------------------------------------------
+# -- bit rot ---------------------------------------------------------------------------------------
 
 
 async def test_every_byte_of_a_checkpoint_flipped(disk: SimulatedDisk) -> None:
-    """All the data, or a refusal that names file and offset; where older files are
-    there, and where they are not.
-    """
+    """Recovery returns all data or an error with file and offset, with or without older files."""
     storage = wal(disk.mount(), max_log_file_size=12_000)
     async with serving(storage):
         for key in (G1, G2):
@@ -306,12 +305,10 @@ async def test_every_byte_of_a_checkpoint_flipped(disk: SimulatedDisk) -> None:
                     assert log.entries[number] == whole.entries[number]
 
 
-async def test_damage_in_an_old_file_keeps_all_files(
+async def test_corruption_in_an_old_file_keeps_all_files(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """And no checkpoint says anything of the damaged group; the others go on for many files,
-    with the cleaner at work.
-    """
+    """Checkpoints omit the corrupt group; the others fill many files while the cleaner runs."""
     storage = wal(disk.mount(), max_log_file_size=12_000)
     async with serving(storage):
         await fill(storage)
@@ -344,13 +341,13 @@ async def test_damage_in_an_old_file_keeps_all_files(
         assert len(disk.names(LOG)) < count
 
 
-# -- what checkpoints and the cleaner are for ------------------------------------------------------
+# -- bounded log size ------------------------------------------------------------------------------
 
 
 async def test_ST_14_an_idle_group_outlives_fifty_files(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """Its vote, its members and its entries are there, all of them, and the old files are not."""
+    """The group keeps its vote, members and entries, although the old files are deleted."""
     storage = wal(disk.mount(), max_log_file_size=4096, cleaning=True)
     async with serving(storage):
         idle, two, three = [await start_group(storage, GroupKey(number)) for number in (1, 2, 3)]
@@ -380,10 +377,8 @@ async def test_ST_14_an_idle_group_outlives_fifty_files(
         )
 
 
-async def test_files_are_full_of_what_is_new(disk: SimulatedDisk) -> None:
-    """However small files are, and however large the checkpoint: at least half
-    of each is something else.
-    """
+async def test_checkpoint_takes_at_most_half_of_a_file(disk: SimulatedDisk) -> None:
+    """Even with small files and a large checkpoint, at least half of each file is new data."""
     storage = wal(disk.mount(), max_log_file_size=4096)
     async with serving(storage):
         for number in range(100):
@@ -397,11 +392,11 @@ async def test_files_are_full_of_what_is_new(disk: SimulatedDisk) -> None:
     assert THIRD.rsplit("/", 1)[1] in disk.names(LOG)
 
 
-# -- rot in the only checkpoint --------------------------------------------------------------------
+# -- bit rot in the only checkpoint ----------------------------------------------------------------
 
 
 async def only_checkpoint(disk: SimulatedDisk) -> str:
-    """Three groups in a log whose oldest file is not the first. Returns that file."""
+    """Write three groups until the first log file is deleted; return the oldest remaining one."""
     async with serving(storage := wal(disk.mount(), max_log_file_size=4096, cleaning=True)):
         groups = [await start_group(storage, GroupKey(number)) for number in (1, 2, 3)]
         for index in range(1, 12):
@@ -416,7 +411,7 @@ async def only_checkpoint(disk: SimulatedDisk) -> str:
     return f"{LOG}/{file:08}.wal"
 
 
-async def test_rot_in_one_batch_of_the_only_checkpoint_takes_only_those_whom_it_names(
+async def test_corrupt_batch_of_the_only_checkpoint_fails_only_its_groups(
     disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     monkeypatch.setattr(committer_module, "CHECKPOINT_BATCH_BYTES", 1)
@@ -445,7 +440,7 @@ async def test_rot_in_one_batch_of_the_only_checkpoint_takes_only_those_whom_it_
         assert log.recovery.metadata_index.removable() == []
 
 
-async def test_where_it_is_not_known_what_a_checkpoint_lacks_all_are_refused_by_name(
+async def test_corrupt_header_in_the_only_checkpoint_fails_all_groups(
     disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     monkeypatch.setattr(committer_module, "CHECKPOINT_BATCH_BYTES", 1)
@@ -456,7 +451,7 @@ async def test_where_it_is_not_known_what_a_checkpoint_lacks_all_are_refused_by_
         (1, 2),
         (2, 3),
         (3, None),
-    ):  # the header of a row's batch, and of the end's
+    ):  # the headers of the three metadata batches and of the end marker
         twin = disk.fork(random.Random(place))
         twin.overwrite(path, patched(data, batches(data)[place] + 1, b"?"))
         found = await found_on(twin)

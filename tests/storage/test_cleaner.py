@@ -77,8 +77,8 @@ def files_of(disk: SimulatedDisk, group_id: int, part: str = "logs") -> list[str
 
 
 async def fill(group: Group, first: int, *, files: int = 1, size: int = 1000) -> int:
-    """Write on until so many log files have begun; return the next index."""
-    table = group.storage._opened().metadata_index  # type: ignore[attr-defined]  # of the one in use
+    """Write until `files` new log files have been created; return the next index."""
+    table = group.storage._opened().metadata_index  # type: ignore[attr-defined]  # the concrete type has it
     target = table.files.numbers[-1] + files
     while table.files.numbers[-1] < target:
         await group.write_and_wait(*entries(group.key, first, first + 1, payload=bytes(size)))
@@ -88,7 +88,7 @@ async def fill(group: Group, first: int, *, files: int = 1, size: int = 1000) ->
 
 
 async def fill_and_forget(group: Group, first: int, *, files: int) -> int:
-    """The same, and cut off what was written: so this group needs no file but the newest."""
+    """Like `fill`, but also compact, so that the group needs only the newest file."""
     for _ in range(files):
         first = await fill(group, first)
         group.compact(first - 1)
@@ -107,7 +107,7 @@ def refusing(verb: str, part: str, code: int = errno.EIO) -> Callable[[DiskCall]
 
 
 class Gate:
-    """Holds the disk at one verb in one place until it is opened."""
+    """Blocks one kind of disk operation on matching paths until `may_pass` is set."""
 
     def __init__(self, disk: SimulatedDisk, verb: str, part: str) -> None:
         self.verb, self.part, self.reached, self.may_pass = verb, part, trio.Event(), trio.Event()
@@ -119,10 +119,10 @@ class Gate:
             await self.may_pass.wait()
 
 
-# -- what goes where -------------------------------------------------------------------------------
+# -- where entries are moved -----------------------------------------------------------------------
 
 
-async def test_what_a_snapshot_frees_is_never_copied(disk: SimulatedDisk) -> None:
+async def test_compacted_entries_are_never_copied(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -134,7 +134,7 @@ async def test_what_a_snapshot_frees_is_never_copied(disk: SimulatedDisk) -> Non
     assert statistics.last_error is None
 
 
-async def test_nothing_is_moved_before_two_newer_files_are_there(disk: SimulatedDisk) -> None:
+async def test_nothing_is_moved_until_two_newer_files_exist(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -148,7 +148,9 @@ async def test_nothing_is_moved_before_two_newer_files_are_there(disk: Simulated
     assert [str(entry) for entry in (await found_on(disk))[1].entries] == ["1@1", "2@1", "3@1"]
 
 
-async def test_small_remainders_are_carried_and_large_ones_go_to_rest(disk: SimulatedDisk) -> None:
+async def test_small_remainders_are_rewritten_and_large_ones_move_to_segment_files(
+    disk: SimulatedDisk,
+) -> None:
     storage = wal(disk.mount(), max_log_file_size=1 << 17)
     async with serving(storage):
         small, large, busy = [await start_group(storage, key) for key in (G1, G2, G3)]
@@ -170,8 +172,8 @@ async def test_small_remainders_are_carried_and_large_ones_go_to_rest(disk: Simu
     assert found[2].entries == entries(G2, 1, 21, payload=bytes(1000))
 
 
-async def test_only_a_part_of_a_file_is_carried(disk: SimulatedDisk) -> None:
-    """Else each file would be filled with what was in the one before."""
+async def test_only_a_fraction_of_a_file_is_rewritten(disk: SimulatedDisk) -> None:
+    """Otherwise each file would fill up with the contents of the previous one."""
     storage = wal(disk.mount(), max_log_file_size=1 << 16)
     async with serving(storage):
         groups = [await start_group(storage, GroupKey(number)) for number in range(2, 22)]
@@ -189,9 +191,10 @@ async def test_only_a_part_of_a_file_is_carried(disk: SimulatedDisk) -> None:
     )
 
 
-async def test_what_goes_to_rest_takes_along_what_follows(disk: SimulatedDisk) -> None:
-    """A group that keeps its log gets few files, not one for each log file; the
-    newest log file is left alone.
+async def test_segment_file_includes_entries_from_later_log_files(disk: SimulatedDisk) -> None:
+    """A group that never compacts gets fewer segment files than there were log files.
+
+    Entries in the newest log file are not moved.
     """
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
@@ -204,7 +207,7 @@ async def test_what_goes_to_rest_takes_along_what_follows(disk: SimulatedDisk) -
     assert (await found_on(disk))[1].entries == log
 
 
-async def test_at_rest_files_go_when_the_log_is_cut(disk: SimulatedDisk) -> None:
+async def test_compaction_deletes_segment_files(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -222,7 +225,7 @@ async def test_at_rest_files_go_when_the_log_is_cut(disk: SimulatedDisk) -> None
     assert (await found_on(disk))[1].entries == ()
 
 
-async def test_tidying_leaves_what_is_not_ours(disk: SimulatedDisk) -> None:
+async def test_pruning_keeps_unrelated_files(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -258,7 +261,7 @@ async def test_ST_14_an_idle_group_outlives_fifty_files(disk: SimulatedDisk) -> 
     assert [configuration for _, configuration in found.configurations][-1] == configuration
 
 
-async def test_a_start_goes_on_with_what_was_left_to_do(disk: SimulatedDisk) -> None:
+async def test_cleaning_resumes_after_restart(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     disk.hook = refusing("remove", LOG)
     async with serving(storage):
@@ -275,10 +278,8 @@ async def test_a_start_goes_on_with_what_was_left_to_do(disk: SimulatedDisk) -> 
         assert log_files(disk) == [5]
 
 
-async def test_reading_goes_on_while_files_go(disk: SimulatedDisk) -> None:
-    """A reader that has found its entries in a file finds them in the next
-    place, or in the open file.
-    """
+async def test_read_succeeds_while_its_file_is_deleted(disk: SimulatedDisk) -> None:
+    """A reader whose file is deleted reads from the new location or from the open file."""
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -301,13 +302,13 @@ async def test_reading_goes_on_while_files_go(disk: SimulatedDisk) -> None:
         assert read == [log]
 
 
-# -- what happens meanwhile ------------------------------------------------------------------------
+# -- operations concurrent with a move -------------------------------------------------------------
 
 
 async def moving(
     disk: SimulatedDisk, storage: WalStorage, verb: str = "write"
 ) -> tuple[Group, Gate]:
-    """A group whose entries 1 to 6 are just being written to a file at rest."""
+    """Return a group whose entries 1 to 6 are being written to a segment file, and the gate."""
     one, two = await start_group(storage, G1), await start_group(storage, G2)
     await one.write_and_wait(*entries(G1, 1, 7, payload=bytes(600)))
     following = await fill_and_forget(two, 1, files=1)
@@ -318,7 +319,7 @@ async def moving(
 
 
 @pytest.mark.parametrize("verb", ["create", "write", "sync", "rename", "sync_directory"])
-async def test_replaced_while_it_is_moved(disk: SimulatedDisk, verb: str) -> None:
+async def test_overwrite_during_a_move(disk: SimulatedDisk, verb: str) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, gate = await moving(disk, storage, verb)
@@ -334,7 +335,7 @@ async def test_replaced_while_it_is_moved(disk: SimulatedDisk, verb: str) -> Non
 
 
 @pytest.mark.parametrize("verb", ["create", "write", "sync", "rename", "sync_directory"])
-async def test_cut_while_it_is_moved(disk: SimulatedDisk, verb: str) -> None:
+async def test_compaction_during_a_move(disk: SimulatedDisk, verb: str) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, gate = await moving(disk, storage, verb)
@@ -352,7 +353,7 @@ async def test_cut_while_it_is_moved(disk: SimulatedDisk, verb: str) -> None:
 
 
 @pytest.mark.parametrize("verb", ["create", "write", "sync", "rename", "sync_directory"])
-async def test_installed_over_while_it_is_moved(disk: SimulatedDisk, verb: str) -> None:
+async def test_snapshot_install_during_a_move(disk: SimulatedDisk, verb: str) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, gate = await moving(disk, storage, verb)
@@ -369,7 +370,7 @@ async def test_installed_over_while_it_is_moved(disk: SimulatedDisk, verb: str) 
 
 
 @pytest.mark.parametrize("verb", ["create", "write", "sync", "rename", "sync_directory"])
-async def test_removed_and_made_anew_while_it_is_moved(disk: SimulatedDisk, verb: str) -> None:
+async def test_group_recreated_during_a_move(disk: SimulatedDisk, verb: str) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         _, gate = await moving(disk, storage, verb)
@@ -395,10 +396,8 @@ async def test_removed_and_made_anew_while_it_is_moved(disk: SimulatedDisk, verb
     assert (await found_on(disk))[1].entries == entries(again, 1, 3)
 
 
-async def test_what_was_moved_and_not_confirmed_is_not_tidied_away(disk: SimulatedDisk) -> None:
-    """The file is there, and no row knows it yet: a compaction in between must
-    not take it for a leftover.
-    """
+async def test_unconfirmed_segment_file_is_not_pruned(disk: SimulatedDisk) -> None:
+    """A compaction must not delete a new segment file that no metadata references yet."""
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, gate = await moving(disk, storage, "sync_directory")
@@ -415,14 +414,13 @@ async def test_what_was_moved_and_not_confirmed_is_not_tidied_away(disk: Simulat
         )
 
 
-# -- the schedules of the design -------------------------------------------------------------------
+# -- superseded entries ----------------------------------------------------------------------------
 
 
 async def superseded(disk: SimulatedDisk, storage: WalStorage, how: str) -> GroupKey:
-    """Files 1 and 2 are pinned by another group: too much to be carried, and its
-    directory takes no file.
+    """Supersede group 1's data from file 1 in file 2, while group 2 pins both files.
 
-    What file 1 holds of group 1 is superseded in file 2.
+    Group 2 has too much data to rewrite, and creating its segment files fails.
     """
     disk.hook = refusing("create", "group-2/logs")
     one, pin, busy = [await start_group(storage, key) for key in (G1, G2, G3)]
@@ -449,7 +447,7 @@ async def superseded(disk: SimulatedDisk, storage: WalStorage, how: str) -> Grou
 
 
 @pytest.mark.parametrize("how", ["replaced", "installed", "removed and made anew"])
-async def test_what_was_superseded_does_not_come_back(disk: SimulatedDisk, how: str) -> None:
+async def test_superseded_entries_do_not_reappear(disk: SimulatedDisk, how: str) -> None:
     storage = wal(disk.mount(), max_log_file_size=4096)
     async with serving(storage):
         await superseded(disk, storage, how)
@@ -476,10 +474,10 @@ async def found_on_fork(disk: SimulatedDisk) -> object:
     return await found_on(twin)
 
 
-# -- damage, errors, no space ----------------------------------------------------------------------
+# -- corruption, I/O errors and a full disk --------------------------------------------------------
 
 
-async def test_nothing_goes_while_a_group_is_damaged(disk: SimulatedDisk) -> None:
+async def test_no_file_is_deleted_while_a_group_is_corrupt(disk: SimulatedDisk) -> None:
     options = {"max_log_file_size": 8192}
     storage = wal(disk.mount(), **options)
     disk.hook = refusing("remove", LOG)
@@ -511,10 +509,10 @@ async def test_nothing_goes_while_a_group_is_damaged(disk: SimulatedDisk) -> Non
         assert log_files(disk) == [before[-1] + 4], "is_repaired"
 
 
-async def test_rot_in_what_is_to_be_moved_is_left_where_it_is(
+async def test_corrupt_entries_are_not_moved(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """Found while the node runs: the groups go on, the file stays, and it is said which."""
+    """The groups keep running, the file is kept, and the error names it."""
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         one, two, three = [await start_group(storage, key) for key in (G1, G2, G3)]
@@ -541,7 +539,7 @@ async def test_rot_in_what_is_to_be_moved_is_left_where_it_is(
 
 
 @pytest.mark.parametrize("verb", ["mkdir", "create", "write", "sync", "rename", "sync_directory"])
-async def test_an_error_leaves_the_file_and_is_tried_again_later(
+async def test_failed_move_keeps_the_file_and_is_retried(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, verb: str
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
@@ -574,7 +572,7 @@ async def test_an_error_leaves_the_file_and_is_tried_again_later(
     assert (await found_on(disk))[1].entries == log
 
 
-async def test_a_full_disk_stops_only_what_needs_space(
+async def test_full_disk_blocks_moves_but_not_deletions(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192, space_poll_interval=5.0)
@@ -620,7 +618,7 @@ async def test_moving_waits_while_the_log_is_full(
 
 
 @pytest.mark.parametrize("part", ["snapshots", "logs"])
-async def test_tidying_that_fails_is_tried_again(
+async def test_failed_pruning_is_retried(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, part: str
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
@@ -640,7 +638,7 @@ async def test_tidying_that_fails_is_tried_again(
         assert cleaning(storage).last_error is None
 
 
-async def test_a_directory_that_cannot_be_removed_stops_no_move(
+async def test_undeletable_directory_does_not_block_moves(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
@@ -665,10 +663,10 @@ async def test_a_directory_that_cannot_be_removed_stops_no_move(
 
 
 @pytest.mark.parametrize("verb", ["mkdir", "create", "write", "sync", "rename", "sync_directory"])
-async def test_what_one_directory_refuses_is_carried(
+async def test_entries_are_rewritten_when_the_segment_file_fails(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, verb: str
 ) -> None:
-    """It does not keep the log of all; and once the directory takes files again, they are used."""
+    """The shared log is still cleaned, and segment files are used again once writable."""
     storage = wal(disk.mount(), max_log_file_size=1 << 16)
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -689,7 +687,7 @@ async def test_what_one_directory_refuses_is_carried(
     assert (await found_on(disk))[1].entries == log
 
 
-async def test_what_one_directory_refuses_is_carried_in_pieces(
+async def test_fallback_rewrite_is_done_in_chunks(
     disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("trioraft.storage._cleaner.SUBMIT_BYTES_MIN", 4000)
@@ -717,7 +715,7 @@ async def test_what_one_directory_refuses_is_carried_in_pieces(
     assert (await found_on(disk))[1].entries == entries(G1, 1, 29, payload=bytes(1000))
 
 
-async def test_a_group_that_fails_under_a_move_stops_no_other(
+async def test_group_failing_during_a_move_does_not_block_others(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
@@ -769,11 +767,12 @@ async def test_an_unsynced_install_does_not_take_synced_entries_away(
 
 
 @pytest.mark.parametrize("is_under_way", [False, True])
-async def test_a_full_disk_is_relieved_without_sync_on_write(
+async def test_cleaner_frees_a_full_disk_without_sync_on_write(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, is_under_way: bool
 ) -> None:
-    """The cleaner makes room, although the log takes no mark of it: neither before nor
-    after it has become full.
+    """The cleaner frees space although its sync point cannot be written.
+
+    The sync point is requested either before or after the disk fills up.
     """
     storage = wal(disk.mount(), max_log_file_size=1 << 14, sync_on_write=False)
     async with serving(storage):
@@ -796,7 +795,7 @@ async def test_a_full_disk_is_relieved_without_sync_on_write(
         assert len(log_files(disk)) <= 2
 
 
-async def test_a_failed_log_is_left_alone(
+async def test_cleaner_does_not_touch_a_failed_log(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
@@ -822,7 +821,7 @@ async def test_a_failed_log_is_left_alone(
 @pytest.mark.parametrize(
     ("verb", "part"), [("remove", LOG), ("sync", "group-1/logs"), ("list", "group-2")]
 )
-async def test_a_hung_step_is_given_up_at_shutdown(
+async def test_hung_step_is_abandoned_at_shutdown(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, verb: str, part: str
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192, shutdown_write_timeout=5.0)
@@ -868,7 +867,7 @@ async def test_a_slow_step_is_finished_at_shutdown(
     await wal(disk.mount()).open(1, "demo")
 
 
-async def test_a_real_step_that_hangs_does_not_hold_up_a_shutdown(
+async def test_hung_step_on_a_real_disk_does_not_block_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_pass, reached, remove = threading.Event(), threading.Event(), os.remove
@@ -903,7 +902,7 @@ async def test_a_real_step_that_hangs_does_not_hold_up_a_shutdown(
 
 
 async def test_cancelled_at_every_step() -> None:
-    """The cleaner may stop at any step: the next start finds everything, and goes on."""
+    """Wherever the cleaner is cancelled, the next start recovers all data."""
     for step in range(1, 60):
         disk = SimulatedDisk(random.Random(step))
         storage = wal(disk.mount(), max_log_file_size=8192)
@@ -962,7 +961,7 @@ async def test_a_power_cut_at_every_step(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", [0, *slow(1)])
 async def test_power_cuts_without_sync_on_write(seed: int) -> None:
-    """What was not synced may be lost, but what is removed is never what the rest then needs."""
+    """Unsynced writes may be lost, but nothing that the surviving log needs is deleted."""
     history = History(random.Random(seed), max_log_file_size=4096, sync_on_write=False)
     async with serving(history.storage):
         history.disk.hook = history.note
@@ -979,13 +978,13 @@ async def test_power_cuts_without_sync_on_write(seed: int) -> None:
             await check(anything, keep, **history.options)
 
 
-# -- planted ---------------------------------------------------------------------------------------
+# -- injected bugs ---------------------------------------------------------------------------------
 
 
-async def test_a_file_that_is_deleted_too_early_would_be_noticed(
+async def test_harness_detects_a_file_deleted_too_early(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Planted: a log file goes although another group still needs it."""
+    """Injected bug: a log file is deleted although a group still needs it."""
 
     def removable(table: MetadataIndex) -> list[int]:
         return table.files.numbers[:-2]
@@ -1003,10 +1002,10 @@ async def test_a_file_that_is_deleted_too_early_would_be_noticed(
 
 
 @pytest.mark.parametrize("is_planted", [False, True])
-async def test_truncated_entries_that_come_back_would_be_noticed(
+async def test_harness_detects_truncated_entries_that_reappear(
     monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock, is_planted: bool
 ) -> None:
-    """Planted: what was carried says that entries are there, and not only where they are."""
+    """Injected bug: rewriting entries adds them to the log, instead of only relocating them."""
 
     def carry(
         row: GroupMetadata, first: int, last: int, term: int, file: int, offset: int, length: int
@@ -1020,8 +1019,8 @@ async def test_truncated_entries_that_come_back_would_be_noticed(
         await check(await replaced_while_carried(), "all")
         return
     monkeypatch.setattr(GroupMetadata, "relocate", carry)
-    # NB: it shows only if the cleaner's turn comes before that of the writer, and Trio draws the
-    # order of tasks at random. Two times of three it does.
+    # The bug shows only if the cleaner runs before the writer. Trio randomizes task order, so that
+    # happens in about two runs out of three.
     for _ in range(20):
         try:
             await check(await replaced_while_carried(), "all")
@@ -1033,7 +1032,7 @@ async def test_truncated_entries_that_come_back_would_be_noticed(
 
 
 async def replaced_while_carried() -> Moment:
-    """Replace entries in the log while the cleaner carries what it has read of them before."""
+    """Overwrite entries while the cleaner is rewriting their old versions."""
     history = History(random.Random(3), groups=2, max_log_file_size=8192)
     async with serving(history.storage):
         await history.create(1)
@@ -1043,8 +1042,8 @@ async def replaced_while_carried() -> Moment:
         while len(log_files(history.disk)) < 3:
             history.write(2, low=history.stories[2].state.last + 1, size=1000)
             await history.confirm(2)
-        # The log is busy. Behind what it is at, entries are replaced; behind that, the cleaner
-        # carries what it has read before.
+        # Block the log, then queue the overwrite, followed by the cleaner's rewrite of the entries
+        # that it read earlier.
         gate = Gate(history.disk, "write", LOG)
         history.write(2)
         await gate.reached.wait()

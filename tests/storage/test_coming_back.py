@@ -78,9 +78,7 @@ async def payloads(storage: MultiRaftStorage, number: int) -> set[bytes]:
 
 @pytest.mark.parametrize("seed", [2, *slow(0, 1)])
 async def test_a_power_cut_at_every_step(seed: int) -> None:
-    """Of a removal, of the return, and of its first writes; with files at rest and
-    snapshots of both lives.
-    """
+    """Covers removal, rejoining and the first writes, with files of both replicas on disk."""
     history = History(random.Random(seed), groups=2, max_log_file_size=4096)
     async with serving(history.storage):
         await history.furnish()
@@ -99,16 +97,14 @@ async def test_a_power_cut_at_every_step(seed: int) -> None:
     assert counts["sync log"] > 5
 
 
-# -- what is under way for the first life ----------------------------------------------------------
+# -- operations in flight for the removed replica --------------------------------------------------
 
 
 @pytest.mark.parametrize("size", [300, 3000], ids=["carried", "at rest"])
-async def test_what_was_moved_for_the_first_life_is_not_said_of_the_second(
+async def test_move_for_the_removed_replica_is_not_applied_to_its_successor(
     disk: SimulatedDisk, size: int
 ) -> None:
-    """The mover has copied entries of group 2, and has not told the log yet, when that
-    is removed and comes back.
-    """
+    """Group 2 is removed and rejoins after the mover copied its entries, but before it logs so."""
     storage = wal(disk.mount(), max_log_file_size=16384)
     held, may_pass = trio.Event(), trio.Event()
 
@@ -145,7 +141,7 @@ async def test_what_was_moved_for_the_first_life_is_not_said_of_the_second(
         assert await payloads(storage, 2) == {b"2" * size}
 
 
-async def test_reading_for_the_first_life_while_the_second_begins(disk: SimulatedDisk) -> None:
+async def test_read_for_the_removed_replica_fails_after_rejoin(disk: SimulatedDisk) -> None:
     reached, may_pass = trio.Event(), trio.Event()
 
     async def hold_read(call: DiskCall) -> None:
@@ -175,11 +171,11 @@ async def test_reading_for_the_first_life_while_the_second_begins(disk: Simulate
     assert outcome == ["removed"]
 
 
-# -- what the log says -----------------------------------------------------------------------------
+# -- replaying the log -----------------------------------------------------------------------------
 
 
 def said(*segments: bytes, table: MetadataIndex | None = None) -> MetadataIndex:
-    """What a table makes of segments, each in a batch of its own."""
+    """Apply each segment to a metadata index as a separate batch."""
     if table is None:
         table = MetadataIndex("wal")
         table.add_file(1)
@@ -195,7 +191,7 @@ FIRST_LIFE = [
 GRAVE = encode_tombstone(G1, Member(1, NUMBER))
 
 
-def test_the_first_lifes_moves_behind_its_tombstone_say_nothing() -> None:
+def test_moves_logged_after_the_tombstone_are_ignored() -> None:
     carried = encode_rewritten(G1, entries(G1, 1, 3))
     at_rest = encode_segment_file(G1, 1, 3, 500, [(1, 1)])
     table = said(*FIRST_LIFE, GRAVE, carried, at_rest, encode_group(BACK))
@@ -246,16 +242,14 @@ def test_the_first_lifes_moves_behind_its_tombstone_say_nothing() -> None:
         ),
     ],
 )
-def test_what_cannot_be_is_damage(segments: Sequence[bytes], text: str) -> None:
+def test_invalid_replica_history_is_corruption(segments: Sequence[bytes], text: str) -> None:
     failure = said(encode_group(record(G1)), *segments).by_group[1].failure
     assert isinstance(failure, CorruptLogError)
     assert text in str(failure)
 
 
-async def test_a_second_life_is_found_wherever_the_log_begins(disk: SimulatedDisk) -> None:
-    """Each log file is taken away in turn, as the cleaner would: the checkpoint of
-    the next one says it all.
-    """
+async def test_rejoined_replica_is_recovered_wherever_the_log_begins(disk: SimulatedDisk) -> None:
+    """As the cleaner deletes old log files, the next file's checkpoint suffices for recovery."""
     async with serving(storage := wal(disk.mount(), max_log_file_size=4096)):
         other = await start_group(storage, G2)
         barred = NOTHING
@@ -280,11 +274,11 @@ async def test_a_second_life_is_found_wherever_the_log_begins(disk: SimulatedDis
             await quiet()
 
 
-# -- damage ----------------------------------------------------------------------------------------
+# -- corruption ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("place", [100, 20], ids=["of the group", "of nobody knows whom"])
-async def test_damage_in_the_first_life_does_not_stop_the_second(
+async def test_corruption_in_the_removed_replica_does_not_affect_its_successor(
     disk: SimulatedDisk, place: int
 ) -> None:
     async with serving(storage := wal(disk.mount())):
@@ -309,7 +303,7 @@ async def test_damage_in_the_first_life_does_not_stop_the_second(
 
 
 async def damaged(disk: SimulatedDisk, kind: str, *, behind: bool) -> MultiRaftStorage:
-    """A group that learned 5@1, was damaged, and learned 8@1 behind or before that."""
+    """Create a group that learned 5@1, and then 8@1 after or before a corrupt batch."""
     make = (
         (lambda seed: wal(disk.mount(), seed=seed))
         if kind == "wal"
@@ -333,11 +327,13 @@ async def damaged(disk: SimulatedDisk, kind: str, *, behind: bool) -> MultiRaftS
 
 @pytest.mark.parametrize("behind", [True, False])
 @pytest.mark.parametrize("kind", ["wal", "files"])
-async def test_which_numbers_a_damaged_group_bars(
+async def test_replica_numbers_barred_by_removing_a_corrupt_group(
     disk: SimulatedDisk, kind: str, behind: bool
 ) -> None:
-    """All of them; or those up to the number that the caller knows, and up to any that can be read,
-    written in any order.
+    """All numbers are barred, unless the caller passes one.
+
+    In that case the limit is the higher of that number and the highest readable one, whether it
+    precedes or follows the corruption.
     """
     storage = await damaged(disk, kind, behind=behind)
     twin = disk.fork(random.Random(3))

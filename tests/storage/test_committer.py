@@ -45,7 +45,7 @@ def disk() -> SimulatedDisk:
 
 
 class Gate:
-    """Holds the disk at one verb until it is opened."""
+    """Blocks one kind of disk operation until `may_pass` is set."""
 
     def __init__(self, disk: SimulatedDisk, verb: str) -> None:
         self.verb, self.reached, self.may_pass = verb, trio.Event(), trio.Event()
@@ -60,7 +60,7 @@ class Gate:
 # -- batches ---------------------------------------------------------------------------------------
 
 
-async def test_what_comes_during_a_sync_is_the_next_batch(disk: SimulatedDisk) -> None:
+async def test_writes_during_a_sync_form_the_next_batch(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -84,7 +84,7 @@ async def test_what_comes_during_a_sync_is_the_next_batch(disk: SimulatedDisk) -
         assert storage.sync_count - before == 2
 
 
-async def test_a_group_hears_of_its_writes_and_not_of_marks_behind_them(
+async def test_listener_is_notified_of_writes_but_not_of_sync_points(
     disk: SimulatedDisk,
 ) -> None:
     storage = wal(disk.mount())
@@ -142,7 +142,7 @@ async def test_a_real_batch_is_one_thread_hop_or_none(
             assert hops == (index if method == "thread" else 0)
 
 
-async def test_a_new_file_takes_no_thread_either(
+async def test_rollover_with_io_uring_uses_no_thread(
     tmp_path: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = UncleanedStorage(StorageConfig(base_dir=f"{tmp_path}/node", max_log_file_size=4096))
@@ -173,13 +173,13 @@ async def test_batch_bytes_max_bounds_a_batch_but_never_splits_a_write(disk: Sim
         assert len(one.listener.heard) == 4
         assert two.listener.heard == [9]
     data = disk.contents(FIRST)
-    sizes = [decode_batch_header(data, start, data[32:48]).body_bytes for start in batches(data)]  # type: ignore[union-attr]  # of that kind
+    sizes = [decode_batch_header(data, start, data[32:48]).body_bytes for start in batches(data)]  # type: ignore[union-attr]  # never None here
     *others, largest = sorted(sizes)
     assert others[-1] <= 8192
     assert largest > 20_000
 
 
-async def test_has_room_until_queue_bytes_max_waits(disk: SimulatedDisk) -> None:
+async def test_has_room_until_queue_exceeds_queue_bytes_max(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), queue_bytes_max=10_000)
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -194,7 +194,7 @@ async def test_has_room_until_queue_bytes_max_waits(disk: SimulatedDisk) -> None
         assert storage.has_room
 
 
-async def test_sync_age_is_the_time_in_the_hands_of_the_disk(
+async def test_sync_age_is_the_age_of_the_batch_in_flight(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
     storage = wal(disk.mount())
@@ -210,7 +210,7 @@ async def test_sync_age_is_the_time_in_the_hands_of_the_disk(
         assert storage.sync_age() == 0.0
 
 
-async def test_writes_must_be_sealed_and_of_a_group_that_is_there(disk: SimulatedDisk) -> None:
+async def test_writes_must_be_sealed_and_for_an_existing_group(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -226,7 +226,7 @@ async def test_writes_must_be_sealed_and_of_a_group_that_is_there(disk: Simulate
 # -- without sync_on_write -------------------------------------------------------------------------
 
 
-async def test_without_sync_on_write_only_marks_files_and_the_end_are_synced(
+async def test_without_sync_on_write_only_sync_points_rollover_and_close_sync(
     disk: SimulatedDisk,
 ) -> None:
     storage = wal(disk.mount(), sync_on_write=False, max_log_file_size=4096)
@@ -239,7 +239,7 @@ async def test_without_sync_on_write_only_marks_files_and_the_end_are_synced(
         disk.calls.clear()
         await group.write_and_wait(*entries(G1, 2, 6, payload=b"p" * 1000))
         assert disk.calls == {"write": 1}
-        # The file is full: all of it is synced before there is another one.
+        # The file is full, so it is synced before the next one is created.
         await group.write_and_wait(*entries(G1, 6, 7))
         await group.write_and_wait(*entries(G1, 7, 8))
         twin = disk.fork(random.Random(2))
@@ -289,12 +289,10 @@ async def test_ST_5_a_failed_sync_poisons_the_log(disk: SimulatedDisk) -> None:
         assert log_of(await read(twin), 1)[:2] == ["1@1", "2@1"]
 
 
-async def test_ST_5_what_only_the_cache_has_is_not_recovered_as_if_it_were_on_the_disk(
+async def test_ST_5_data_only_in_the_page_cache_is_not_treated_as_durable(
     disk: SimulatedDisk,
 ) -> None:
-    """After a failed sync the cache shows data that the disk does not have,
-    and the next sync succeeds.
-    """
+    """After a failed sync, cached data is missing from the disk, yet later syncs succeed."""
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -309,9 +307,7 @@ async def test_ST_5_what_only_the_cache_has_is_not_recovered_as_if_it_were_on_th
 
 
 @pytest.mark.parametrize("verb", ["sync_directory", "rename", "create", "sync"])
-async def test_an_error_while_a_new_file_is_made_poisons_the_log_too(
-    disk: SimulatedDisk, verb: str
-) -> None:
+async def test_error_while_creating_a_file_poisons_the_log(disk: SimulatedDisk, verb: str) -> None:
     storage = wal(disk.mount(), max_log_file_size=4096)
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -334,7 +330,7 @@ async def test_an_error_while_a_new_file_is_made_poisons_the_log_too(
 
 
 @pytest.mark.parametrize("room", [0, 1, 63, 64, 500, 512, 513, 1024, 1100, 1535])
-async def test_ST_6_a_full_disk_is_a_state(
+async def test_ST_6_full_disk_is_recoverable(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, room: int
 ) -> None:
     storage = wal(disk.mount(), space_poll_interval=2.0)
@@ -394,7 +390,7 @@ async def test_ST_6_no_space_for_a_new_file(
     assert len(log_of(await read(disk), 1)) == 5
 
 
-async def test_ST_6_a_cut_that_cannot_be_synced_poisons_the_log(disk: SimulatedDisk) -> None:
+async def test_ST_6_truncation_that_cannot_be_synced_poisons_the_log(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -424,7 +420,7 @@ async def test_ST_6_a_crash_while_the_disk_is_full_loses_nothing_confirmed(
 # -- ST-8: new files -------------------------------------------------------------------------------
 
 
-async def test_ST_8_a_new_file_has_its_name_durably_before_the_first_batch_in_it(
+async def test_ST_8_name_of_a_new_file_is_durable_before_its_first_batch(
     disk: SimulatedDisk,
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=4096)
@@ -460,7 +456,7 @@ async def test_ST_8_a_new_file_has_its_name_durably_before_the_first_batch_in_it
     assert disk.contents(SECOND)
 
 
-# -- cancellation and the end ----------------------------------------------------------------------
+# -- cancellation and shutdown ---------------------------------------------------------------------
 
 
 async def test_a_cancelled_committer_waits_for_its_write(
@@ -505,7 +501,7 @@ async def test_a_committer_under_steady_load_can_be_cancelled(disk: SimulatedDis
     assert index < 25
 
 
-async def test_a_hung_write_is_given_up_at_shutdown(
+async def test_hung_write_is_abandoned_at_shutdown(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
     storage = wal(disk.mount(), shutdown_write_timeout=5.0)
@@ -543,12 +539,12 @@ async def test_a_hung_write_is_given_up_at_shutdown(
     await wal(disk.mount()).open(1, "demo")
 
 
-async def test_a_mark_tells_its_end_whatever_became_of_it() -> None:
+async def test_sync_point_reports_completion_once_on_success_or_failure() -> None:
     told: list[str] = []
     for act in ("durable", "fail"):
         mark = SyncPoint(
             lambda: told.append("durable"), lambda act=act: told.append(f"end of {act}")
-        )  # type: ignore[misc]  # bound now
+        )  # type: ignore[misc]  # the default binds it
         for _ in range(2):
             mark.durable() if act == "durable" else mark.fail(StorageError("closed", "", ""))
     assert told == ["durable", "end of durable", "end of fail"]
@@ -587,10 +583,10 @@ async def test_a_cancelled_open_releases_the_directory(
         await storage.aclose()
 
 
-# -- groups that come and go -----------------------------------------------------------------------
+# -- creating and removing groups ------------------------------------------------------------------
 
 
-async def test_a_cancelled_create_may_have_happened_and_can_be_asked_for_again(
+async def test_cancelled_create_may_take_effect_and_can_be_retried(
     disk: SimulatedDisk,
 ) -> None:
     storage = wal(disk.mount())
@@ -613,7 +609,7 @@ async def test_a_cancelled_create_may_have_happened_and_can_be_asked_for_again(
     assert (await read(disk)).groups[1].record == record(G1)
 
 
-async def test_a_group_is_not_made_between_a_removal_and_its_tombstone(disk: SimulatedDisk) -> None:
+async def test_create_waits_for_the_tombstone_of_a_pending_removal(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         await storage.create_group(record(G1))
@@ -633,7 +629,7 @@ async def test_a_group_is_not_made_between_a_removal_and_its_tombstone(disk: Sim
     assert found.record == record(GroupKey(1, 2))
 
 
-async def test_writes_before_a_removal_do_not_come_back(disk: SimulatedDisk) -> None:
+async def test_writes_before_a_removal_do_not_reappear(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)

@@ -54,9 +54,7 @@ ABOVE = (
 async def one_batch_each(
     count: int, *, payload: bytes = b"payload", **options: int
 ) -> tuple[SimulatedDisk, list[int]]:
-    """The log of a killed process: so many entries, a batch each. Returns where their batches
-    start.
-    """
+    """Write `count` entries, one per batch, and kill the process; return disk and batch offsets."""
     disk = SimulatedDisk(random.Random(1), dead_calls="raise")
     storage = wal(disk.mount(), **options)
     async with serving(storage):
@@ -68,7 +66,7 @@ async def one_batch_each(
 
 
 async def kept(disk: SimulatedDisk) -> int:
-    """Entries found, after a start that repairs what it may."""
+    """Run recovery, including any repair, and return the number of entries found."""
     found = (await found_on(disk))[1]
     assert found.failure is None, found.failure
     return len(found.entries)
@@ -82,13 +80,13 @@ async def append(disk: SimulatedDisk, low: int, high: int) -> None:
 
 
 @table("wal_recovery", "damage_table")
-async def test_damage(case: Case) -> None:
+async def test_corruption(case: Case) -> None:
     match case["name"]:
         case "cut 4 bytes off the last of 10 records":
             disk, starts = await one_batch_each(case["records"])
             data = disk.contents(FIRST)
-            # The table's records are packed; here the last bytes of the file are padding, so the
-            # cut goes into the record.
+            # The table assumes packed records. Our file ends in padding, so truncate further, into
+            # the record.
             disk.overwrite(FIRST, data[: body_end(data, starts[-1]) - 4])
             assert await kept(disk) == case["kept"]
             await append(disk, 10, 20)
@@ -104,9 +102,9 @@ async def test_damage(case: Case) -> None:
             await found_on(disk)
             assert disk.contents(FIRST) == damaged
         case "length field beyond file end":
-            # NB: a length that rots does not match the header's checksum. That is damage: the batch
-            # may have been confirmed. Nothing is allocated, and nothing shorter is served; that
-            # records 1 and 2 could be read is no reason to go on without 3.
+            # A corrupt length fails the header checksum. The batch may have been confirmed, so this
+            # is corruption: nothing is allocated, and the readable records 1 and 2 are not served
+            # without record 3.
             disk, starts = await one_batch_each(case["records"])
             disk.overwrite(
                 FIRST, patched(disk.contents(FIRST), starts[2] + 40, struct.pack("<Q", 1000))
@@ -130,8 +128,8 @@ async def test_damage(case: Case) -> None:
             assert await found_on(disk) == {}
             assert disk.names(LOG) == ["00000001.wal"]
         case "directory already has a WAL":
-            # There is no creating as such. What is there is opened, if it is this
-            # node's, and refused otherwise.
+            # There is no separate create operation: an existing directory is opened if it belongs
+            # to this node, and rejected otherwise.
             disk, _ = await one_batch_each(case["records"])
             with pytest.raises(StorageError) as caught:
                 await wal(disk.mount()).open(2, "demo")
@@ -158,8 +156,8 @@ async def test_recovery_rules(case: Case) -> None:
             disk.overwrite(FIRST, disk.contents(FIRST)[: starts[-1] + 1024])
             assert await kept(disk) == 2
         case "tail ends with a bad checksum at the last commit mark":
-            # Stricter: only if it looks like an interrupted write. A bad checksum over whole
-            # sectors was written and synced.
+            # Stricter than the table: the tail is dropped only if it looks like a torn write. If
+            # all sectors are present, a bad checksum is corruption of synced data.
             disk, starts = await one_batch_each(3, payload=b"p" * 2000)
             data = disk.contents(FIRST)
             disk.overwrite(FIRST, patched(data, starts[-1] + 1024, bytes(512)))
@@ -186,8 +184,8 @@ async def test_recovery_rules(case: Case) -> None:
             disk.delete(f"{LOG}/{disk.names(LOG)[-1]}")
             assert "missing" in str((await found_on(disk))[1].failure)
         case "segment on disk but not listed":
-            # A file in the making has a temporary name, and is removed. One that has its name was
-            # made durable: it is not ours to lose.
+            # An incomplete file has a temporary name and is deleted. A file with its final name was
+            # synced, and must not be discarded.
             disk, _ = await one_batch_each(3)
             disk.overwrite(f"{SECOND}.tmp", disk.contents(FIRST))
             assert await kept(disk) == 3
@@ -195,8 +193,8 @@ async def test_recovery_rules(case: Case) -> None:
             disk.overwrite(SECOND, disk.contents(FIRST))
             assert (await read(disk)).groups[1].failure is not None
         case "index/seal frame written, listing not updated":
-            # `node.toml` names a batch of the newest file once it is synced. After a crash in
-            # between, it names an older one, and nothing is missing.
+            # `node.toml` references a batch of the newest file only after its sync. A crash in
+            # between leaves an older reference, and loses nothing.
             disk, _ = await one_batch_each(2, payload=b"p" * 1000, max_log_file_size=4096)
             listing = disk.contents("data/node.toml")
             disk, _ = await one_batch_each(12, payload=b"p" * 1000, max_log_file_size=4096)
@@ -215,9 +213,7 @@ async def test_recovery_rules(case: Case) -> None:
 
 @table("storage_log", "log_store_contract", leaves_out={11: ABOVE, 14: ABOVE, 15: ABOVE})
 async def test_log_store_contract(case: Case) -> None:
-    """The rows in a sentence each, before and after a restart; the suite of all
-    storages has them in full.
-    """
+    """Checks each row briefly, before and after a restart; `StorageSuite` covers them in full."""
     disk = SimulatedDisk(random.Random(1))
     storage = wal(disk.mount())
     async with serving(storage):
@@ -235,7 +231,7 @@ Check = Callable[[Group], Awaitable[None]]
 
 
 def holds(expected: list[str], *, start: str = "0@0", state: HardState | None = None) -> Check:
-    """A check that the log is just that."""
+    """Return a check that the log holds exactly the `expected` entries."""
 
     async def check(group: Group) -> None:
         found = (await state_of(group.storage))[group.key.group_id]
@@ -247,7 +243,7 @@ def holds(expected: list[str], *, start: str = "0@0", state: HardState | None = 
 
 
 async def prepare(name: str, group: Group) -> Check:
-    """Do what a row says; return what must hold then."""
+    """Perform a row's operations, and return the check for its expected result."""
     if name not in ("initial state", "vote round trip"):
         await group.write_and_wait(*entries(G1, 1, 11, term=4))
     ten = [f"{index}@4" for index in range(1, 11)]
@@ -269,7 +265,7 @@ async def prepare(name: str, group: Group) -> Check:
             group.compact(5)
             await group.write_and_wait()
             await holds(ten[5:], start="5@4")(group)
-            # There is no cutting beyond the end, but by installing a snapshot.
+            # Only installing a snapshot can move the start past the end of the log.
             await group.write_and_wait(install=installing(EntryId(4, 20)))
             return holds([], start="20@4")
         case "delete from 11 of 0..10":

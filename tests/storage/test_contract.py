@@ -39,7 +39,7 @@ def wal_on(disk: Disk) -> WalStorage:
 
 
 class TestWalOnASimulatedDisk(StorageSuite):
-    """Each restart is a power cut that keeps nothing but what was synced."""
+    """Each restart is a power failure that loses all unsynced data."""
 
     seeds = range(1, 2)
 
@@ -59,7 +59,7 @@ class TestWalOnASimulatedDisk(StorageSuite):
 
 
 class TestWalOnRealFiles(StorageSuite):
-    """Each restart is an orderly one."""
+    """Each restart follows a clean shutdown."""
 
     kind: type[WalStorage | FileStorage] = WalStorage
     io_uring = True
@@ -82,7 +82,7 @@ class TestWalOnRealFiles(StorageSuite):
 
 
 class TestWalByAThread(TestWalOnRealFiles):
-    """As where the system has no io_uring."""
+    """The fallback for systems without io_uring."""
 
     io_uring = False
 
@@ -96,7 +96,7 @@ def files_on(disk: Disk) -> FileStorage:
 
 
 class TestFilesOnASimulatedDisk(StorageSuite):
-    """Each restart is a power cut that keeps nothing but what was synced."""
+    """Each restart is a power failure that loses all unsynced data."""
 
     seeds = range(1, 2)
 

@@ -36,7 +36,7 @@ State = tuple[HardState, tuple[str, ...]]
 
 @attrs.define
 class History:
-    """What one group was told to write: its state after each write, the confirmed one marked."""
+    """One group's expected state after each write, with the write's sequence number."""
 
     key: GroupKey
     states: list[State] = attrs.Factory(lambda: [(HardState(), ())])
@@ -48,7 +48,7 @@ class History:
         return self.states[-1][0].term
 
     def confirmed(self, group: Group | None) -> int:
-        """The number of the last state that was confirmed."""
+        """Return the index of the last confirmed state."""
         last = 0 if group is None else group.listener.confirmed
         return max(number for number, sequence in enumerate(self.sequences) if sequence <= last)
 
@@ -64,7 +64,7 @@ class Moment:
 
 
 async def live(rng: random.Random, moments: list[Moment], **options: int) -> None:
-    """Run a random history, noting the moments."""
+    """Run a random history, and record a `Moment` at each disk operation."""
     disk = SimulatedDisk(rng)
     histories = {number: History(GroupKey(number)) for number in range(1, 4)}
     groups: dict[int, Group] = {}
@@ -101,7 +101,7 @@ async def live(rng: random.Random, moments: list[Moment], **options: int) -> Non
 
 
 def write(rng: random.Random, history: History, group: Group) -> None:
-    """One random write: a higher term or not, entries that replace a part of the log or not."""
+    """Submit a random write, which may raise the term and may overwrite the log's tail."""
     state, log = history.states[-1]
     term = state.term + rng.choice((0, 0, 1)) or 1
     changes = term != state.term
@@ -175,9 +175,7 @@ async def check(moment: Moment, keep: Keep) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 async def test_power_cuts_during_recovery(seed: int) -> None:
-    """A start that is cut off, at each of its steps, over a log with a torn end, leaves
-    what the next start needs.
-    """
+    """Recovery of a log with a torn tail can be interrupted at any step and run again."""
     rng = random.Random(seed)
     moments: list[Moment] = []
     await live(rng, moments, max_log_file_size=4096)
@@ -204,7 +202,7 @@ async def test_power_cuts_during_recovery(seed: int) -> None:
 
 
 async def test_ST_20_power_cut_right_after_a_confirmation() -> None:
-    """Default settings, unsynced data dropped: the entry is there."""
+    """With default settings, a confirmed entry survives the loss of all unsynced data."""
     disk = SimulatedDisk(random.Random(3))
     storage = WalStorage(disk=disk.mount())
     async with serving(storage):
@@ -219,7 +217,7 @@ async def test_ST_20_power_cut_right_after_a_confirmation() -> None:
             await reopened.aclose()
 
 
-async def test_a_drive_that_lies_about_syncs_is_caught_by_these_tests() -> None:
+async def test_harness_detects_a_drive_that_ignores_syncs() -> None:
     """Proof that a missing sync would be noticed here."""
     disk = SimulatedDisk(random.Random(1), dead_calls="raise")
     storage = wal(disk.mount())

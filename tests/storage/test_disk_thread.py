@@ -16,7 +16,7 @@ def disk_threads() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == "trioraft disk"}
 
 
-async def test_jobs_run_in_one_thread_and_answer_with_results_and_errors() -> None:
+async def test_jobs_run_in_one_thread_and_return_results_and_errors() -> None:
     disk = DiskThread()
     with trio.fail_after(10):
         threads = {await disk.run(threading.get_ident) for _ in range(20)}
@@ -27,7 +27,7 @@ async def test_jobs_run_in_one_thread_and_answer_with_results_and_errors() -> No
         assert await disk.run(divmod, 7, 2) == (3, 1)
 
 
-async def test_a_job_that_is_given_up_runs_on_and_the_next_one_does_not_wait_for_it() -> None:
+async def test_abandoned_job_keeps_running_and_does_not_block_the_next() -> None:
     disk, gate, ended = DiskThread(), threading.Event(), threading.Event()
 
     def hang() -> None:
@@ -44,7 +44,7 @@ async def test_a_job_that_is_given_up_runs_on_and_the_next_one_does_not_wait_for
         assert await trio.to_thread.run_sync(ended.wait, 5)
 
 
-async def test_an_idle_thread_ends_and_a_new_one_takes_its_place(
+async def test_idle_thread_exits_and_is_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_disk_thread, "IDLE_SECONDS", 0.01)
@@ -58,7 +58,7 @@ async def test_an_idle_thread_ends_and_a_new_one_takes_its_place(
             assert disk_threads() <= before
 
 
-async def test_many_jobs_against_a_thread_that_is_always_about_to_end(
+async def test_jobs_race_with_the_idle_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_disk_thread, "IDLE_SECONDS", 0.0005)
@@ -69,7 +69,7 @@ async def test_many_jobs_against_a_thread_that_is_always_about_to_end(
             assert await disk.run(lambda number=number: number) == number  # type: ignore[misc]  # the default binds it now
 
 
-def test_a_job_that_outlives_trio_bothers_nobody() -> None:
+def test_job_that_outlives_trio_is_harmless() -> None:
     gate, disk = threading.Event(), DiskThread()
 
     async def main() -> None:

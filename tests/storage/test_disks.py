@@ -19,10 +19,10 @@ from trioraft.storage import DiskCall, NoSpaceError, RealDisk, SimulatedDisk, _d
 from trioraft.storage._disk import Disk
 
 
-async def test_a_python_that_cannot_ask_what_is_in_memory_reads_in_a_thread(
+async def test_read_falls_back_to_a_thread_without_nonblocking_preadv(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """conda's Python on Linux has no such flag, and PyPy no such call."""
+    """conda's Python on Linux lacks `os.RWF_NOWAIT`, and PyPy lacks `os.preadv`."""
 
     def refuse(*_: object) -> int:
         raise NotImplementedError("preadv: flags unavailable on this platform")
@@ -53,7 +53,7 @@ async def place(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Disk, s
     return disk if request.param == "real" else await disk.for_log(str(tmp_path)), f"{tmp_path}/a/b"
 
 
-async def test_all_do_the_same(place: tuple[Disk, str]) -> None:
+async def test_all_disks_behave_alike(place: tuple[Disk, str]) -> None:
     disk, base = place
     with pytest.raises(FileNotFoundError):
         await disk.list_directory(base)
@@ -96,7 +96,7 @@ async def test_all_do_the_same(place: tuple[Disk, str]) -> None:
         b"",
         b"",
     ]
-    # Some file systems cannot tell what is in memory.
+    # Some file systems do not support non-blocking reads from the page cache.
     assert disk.read_at_once(file, 2, 3) in (b"234", None)
     assert disk.read_at_once(file, 8, 9) is None, "the file ends"
     await disk.remove(f"{base}/x")
@@ -132,7 +132,7 @@ async def test_all_do_the_same(place: tuple[Disk, str]) -> None:
 async def test_a_real_write_without_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int | None
 ) -> None:
-    """An errno, or a write that takes no byte: both are a full disk. A sync that says so is not."""
+    """These errors, or writing zero bytes, mean a full disk, but not if a sync reports them."""
     disk = RealDisk()
     file = await disk.open(str(tmp_path / "x"), create=True)
     real, left = os.pwrite, [4]
@@ -227,7 +227,7 @@ async def test_a_crash_can_keep_each_change_alone() -> None:
     ]
 
 
-async def test_names_need_a_sync_of_their_own() -> None:
+async def test_file_names_need_a_directory_sync() -> None:
     kept = set()
     for seed in range(40):
         disk = SimulatedDisk(random.Random(seed))
@@ -278,7 +278,7 @@ async def test_a_dead_process_has_no_effect() -> None:
     await disk.mount().lock("d")
 
 
-async def test_a_call_that_was_under_way_when_the_power_went_has_no_further_effect(
+async def test_call_in_flight_during_a_power_failure_has_no_further_effect(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     disk = SimulatedDisk(random.Random(0), write_seconds=5.0, sync_seconds=5.0)
@@ -308,7 +308,7 @@ async def test_the_same_seed_crashes_in_the_same_way() -> None:
     assert await outcome() == await outcome()
 
 
-async def test_a_failed_sync_is_not_made_good_by_the_next_one() -> None:
+async def test_data_lost_by_a_failed_sync_is_not_restored_by_the_next() -> None:
     lost = 0
     for seed in range(20):
         disk = SimulatedDisk(random.Random(seed))
@@ -349,12 +349,10 @@ async def test_capacity_and_hooks() -> None:
     assert [call.number for call in seen] == [1, 2, 3, 4]
 
 
-async def test_reads_neither_wait_for_writes_nor_hold_them_up(
+async def test_reads_and_writes_do_not_block_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both of the threads for writing may be stuck in a sync, and the log's
-    writer has one of its own.
-    """
+    """Both writer threads may be stuck in a sync; reads and the log writer use other threads."""
     disk = RealDisk()
     log = disk.abandoning()
     await make(disk, str(tmp_path / "x"), b"0123456789")
@@ -387,7 +385,7 @@ async def test_reads_neither_wait_for_writes_nor_hold_them_up(
 @needs_proc
 @pytest.mark.parametrize("for_log", [False, True])
 async def test_a_forked_child_keeps_no_file_open(for_log: bool, tmp_path: Path) -> None:
-    """Otherwise a node that was killed could not start again as long as a child of it lives."""
+    """Otherwise a killed node could not restart while one of its children is alive."""
     disk: Disk = RealDisk()
     lock = await disk.lock(f"{tmp_path}")
     if for_log:
@@ -403,7 +401,7 @@ async def test_a_forked_child_keeps_no_file_open(for_log: bool, tmp_path: Path) 
 
 
 @needs_proc
-async def test_a_child_of_a_node_that_is_just_starting_does_not_keep_the_lock(
+async def test_child_forked_during_startup_does_not_keep_the_lock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = list[set[str]]()
@@ -413,7 +411,7 @@ async def test_a_child_of_a_node_that_is_just_starting_does_not_keep_the_lock(
     assert str(tmp_path) not in found[0]
 
 
-async def test_a_lock_is_released_also_where_a_process_has_a_copy(tmp_path: Path) -> None:
+async def test_lock_is_released_despite_a_duplicated_descriptor(tmp_path: Path) -> None:
     disk = RealDisk()
     lock = await disk.lock(f"{tmp_path}")
     copy = os.dup(lock.handle)
@@ -423,7 +421,7 @@ async def test_a_lock_is_released_also_where_a_process_has_a_copy(tmp_path: Path
 
 
 @pytest.mark.parametrize("for_log", [False, True])
-async def test_a_lack_of_descriptors_is_waited_for(
+async def test_open_is_retried_when_descriptors_run_out(
     for_log: bool,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

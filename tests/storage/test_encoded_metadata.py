@@ -25,7 +25,7 @@ GROUPS = 100
 
 @contextmanager
 def noted_encodings() -> Iterator[list[GroupId]]:
-    """The groups whose rows are encoded, in order."""
+    """Record the ids of the groups whose metadata is encoded, in order."""
     noted: list[GroupId] = []
 
     def encode(row: GroupMetadata, encoded: EncodedConfigurations) -> bytes:
@@ -52,7 +52,7 @@ def fresh(rows: dict[GroupId, GroupMetadata]) -> dict[GroupId, bytes]:
 # -- the pass --------------------------------------------------------------------------------------
 
 
-def test_the_pass_keeps_step_with_the_file() -> None:
+def test_encoding_keeps_pace_with_file_fullness() -> None:
     rows = living(*range(100))
     encoded = CheckpointCache(rows)
     with noted_encodings() as noted:
@@ -71,7 +71,7 @@ def test_the_pass_keeps_step_with_the_file() -> None:
         assert len(noted) == 100, "all of them were ready"
 
 
-def test_it_goes_on_piece_by_piece_until_it_has_caught_up() -> None:
+def test_encoding_catches_up_in_bounded_chunks() -> None:
     encoded = CheckpointCache(living(*range(100)))
     with noted_encodings() as noted:
         assert not encoded.prepare(0.5, 7)
@@ -79,7 +79,7 @@ def test_it_goes_on_piece_by_piece_until_it_has_caught_up() -> None:
         assert (more, len(noted)) == ([True] * 7 + [False] * 2, 50)
 
 
-def test_a_file_that_is_full_at_once_is_left_to_the_checkpoint() -> None:
+def test_file_that_fills_at_once_defers_encoding_to_the_checkpoint() -> None:
     rows = living(*range(10))
     encoded = CheckpointCache(rows)
     with noted_encodings() as noted:
@@ -89,7 +89,7 @@ def test_a_file_that_is_full_at_once_is_left_to_the_checkpoint() -> None:
         assert dict(encoded.take_all()) == fresh(rows)
 
 
-def test_what_changes_behind_the_pass_is_encoded_again_by_the_checkpoint_only() -> None:
+def test_metadata_changed_after_the_pass_is_reencoded_only_by_the_checkpoint() -> None:
     rows = living(1, 2, 3)
     encoded = CheckpointCache(rows)
     with noted_encodings() as noted:
@@ -106,7 +106,7 @@ def test_what_changes_behind_the_pass_is_encoded_again_by_the_checkpoint_only() 
         assert len(noted) == 5
 
 
-def test_each_file_has_a_pass_of_its_own() -> None:
+def test_each_file_starts_a_new_pass() -> None:
     rows = living(1, 2, 3)
     encoded = CheckpointCache(rows)
     encoded.prepare(0.5, 1000)
@@ -119,7 +119,7 @@ def test_each_file_has_a_pass_of_its_own() -> None:
         assert noted == [2]
 
 
-def test_a_group_that_is_refused_has_no_row() -> None:
+def test_failed_group_is_omitted_from_the_checkpoint() -> None:
     rows = living(1, 2) | {3: GroupMetadata(3)}
     encoded = CheckpointCache(rows)
     encoded.prepare(0.5, 1000)
@@ -142,14 +142,14 @@ async def many_groups(storage: WalStorage) -> dict[GroupId, Group]:
 
 
 async def fill(storage: WalStorage, group: Group, index: int, fullness: float) -> int:
-    """Write until the file is as full as that, one kilobyte at a time. Returns the next index."""
+    """Write 1 kB entries until the file reaches `fullness`; return the next index."""
     while storage._opened().file.fullness < fullness:
         await group.write_and_wait(*entries(group.key, index, index + 1, payload=b"p" * 1000))
         index += 1
     return index
 
 
-async def test_a_roll_over_finds_the_rows_ready_except_of_groups_that_wrote_since() -> None:
+async def test_rollover_encodes_only_groups_that_wrote_since_the_pass() -> None:
     disk = SimulatedDisk(random.Random(1))
     storage = wal(disk.mount(), max_log_file_size=1 << 18)
     async with serving(storage):
@@ -177,7 +177,7 @@ async def test_a_roll_over_finds_the_rows_ready_except_of_groups_that_wrote_sinc
                 [1, 2, 3],
                 {1, 3},
             )
-    # NB: a start compares each row with what comes before its checkpoint.
+    # Recovery checks each group's checkpointed metadata against the preceding log.
     found = await found_on(disk)
     assert [number for number, group in found.items() if group.failure is not None] == []
     assert [found[number].hard_state for number in (1, 3, changed)] == [
@@ -187,10 +187,8 @@ async def test_a_roll_over_finds_the_rows_ready_except_of_groups_that_wrote_sinc
     ]
 
 
-async def test_a_table_that_changes_all_the_time_rolls_over_all_the_same() -> None:
-    """No file goes beyond its size by more than a batch, and no row is encoded
-    more than twice for a file.
-    """
+async def test_constantly_changing_metadata_does_not_delay_rollover() -> None:
+    """Files overshoot by at most one batch, and metadata is encoded at most twice per file."""
     disk = SimulatedDisk(random.Random(1))
     storage = wal(disk.mount(), max_log_file_size=1 << 16)
     largest = 0

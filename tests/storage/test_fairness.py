@@ -28,7 +28,7 @@ BATCH_MAX = StorageConfig().batch_bytes_max
 
 
 class Batches:
-    """A log file that remembers its batches, each once it was let through."""
+    """A fake log file that records each batch once it has passed the gate."""
 
     directory = "log"
     is_full = False
@@ -56,7 +56,7 @@ class Batches:
 
 
 class Ear:
-    """Hears what is confirmed, in terms of batches."""
+    """A listener that records each confirmation with the number of batches written so far."""
 
     def __init__(self, log: Batches) -> None:
         self.log = log
@@ -80,7 +80,7 @@ def log() -> Batches:
 @asynccontextmanager
 async def committing(log: Batches) -> AsyncIterator[Committer]:
     config, common = StorageConfig(space_poll_interval=1.0), SharedLogState(Shutdown(1.0))
-    committer = Committer(log, MetadataIndex(log.directory), config, common)  # type: ignore[arg-type]  # of any type
+    committer = Committer(log, MetadataIndex(log.directory), config, common)  # type: ignore[arg-type]  # loosely typed test value
     async with trio.open_nursery() as nursery:
         nursery.start_soon(committer.serve)
         yield committer
@@ -106,7 +106,7 @@ async def test_MG_17_a_small_write_behind_ten_huge_ones_is_in_the_very_next_batc
         assert committer._shared_state.queued_bytes == 0
 
 
-async def test_all_groups_of_a_batch_hear_of_it_in_one_stretch(log: Batches) -> None:
+async def test_all_groups_of_a_batch_are_notified_in_one_batch_of_steps(log: Batches) -> None:
     heard = list[object]()
 
     class Stretch(AbstractContextManager[None]):
@@ -129,7 +129,7 @@ async def test_all_groups_of_a_batch_hear_of_it_in_one_stretch(log: Batches) -> 
     assert heard == ["begins", 1, 2, 3, "ends"]
 
 
-async def test_MG_17_small_writes_of_many_groups_all_pass_a_flood(log: Batches) -> None:
+async def test_MG_17_small_writes_of_many_groups_overtake_a_flood(log: Batches) -> None:
     async with committing(log) as committer:
         for sequence in range(1, 11):
             committer.submit(1, HUGE, sequence)
@@ -139,10 +139,8 @@ async def test_MG_17_small_writes_of_many_groups_all_pass_a_flood(log: Batches) 
         assert log.written == [[b"small"] * 500 + [HUGE], *[[HUGE]] * 9]
 
 
-async def test_MG_17_a_flood_of_ordinary_writes_leaves_room_too(log: Batches) -> None:
-    """The same where each write of the flood fits into a batch, and only
-    their number is too much.
-    """
+async def test_MG_17_flood_of_ordinary_writes_does_not_starve_a_small_one(log: Batches) -> None:
+    """Each write of the flood fits into a batch, but together they exceed it."""
     ordinary = bytes(MIB)
     async with committing(log) as committer:
         for sequence in range(1, 101):
@@ -153,7 +151,7 @@ async def test_MG_17_a_flood_of_ordinary_writes_leaves_room_too(log: Batches) ->
         assert len(log.written) == 26
 
 
-async def test_a_huge_write_is_not_kept_waiting_by_small_ones_that_never_end(log: Batches) -> None:
+async def test_huge_write_is_not_starved_by_endless_small_ones(log: Batches) -> None:
     half = bytes(BATCH_MAX // 2)
     async with committing(log) as committer:
 
@@ -202,7 +200,7 @@ async def test_order_within_a_group_and_bounds_hold_for_any_mix(log: Batches, se
 
 
 @pytest.mark.parametrize("seed", range(20))
-async def test_writes_and_marks_of_a_group_keep_their_order(log: Batches, seed: int) -> None:
+async def test_writes_and_sync_points_of_a_group_keep_their_order(log: Batches, seed: int) -> None:
     rng = random.Random(seed)
     order: dict[int, list[bytes]] = {group_id: [] for group_id in (1, 2, 3, 4)}
     marks: list[bytes] = []
@@ -216,7 +214,7 @@ async def test_writes_and_marks_of_a_group_keep_their_order(log: Batches, seed: 
                 expected.append(data)
                 committer.submit(
                     group_id, data, sync_point=SyncPoint(lambda data=data: marks.append(data))
-                )  # type: ignore[misc]  # bound now
+                )  # type: ignore[misc]  # the default binds it
             else:
                 committer.submit(group_id, data, number)
         await trio.testing.wait_all_tasks_blocked()
@@ -226,7 +224,7 @@ async def test_writes_and_marks_of_a_group_keep_their_order(log: Batches, seed: 
     assert sorted(marks) == sorted(expected)
 
 
-async def test_a_full_disk_tries_the_same_batch_again_whatever_else_waits(
+async def test_full_disk_retries_the_same_batch_first(
     log: Batches, autojump_clock: trio.testing.MockClock
 ) -> None:
     async with committing(log) as committer:
@@ -240,7 +238,7 @@ async def test_a_full_disk_tries_the_same_batch_again_whatever_else_waits(
         assert log.written == [[HUGE], [b"small", HUGE], [HUGE]]
 
 
-async def test_a_failure_reaches_the_marks_that_wait_for_their_turn(log: Batches) -> None:
+async def test_failure_reaches_queued_sync_points(log: Batches) -> None:
     async with committing(log) as committer:
         ear = Ear(log)
         committer.attach(1, ear)

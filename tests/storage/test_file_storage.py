@@ -68,12 +68,12 @@ def disk() -> SimulatedDisk:
 
 
 def on(disk: SimulatedDisk, **options: object) -> FileStorage:
-    config = StorageConfig(base_dir="data", **options)  # type: ignore[arg-type]  # of any type
+    config = StorageConfig(base_dir="data", **options)  # type: ignore[arg-type]  # loosely typed test value
     return FileStorage(config, disk.mount(), random_bytes=random.Random(0).randbytes)
 
 
 async def failure_of(disk: SimulatedDisk) -> CorruptLogError | None:
-    """Why group 1 refuses to start; the others must not."""
+    """Return group 1's recovery failure, and check that no other group has one."""
     storage = on(disk)
     await storage.open(NODE_ID, CLUSTER_ID)
     try:
@@ -90,8 +90,9 @@ async def failure_of(disk: SimulatedDisk) -> CorruptLogError | None:
 
 
 async def three_writes(disk: SimulatedDisk) -> bytes:
-    """The logs of a killed process: that of group 1, whose last batch spans several sectors, and
-    group 2 beside it. Returns the log's file.
+    """Write to groups 1 and 2, kill the process, and return the contents of group 1's log file.
+
+    Its last batch spans several sectors.
     """
     async with serving(storage := on(disk)):
         one, two = await start_group(storage, ONE), await start_group(storage, TWO)
@@ -119,7 +120,7 @@ async def test_everything_of_a_group_is_in_its_own_directory(disk: SimulatedDisk
     ]
 
 
-async def test_full_files_are_followed_and_go_when_nothing_in_them_is_needed(
+async def test_full_files_roll_over_and_are_deleted_when_unused(
     disk: SimulatedDisk,
 ) -> None:
     async with serving(storage := on(disk, max_log_file_size=4096)):
@@ -160,7 +161,7 @@ async def test_a_directory_stays_bounded(disk: SimulatedDisk) -> None:
 
 
 async def only_a_tombstone(disk: SimulatedDisk) -> None:
-    """Wait until one log file is all that is left of group 1, with nothing that it wrote."""
+    """Wait until group 1 has only one log file left, which contains none of its entries."""
     while len(files := files_of(disk, "data/group-1")) > 1 or PAYLOAD in disk.contents(files[0]):
         await trio.lowlevel.checkpoint()
     assert len(disk.contents(files[0])) <= 5 * SECTOR
@@ -188,7 +189,7 @@ async def test_a_removed_group_leaves_its_tombstone_only(disk: SimulatedDisk) ->
         assert files_of(disk, "data/group-1") == [SECOND], "nothing is written once more"
 
 
-async def test_what_a_crash_left_of_a_removed_group_goes_at_the_next_start(
+async def test_leftovers_of_a_removed_group_are_deleted_at_the_next_start(
     disk: SimulatedDisk,
 ) -> None:
     async with serving(storage := on(disk)):
@@ -209,8 +210,8 @@ async def test_what_a_crash_left_of_a_removed_group_goes_at_the_next_start(
         await only_a_tombstone(disk)
 
 
-async def test_a_group_that_was_not_finished_is_none(disk: SimulatedDisk) -> None:
-    """Its log has a file, and nothing is in it."""
+async def test_partially_created_group_is_not_recovered(disk: SimulatedDisk) -> None:
+    """The log file was created, but contains only its header."""
     async with serving(storage := on(disk)):
 
         async def crash(call: DiskCall) -> None:
@@ -228,7 +229,7 @@ async def test_a_group_that_was_not_finished_is_none(disk: SimulatedDisk) -> Non
     assert await failure_of(disk) is None
 
 
-async def test_only_its_own_directory_is_opened(tmp_path: Path) -> None:
+async def test_foreign_directory_is_rejected(tmp_path: Path) -> None:
     files, wal = (StorageConfig(base_dir=tmp_path / name) for name in ("files", "wal"))
     async with serving(WalStorage(wal)):
         pass
@@ -247,7 +248,7 @@ async def test_only_its_own_directory_is_opened(tmp_path: Path) -> None:
     await stranger.aclose()
 
 
-async def test_a_lost_shared_log_is_not_taken_for_a_directory_without_groups(
+async def test_lost_shared_log_is_not_mistaken_for_an_empty_directory(
     tmp_path: Path,
 ) -> None:
     async with serving(WalStorage(config := StorageConfig(base_dir=tmp_path))):
@@ -258,8 +259,8 @@ async def test_a_lost_shared_log_is_not_taken_for_a_directory_without_groups(
     assert caught.value.kind == "foreign"
 
 
-async def test_a_group_whose_directory_is_gone_is_refused(tmp_path: Path) -> None:
-    """Its vote is gone: as a new group it could vote a second time."""
+async def test_group_with_a_missing_directory_is_rejected(tmp_path: Path) -> None:
+    """The vote is lost, so a re-created group could vote twice in one term."""
     config = StorageConfig(base_dir=tmp_path)
     async with serving(storage := FileStorage(config)):
         await start_group(storage, ONE)
@@ -274,8 +275,8 @@ async def test_a_group_whose_directory_is_gone_is_refused(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("name", ["logs/vote.dat", "snapshots/5-1.snap"])
-async def test_a_group_with_files_and_without_a_log_is_refused(tmp_path: Path, name: str) -> None:
-    """A former version wrote it, or its log is lost: as a new group it could vote a second time."""
+async def test_group_with_files_but_no_log_is_rejected(tmp_path: Path, name: str) -> None:
+    """The files are from an older version, or the log is lost; a new group could vote twice."""
     config = StorageConfig(base_dir=tmp_path)
     async with serving(storage := FileStorage(config)):
         await start_group(storage, TWO)
@@ -292,7 +293,7 @@ async def test_a_group_with_files_and_without_a_log_is_refused(tmp_path: Path, n
     assert path.read_bytes() == b"vote"
 
 
-async def test_it_is_opened_once(disk: SimulatedDisk) -> None:
+async def test_open_and_create_reject_invalid_use(disk: SimulatedDisk) -> None:
     async with serving(storage := on(disk)):
         with pytest.raises(InvariantError):
             await storage.open(NODE_ID, CLUSTER_ID)
@@ -304,11 +305,11 @@ async def test_it_is_opened_once(disk: SimulatedDisk) -> None:
         await other.create_group(record(ONE))
 
 
-# -- torn and damaged ------------------------------------------------------------------------------
+# -- torn writes and corruption --------------------------------------------------------------------
 
 
 async def test_ST_1_a_torn_tail_is_dropped(disk: SimulatedDisk) -> None:
-    """Cut at every byte of the last batch; and its sectors lost, each of them."""
+    """The last batch is truncated at many offsets, or loses any one of its sectors."""
     data = await three_writes(disk)
     start = batches(data)[-1]
     whole = disk.fork(random.Random(0))
@@ -329,7 +330,7 @@ async def test_ST_1_a_torn_tail_is_dropped(disk: SimulatedDisk) -> None:
             assert (await find(storage, ONE)).ids[-2:] == ["5@1", "6@2"]
 
 
-async def test_the_same_in_an_older_batch_is_damage(disk: SimulatedDisk) -> None:
+async def test_torn_or_altered_older_batch_is_corruption(disk: SimulatedDisk) -> None:
     data = await three_writes(disk)
     _, first, second, _ = batches(data)
     for damaged, offset in (
@@ -353,7 +354,7 @@ async def test_the_same_in_an_older_batch_is_damage(disk: SimulatedDisk) -> None
 
 @pytest.mark.parametrize("path", [*slow(FIRST), SECOND], ids=["oldest", "newest"])
 async def test_every_byte_flipped(disk: SimulatedDisk, path: str) -> None:
-    """All of the data, or a refusal that names path and offset."""
+    """Recovery returns all data, or an error with path and offset."""
     await three_writes(disk)
     async with serving(storage := on(disk, max_log_file_size=4096)):
         # The first file is full now, so the second one begins with a checkpoint.
@@ -374,7 +375,7 @@ async def test_every_byte_flipped(disk: SimulatedDisk, path: str) -> None:
             assert failure.path == path
             refused += 1
         await storage.aclose()
-    # What may be flipped unnoticed is padding.
+    # Only flips in padding may go undetected.
     assert refused > 0.5 * len(range(0, len(data), 3))
 
 
@@ -390,7 +391,7 @@ async def test_every_byte_flipped(disk: SimulatedDisk, path: str) -> None:
         pytest.param(0, f"{OTHER}/{{}}", "does not follow", id="a file of another group"),
     ],
 )
-async def test_what_is_missing_or_foreign_is_refused(
+async def test_missing_or_foreign_log_files_are_rejected(
     disk: SimulatedDisk,
     monkeypatch: pytest.MonkeyPatch,
     place: int | slice,
@@ -400,7 +401,7 @@ async def test_what_is_missing_or_foreign_is_refused(
     async def clean_nothing(cleaner: Cleaner) -> None:
         await trio.sleep_forever()
 
-    # Nothing is moved out of the log files.
+    # Keep all entries in the log files.
     monkeypatch.setattr(Cleaner, "serve", clean_nothing)
     async with serving(storage := on(disk, max_log_file_size=4096)):
         for key in (ONE, TWO):
@@ -430,8 +431,8 @@ async def test_what_is_missing_or_foreign_is_refused(
     )
 
 
-async def test_the_log_of_another_group_is_refused(disk: SimulatedDisk) -> None:
-    """Also once the group was removed and made again, it does not count."""
+async def test_log_of_another_group_is_rejected(disk: SimulatedDisk) -> None:
+    """The foreign log is also ignored after the group is removed and re-created."""
     data = await three_writes(disk)
     disk.overwrite(f"{OTHER}/00000001.wal", data)
     async with serving(storage := on(disk)):
@@ -447,7 +448,7 @@ async def test_the_log_of_another_group_is_refused(disk: SimulatedDisk) -> None:
         assert set(storage.recovered) == {1, 2}
 
 
-async def test_its_directory_is_not_taken_for_an_empty_shared_log(disk: SimulatedDisk) -> None:
+async def test_wal_storage_rejects_a_file_storage_directory(disk: SimulatedDisk) -> None:
     await three_writes(disk)
     storage = on(disk)
     wal = WalStorage(storage.config, disk=disk.mount())
@@ -458,7 +459,7 @@ async def test_its_directory_is_not_taken_for_an_empty_shared_log(disk: Simulate
     assert "wal" not in disk.names(storage.config.base_dir)
 
 
-async def test_a_damaged_group_is_healed_by_its_removal(disk: SimulatedDisk) -> None:
+async def test_corrupt_group_is_repaired_by_removal(disk: SimulatedDisk) -> None:
     await three_writes(disk)
     disk.delete(FIRST)
     async with serving(storage := on(disk)):
@@ -471,7 +472,7 @@ async def test_a_damaged_group_is_healed_by_its_removal(disk: SimulatedDisk) -> 
         assert (await find(storage, GroupKey(1, 2))).ids == ["1@1", "2@1"]
 
 
-async def test_entries_that_rot_later_are_not_served(disk: SimulatedDisk) -> None:
+async def test_entries_corrupted_after_startup_are_not_served(disk: SimulatedDisk) -> None:
     async with serving(storage := on(disk)):
         group = await start_group(storage, ONE)
         await group.write_and_wait(*entries(ONE, 1, 4, payload=b"payload"))
@@ -490,7 +491,7 @@ async def test_entries_that_rot_later_are_not_served(disk: SimulatedDisk) -> Non
             await group.log.read(LoadEntries(None, 1, 3, 1000))
 
 
-async def test_a_file_from_the_future_is_left_alone(disk: SimulatedDisk) -> None:
+async def test_file_of_a_newer_format_is_rejected_and_unchanged(disk: SimulatedDisk) -> None:
     await three_writes(disk)
     data = bytearray(disk.contents(FIRST))
     data[12:16] = struct.pack("<I", 9)
@@ -514,7 +515,7 @@ async def test_one_sync_for_each_write_and_each_group(disk: SimulatedDisk) -> No
         for group in groups:
             await group.write_and_wait(*entries(group.key, 1, 4), state=HardState(1, 1))
         assert (disk.calls["sync"] - before, storage.sync_count - count) == (3, 3)
-        # What gathers while one is on its way is one more.
+        # Writes queued while a batch is in flight share the next sync.
         for index in range(4, 24):
             groups[0].write(entry(ONE, index))
         await groups[0].listener.wait_confirmed(23)
@@ -522,7 +523,7 @@ async def test_one_sync_for_each_write_and_each_group(disk: SimulatedDisk) -> No
 
 
 async def test_groups_do_not_wait_for_each_other() -> None:
-    """One group's file hangs; the others go on."""
+    """A hung write to one group's file does not block the others."""
     disk = SimulatedDisk(random.Random(1), dead_calls="raise")
     stuck = trio.Event()
 
@@ -541,10 +542,10 @@ async def test_groups_do_not_wait_for_each_other() -> None:
         await one.listener.wait_confirmed(last)
 
 
-async def test_the_wait_for_a_turn_is_no_time_of_the_disk(
+async def test_queueing_time_does_not_count_as_sync_age(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """Many groups write at once. So the disk is busy, but neither sick nor hung."""
+    """When many groups write at once, the disk is busy but must not be reported as slow or hung."""
     async with serving(storage := on(disk, shutdown_write_timeout=2.0)):
         groups = [await start_group(storage, GroupKey(number)) for number in range(1, 41)]
         disk.sync_seconds = 1.0
@@ -563,7 +564,7 @@ async def test_the_wait_for_a_turn_is_no_time_of_the_disk(
             assert (await find(storage, group.key)).ids == ["1@1"]
 
 
-async def test_groups_that_are_made_at_once_share_what_is_written_of_them(
+async def test_concurrent_creates_share_node_file_writes(
     disk: SimulatedDisk,
 ) -> None:
     async with serving(storage := on(disk)):
@@ -583,7 +584,7 @@ async def test_groups_that_are_made_at_once_share_what_is_written_of_them(
 
 
 async def test_a_log_takes_one_file_and_two_tasks(tmp_path: Path) -> None:
-    """And no file, once its group was removed."""
+    """Removing the group releases its file descriptor."""
 
     def count() -> tuple[int, int]:
         return sum(
@@ -605,7 +606,7 @@ async def test_a_log_takes_one_file_and_two_tasks(tmp_path: Path) -> None:
                 await trio.sleep(0.01)
 
 
-async def test_a_failed_sync_ends_all_groups(disk: SimulatedDisk) -> None:
+async def test_failed_sync_fails_all_groups(disk: SimulatedDisk) -> None:
     async with serving(storage := on(disk)):
         one, two = await start_group(storage, ONE), await start_group(storage, TWO)
         disk.failing_syncs = 1
@@ -617,10 +618,10 @@ async def test_a_failed_sync_ends_all_groups(disk: SimulatedDisk) -> None:
             await storage.remove_group(TWO)
 
 
-async def test_what_is_written_while_another_log_fails_is_not_confirmed(
+async def test_write_in_flight_when_another_log_fails_is_not_confirmed(
     disk: SimulatedDisk,
 ) -> None:
-    """Its group was told that it never will be."""
+    """Its group was already notified that the storage failed."""
     async with serving(storage := on(disk)):
         one, two = await start_group(storage, ONE), await start_group(storage, TWO)
         go_on = trio.Event()
@@ -641,7 +642,7 @@ async def test_what_is_written_while_another_log_fails_is_not_confirmed(
         assert not storage.has_room
 
 
-async def test_a_full_disk_is_told_once_to_all_groups(
+async def test_full_disk_is_reported_once_to_all_groups(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
     async with serving(storage := on(disk)):
@@ -661,7 +662,7 @@ async def test_a_full_disk_is_told_once_to_all_groups(
         assert storage.has_room
 
 
-async def test_a_write_that_cannot_be_ends_its_group_only(disk: SimulatedDisk) -> None:
+async def test_invalid_write_fails_only_its_group(disk: SimulatedDisk) -> None:
     async with serving(storage := on(disk)):
         one, two = await start_group(storage, ONE), await start_group(storage, TWO)
         await one.write_and_wait(state=HardState(5, 2))
@@ -676,7 +677,7 @@ async def test_a_write_that_cannot_be_ends_its_group_only(disk: SimulatedDisk) -
             await one.log.read(LoadEntries(None, 1, 1, 1))
 
 
-async def test_without_syncs_an_orderly_end_is_durable(disk: SimulatedDisk) -> None:
+async def test_clean_shutdown_is_durable_without_sync_on_write(disk: SimulatedDisk) -> None:
     async with serving(storage := on(disk, sync_on_write=False)):
         group = await start_group(storage, ONE)
         before = disk.calls["sync"]
@@ -689,7 +690,7 @@ async def test_without_syncs_an_orderly_end_is_durable(disk: SimulatedDisk) -> N
 
 
 async def test_a_full_disk_at_every_step(disk: SimulatedDisk) -> None:
-    """Each of the steps of a roll-over finds no space once; it goes on where it was."""
+    """Each step of a rollover fails once with ENOSPC, and the rollover resumes."""
     for step in range(40):
         twin = disk.fork(random.Random(step))
         twin.dead_calls = "raise"
@@ -715,10 +716,10 @@ async def test_a_full_disk_at_every_step(disk: SimulatedDisk) -> None:
             assert len((await find(storage, ONE)).log) == 11
 
 
-async def test_a_write_that_hangs_is_given_up_in_the_end(
+async def test_hung_write_is_abandoned_at_shutdown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The lock stays, because the thread may still write."""
+    """The lock is kept, because the thread may still write."""
     from trioraft.storage import _disk
 
     released, hanging = threading.Event(), threading.Event()
@@ -727,7 +728,7 @@ async def test_a_write_that_hangs_is_given_up_in_the_end(
     def append_later(descriptor: int, *rest: object) -> None:
         if hanging.is_set():
             released.wait(20)
-        append(descriptor, *rest)  # type: ignore[arg-type]  # of any type
+        append(descriptor, *rest)  # type: ignore[arg-type]  # loosely typed test value
 
     config = StorageConfig(base_dir=tmp_path / "data", shutdown_write_timeout=0.05)
     storage = FileStorage(config, RealDisk(io_uring=False))
@@ -782,10 +783,10 @@ def batches(data: bytes) -> list[int]:
 
 
 @pytest.mark.parametrize("asked", [ONE, GroupKey(1, 7)], ids=str)
-async def test_who_lost_its_vote_does_not_come_again_whoever_it_was(
+async def test_corrupt_group_cannot_be_recreated_with_its_old_incarnation(
     disk: SimulatedDisk, asked: GroupKey
 ) -> None:
-    """How the group began is unreadable; the rest of its log says which incarnation it was."""
+    """The group's creation record is corrupt, but the rest of its log shows the incarnation."""
     key = GroupKey(1, 5)
     async with serving(storage := on(disk)):
         group = await start_group(storage, key)
@@ -802,10 +803,8 @@ async def test_who_lost_its_vote_does_not_come_again_whoever_it_was(
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_a_power_cut_in_the_start_after_a_kill_in_a_removal(seed: int) -> None:
-    """The file with the tombstone has its name, but for the disk; what it supersedes does not go
-    first.
-    """
+async def test_power_failure_during_recovery_from_a_kill_during_removal(seed: int) -> None:
+    """The tombstone file's name is not durable yet, so the files it supersedes must be kept."""
     disk = SimulatedDisk(random.Random(seed), dead_calls="raise")
     async with serving(storage := on(disk)):
         group = await start_group(storage, ONE)
@@ -837,7 +836,7 @@ async def test_a_power_cut_in_the_start_after_a_kill_in_a_removal(seed: int) -> 
         await only_a_tombstone(disk)
 
 
-async def test_groups_of_twenty_digits_are_found_again(disk: SimulatedDisk) -> None:
+async def test_twenty_digit_group_id_is_recovered(disk: SimulatedDisk) -> None:
     key = GroupKey((1 << 64) - 1)
     async with serving(storage := on(disk)):
         await start_group(storage, key)
@@ -845,8 +844,8 @@ async def test_groups_of_twenty_digits_are_found_again(disk: SimulatedDisk) -> N
         assert storage.recovered[key.group_id].record == record(key)
 
 
-async def test_what_is_truncated_while_it_is_read_is_not_handed_on(disk: SimulatedDisk) -> None:
-    """Also where nothing has taken its place."""
+async def test_entries_truncated_during_a_read_are_not_returned(disk: SimulatedDisk) -> None:
+    """This holds even if no new entries replace the truncated ones."""
     async with serving(storage := on(disk, max_log_file_size=4096)):
         group = await start_group(storage, ONE)
         for index in range(1, 9):

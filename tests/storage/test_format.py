@@ -64,11 +64,11 @@ from trioraft.wire import seal
 PAGE = (Path(__file__).parents[2] / "docs" / "disk.md").read_text()
 
 class_names = st.sampled_from(["", "Jobs", "Ü" * 127])
-"""The class of a group's machine."""
+"""The class name of a group's state machine."""
 
 
 def rows(heading: str) -> list[list[str]]:
-    """The first table behind a heading."""
+    """Return the rows of the first table after `heading`."""
     section = PAGE.split(f"## {heading}\n")[1]
     table = re.search(r"(?:^\|.*\n)+", section, re.MULTILINE)
     assert table is not None
@@ -79,7 +79,7 @@ def rows(heading: str) -> list[list[str]]:
 
 
 def rows_behind(text: str, number: int = 0) -> list[list[str]]:
-    """A table behind some words."""
+    """Return the rows of the `number`-th table after `text`, counting from 0."""
     tables = re.findall(r"(?:^\|.*\n)+", PAGE[PAGE.index(text) :], re.MULTILINE)
     return [
         [cell.strip() for cell in line.strip("|\n").split("|")]
@@ -96,7 +96,7 @@ def offsets(layout: struct.Struct) -> list[int]:
     return [struct.calcsize("<" + "".join(codes[:count])) for count in range(len(codes))]
 
 
-def test_the_tables_of_the_page_are_the_layouts_of_the_code() -> None:
+def test_documented_tables_match_the_struct_layouts() -> None:
     assert [int(row[0]) for row in rows("Log files")][:-1] == offsets(batch_module._FILE_HEADER)
     assert [int(row[0]) for row in rows("Batches")[:-2]] == offsets(batch_module._BATCH_HEADER)
     assert batch_module.BATCH_HEADER_SIZE == 64
@@ -118,7 +118,7 @@ def test_the_tables_of_the_page_are_the_layouts_of_the_code() -> None:
     assert f"format version {batch_module.FORMAT_VERSION}" in PAGE
 
 
-async def test_a_reader_written_from_the_page_finds_everything() -> None:
+async def test_reader_written_from_the_docs_finds_everything() -> None:
     disk = SimulatedDisk(random.Random(1))
     storage = wal(disk.mount(), max_log_file_size=7600)
     async with serving(storage):
@@ -246,10 +246,10 @@ def numbers(*node_ids: int) -> bytes:
     return struct.pack(f"<H{len(node_ids)}I", len(node_ids), *node_ids)
 
 
-# -- the parts -------------------------------------------------------------------------------------
+# -- headers and records ---------------------------------------------------------------------------
 
 
-def test_a_file_header_is_one_sector_and_comes_back() -> None:
+def test_file_header_is_one_sector_and_round_trips() -> None:
     header = FileHeader(3, 99, b"i" * 16, b"p" * 16, b"s" * 16)
     assert len(encode_file_header(header)) == 512
     assert decode_file_header(encode_file_header(header)) == header
@@ -265,7 +265,7 @@ def test_a_file_header_is_one_sector_and_comes_back() -> None:
         encode_file_header(FileHeader(1, 1, b"", b"", b""))[:511],
     ],
 )
-def test_what_is_no_file_header(data: bytes) -> None:
+def test_invalid_file_header_is_rejected(data: bytes) -> None:
     with pytest.raises(BadBytesError):
         decode_file_header(data)
 
@@ -277,7 +277,7 @@ def test_what_is_no_file_header(data: bytes) -> None:
     ),
     st.integers(0, 3),
 )
-def test_zero_sectors_are_counted_on_the_grid_only(parts: list[bytes], before: int) -> None:
+def test_only_aligned_zero_sectors_are_counted(parts: list[bytes], before: int) -> None:
     data = b"\1" * 512 * before + b"".join(parts)
     data += bytes(-len(data) % 512)
     expected = sum(
@@ -287,7 +287,7 @@ def test_zero_sectors_are_counted_on_the_grid_only(parts: list[bytes], before: i
     assert count_zero_sectors(data, 512 * before) == expected
 
 
-def test_a_batch_without_anything_is_still_a_batch() -> None:
+def test_empty_batch_takes_one_sector() -> None:
     assert len(encode_batch(b"i" * 16, 1, [], []).data) == 512
 
 
@@ -296,7 +296,7 @@ replicas = st.builds(EntryId, st.integers(0, 1 << 40), st.integers(0, 1 << 40))
 
 
 @given(st.lists(nodes, min_size=1, max_size=12, unique=True), st.data())
-def test_any_configuration_comes_back(ids: list[int], data: st.DataObject) -> None:
+def test_any_configuration_round_trips(ids: list[int], data: st.DataObject) -> None:
     cut = data.draw(st.integers(1, len(ids)))
     voters, learners = frozenset(ids[:cut]), frozenset(ids[cut:])
     outgoing = (
@@ -329,14 +329,14 @@ def test_any_configuration_comes_back(ids: list[int], data: st.DataObject) -> No
 
 
 @given(st.binary(max_size=200))
-def test_arbitrary_bytes_are_a_group_or_refused(content: bytes) -> None:
+def test_arbitrary_bytes_decode_as_a_group_or_are_rejected(content: bytes) -> None:
     try:
         decode_group(G1, content, ConfigurationCache())
     except BadBytesError:
         pass
 
 
-def test_every_cut_of_a_group_record_is_refused() -> None:
+def test_every_truncation_of_a_group_record_is_rejected() -> None:
     encoded = encode_group(record(G1))[20:]
     for size in range(len(encoded)):
         with pytest.raises(BadBytesError):
@@ -344,7 +344,7 @@ def test_every_cut_of_a_group_record_is_refused() -> None:
 
 
 def test_a_group_without_a_class_has_the_bytes_of_earlier_versions() -> None:
-    """They are written out here, so that both are read: those of an older node, and by one."""
+    """The bytes are spelled out to ensure compatibility with older nodes in both directions."""
     made = GroupRecord(G1, Member(2, EntryId(3, 17)), Configuration({2}), awaits_number=True)
     old = struct.pack("<IQQB", 2, 3, 17, 1) + encode_configuration(made.configuration)
     assert encode_group(made)[20:] == old
@@ -353,7 +353,7 @@ def test_a_group_without_a_class_has_the_bytes_of_earlier_versions() -> None:
 
 
 @pytest.mark.parametrize("name", [b"\x00", b"\x02\xff\xff", b"\xffshort"])
-def test_a_class_that_has_no_name_is_refused(name: bytes) -> None:
+def test_invalid_class_name_is_rejected(name: bytes) -> None:
     head = struct.pack("<IQQB", 2, 3, 17, 2)
     with pytest.raises(BadBytesError):
         decode_group(
@@ -361,7 +361,7 @@ def test_a_class_that_has_no_name_is_refused(name: bytes) -> None:
         )
 
 
-# -- rows ------------------------------------------------------------------------------------------
+# -- group metadata --------------------------------------------------------------------------------
 
 positions = st.builds(EntryId, st.integers(1, 40), st.integers(1, 1 << 40))
 
@@ -398,13 +398,13 @@ def rows_of_groups(draw: st.DrawFn) -> GroupMetadata:
 
 @settings(max_examples=20)
 @given(rows_of_groups())
-def test_any_row_comes_back(row: GroupMetadata) -> None:
+def test_group_metadata_round_trips(row: GroupMetadata) -> None:
     check_round_trip(row)
 
 
 @pytest.mark.slow
 @given(rows_of_groups())
-def test_many_rows_come_back(row: GroupMetadata) -> None:
+def test_group_metadata_round_trips_with_more_examples(row: GroupMetadata) -> None:
     check_round_trip(row)
 
 
@@ -421,7 +421,7 @@ def check_round_trip(row: GroupMetadata) -> None:
 
 
 @given(st.binary(max_size=400))
-def test_arbitrary_bytes_are_a_row_or_refused(content: bytes) -> None:
+def test_arbitrary_bytes_decode_as_metadata_or_are_rejected(content: bytes) -> None:
     try:
         decode_metadata(G1, content, ConfigurationCache())
     except BadBytesError:
@@ -435,7 +435,7 @@ def test_equal_configurations_are_one_object() -> None:
     assert one is two
 
 
-def test_more_entries_than_any_memory_holds_are_refused() -> None:
+def test_impossible_entry_count_is_rejected() -> None:
     header = EntriesHeader(first=1, last=1 << 62, first_term=1, last_term=1, time=0, flags=1)
     with pytest.raises(BadBytesError, match="indexes in a segment"):
         decode_entries(bytes(ENTRIES_HEADER_SIZE), GroupKey(7), 0, ENTRIES_HEADER_SIZE, header)
@@ -443,8 +443,8 @@ def test_more_entries_than_any_memory_holds_are_refused() -> None:
 
 @pytest.mark.parametrize("count", [1, 2, 5])
 @pytest.mark.parametrize("last", [EntryKind.COMMAND, EntryKind.CONFIGURATION])
-def test_the_header_of_a_write_says_what_its_records_hold(count: int, last: EntryKind) -> None:
-    """A reader goes by the header, and opens the records only where the header says so."""
+def test_entries_header_describes_its_records(count: int, last: EntryKind) -> None:
+    """Recovery relies on the header, and decodes records only if it flags a configuration."""
     kinds = [EntryKind.COMMAND] * (count - 1) + [last]
     new = [Entry(7 + place, 3 + place, kind, b"x", 90 + place) for place, kind in enumerate(kinds)]
     for entry in new:
@@ -460,7 +460,7 @@ def test_the_header_of_a_write_says_what_its_records_hold(count: int, last: Entr
 
 @pytest.mark.parametrize("size", [100, 200_000, 300_000])
 def test_a_large_write_is_several_segments(size: int) -> None:
-    """So a reader that looks for one entry never reads much in vain."""
+    """This bounds the amount that must be read to fetch one entry."""
     new = entries(G1, 1, 8, payload=bytes(size))
     found = [
         struct.unpack_from("<QQ", content)

@@ -75,7 +75,7 @@ async def read_all(
     return found
 
 
-# -- what it is for --------------------------------------------------------------------------------
+# -- writing and reading ---------------------------------------------------------------------------
 
 
 async def test_what_is_written_is_read_back(metal: SimulatedDisk) -> None:
@@ -95,7 +95,7 @@ async def test_what_is_written_is_read_back(metal: SimulatedDisk) -> None:
     )
 
 
-async def test_pieces_are_bounded_and_never_empty(metal: SimulatedDisk) -> None:
+async def test_reads_are_bounded_and_never_empty(metal: SimulatedDisk) -> None:
     files = files_on(metal.mount())
     log = entries(1, 11, size=100)
     place = await write(files, log)
@@ -104,10 +104,8 @@ async def test_pieces_are_bounded_and_never_empty(metal: SimulatedDisk) -> None:
     assert await files.read(place, 10, 10, 0) == tuple(log[9:])
 
 
-async def test_reading_begins_near_what_is_asked_for(metal: SimulatedDisk) -> None:
-    """A large file is read from anywhere without reading it all; entries
-    larger than a piece are whole.
-    """
+async def test_read_seeks_close_to_the_requested_entry(metal: SimulatedDisk) -> None:
+    """Any entry is read without scanning the file, and is complete even if it exceeds the limit."""
     files = files_on(metal.mount())
     rng = random.Random(2)
     log = [
@@ -121,7 +119,7 @@ async def test_reading_begins_near_what_is_asked_for(metal: SimulatedDisk) -> No
 
     async def counted(*arguments: object) -> bytes:
         nonlocal read_bytes
-        data: bytes = await disk_read(*arguments)  # type: ignore[arg-type]  # of any type
+        data: bytes = await disk_read(*arguments)  # type: ignore[arg-type]  # loosely typed test value
         read_bytes += len(data)
         return data
 
@@ -135,14 +133,14 @@ async def test_reading_begins_near_what_is_asked_for(metal: SimulatedDisk) -> No
     assert await read_all(files, place, bytes_max=200_000) == log
 
 
-async def test_a_part_that_counts_no_more_is_passed_over(metal: SimulatedDisk) -> None:
+async def test_entries_outside_the_live_range_are_skipped(metal: SimulatedDisk) -> None:
     files = files_on(metal.mount())
     log = entries(150, 200)
     place = (await write(files, log))._replace(first=160, last=180)
     assert await read_all(files, place) == log[10:31]
 
 
-async def test_a_file_is_replaced_once_nothing_in_it_counts(metal: SimulatedDisk) -> None:
+async def test_obsolete_file_can_be_replaced(metal: SimulatedDisk) -> None:
     files = files_on(metal.mount())
     old = await write(files, entries(150, 161, term=3))
     new = await write(files, entries(150, 172, term=5))
@@ -151,7 +149,7 @@ async def test_a_file_is_replaced_once_nothing_in_it_counts(metal: SimulatedDisk
         await read_all(files, old)
 
 
-async def test_what_is_written_is_one_log(metal: SimulatedDisk) -> None:
+async def test_writer_requires_contiguous_entries(metal: SimulatedDisk) -> None:
     writer = await files_on(metal.mount()).create(150)
     with pytest.raises(InvariantError, match="an empty segment file"):
         await writer.commit(1)
@@ -179,7 +177,7 @@ def test_names() -> None:
         assert segment_file_first(name) is None, name
 
 
-# -- damage ----------------------------------------------------------------------------------------
+# -- corruption ------------------------------------------------------------------------------------
 
 
 async def test_every_flipped_byte_is_noticed(metal: SimulatedDisk) -> None:
@@ -199,7 +197,7 @@ async def test_every_flipped_byte_is_noticed(metal: SimulatedDisk) -> None:
     print(f"{len(data)} bytes, each flipped three times")
 
 
-async def test_every_other_length_is_noticed(metal: SimulatedDisk) -> None:
+async def test_every_wrong_file_length_is_detected(metal: SimulatedDisk) -> None:
     files = files_on(metal.mount())
     place = await write(files, entries(150, 156))
     data = metal.contents(PATH)
@@ -209,8 +207,8 @@ async def test_every_other_length_is_noticed(metal: SimulatedDisk) -> None:
             await files.read(place, 150, 150, 1)
 
 
-async def test_ST_4_a_rotten_length_allocates_nothing(metal: SimulatedDisk) -> None:
-    """This holds even if the checksums were made to fit."""
+async def test_ST_4_corrupt_length_allocates_nothing(metal: SimulatedDisk) -> None:
+    """This holds even if the checksums match."""
     files = files_on(metal.mount())
     place = await write(files, entries(150, 156))
     data = bytearray(metal.contents(PATH))
@@ -236,7 +234,7 @@ async def test_ST_4_a_rotten_length_allocates_nothing(metal: SimulatedDisk) -> N
             await files.read(place, 150, 155, 100)
 
 
-async def test_a_table_that_lies(metal: SimulatedDisk) -> None:
+async def test_wrong_offset_table_is_detected(metal: SimulatedDisk) -> None:
     files = files_on(metal.mount())
     place = await write(files, entries(150, 156))
     data = metal.contents(PATH)
@@ -257,7 +255,7 @@ async def test_a_table_that_lies(metal: SimulatedDisk) -> None:
             await files.read(place, 150, 155, 100)
 
 
-async def test_a_file_of_somebody_else(metal: SimulatedDisk) -> None:
+async def test_file_of_another_store_or_incarnation_is_rejected(metal: SimulatedDisk) -> None:
     place = await write(files_on(metal.mount()), entries(150, 156))
     for other in (
         files_on(metal.mount(), store_id=bytes(16)),
@@ -267,7 +265,7 @@ async def test_a_file_of_somebody_else(metal: SimulatedDisk) -> None:
             await other.read(place, 150, 155, 100)
 
 
-async def test_ST_22_a_version_from_the_future(metal: SimulatedDisk) -> None:
+async def test_ST_22_newer_format_is_rejected(metal: SimulatedDisk) -> None:
     files = files_on(metal.mount())
     place = await write(files, entries(150, 156))
     data = bytearray(metal.contents(PATH))
@@ -305,7 +303,7 @@ async def test_a_file_that_cannot_be_read(metal: SimulatedDisk) -> None:
 
 
 async def test_a_power_cut_at_every_step() -> None:
-    """A file under its name is whole."""
+    """A file with its final name is always complete."""
     rng = random.Random(5)
     metal = SimulatedDisk(rng)
     moments: list[tuple[SimulatedDisk, SegmentFileRange | None, str]] = []

@@ -111,7 +111,7 @@ async def test_a_removed_group_has_no_snapshots_and_no_log() -> None:
 
 
 async def test_nothing_is_confirmed_after_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also if the log fails when a large batch is written, and half of it is applied."""
+    """This holds even if the log fails while a large batch is partially applied."""
     monkeypatch.setattr(_committer, "WRITES_PER_YIELD", 1)
     storage = MemoryStorage()
     async with serving(storage):

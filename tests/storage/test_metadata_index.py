@@ -53,7 +53,7 @@ from trioraft.wire import seal
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_extents_say_of_each_entry_where_it_is(seed: int) -> None:
+def test_extents_locate_every_entry(seed: int) -> None:
     rng = random.Random(seed)
     extents, model, start, last = Extents(), dict[int, tuple[int, int]](), 0, 0
     for number in range(200):
@@ -95,11 +95,11 @@ def test_extents_say_of_each_entry_where_it_is(seed: int) -> None:
         assert not extents.is_in(10_000)
 
 
-# -- rows ------------------------------------------------------------------------------------------
+# -- group metadata --------------------------------------------------------------------------------
 
 
 def row_of(*runs: tuple[int, int]) -> GroupMetadata:
-    """A row whose log has these runs: last index, term."""
+    """Return group metadata whose log has the given (last index, term) runs."""
     row = GroupMetadata.live(record(GroupKey(7)))
     for number, (last, term) in enumerate(runs, 1):
         first = row.outline.last_index + 1
@@ -148,7 +148,7 @@ def test_an_older_install_changes_nothing() -> None:
     assert encode_metadata_content(row, {}) == before
 
 
-def test_a_log_is_cut_once_and_stays_cut() -> None:
+def test_compaction_never_moves_backwards() -> None:
     row = row_of((10, 2), (20, 3))
     row.compact(EntryId(3, 15), EntryId(3, 12), 17)
     row.compact(EntryId(2, 8), EntryId(2, 5), 9)
@@ -182,10 +182,8 @@ def test_configurations_roll_back_with_their_entries_and_the_oldest_one_stays() 
     assert row.outline.configurations == ((8, three),)
 
 
-def test_what_was_moved_counts_only_where_the_log_still_has_it() -> None:
-    """Truncated, rewritten in another term, or cut off, while the storage
-    copied it: nothing comes back.
-    """
+def test_move_applies_only_to_entries_still_in_the_log() -> None:
+    """A move does not restore entries that were truncated, overwritten or compacted meanwhile."""
     row = row_of((10, 2), (20, 3), (25, 5))
     row.compact(EntryId(2, 4), EntryId(2, 4), 4)
     assert row.relocate(1, 10, 2, 9, 0, 50)
@@ -207,8 +205,8 @@ def test_what_was_moved_counts_only_where_the_log_still_has_it() -> None:
     assert row.find_gap() is None
 
 
-def test_what_a_log_takes_is_told_roughly() -> None:
-    """Of the log files as it is; of a file at rest as much as is left of its entries."""
+def test_log_bytes_estimates_the_log_size() -> None:
+    """The size is exact for log files, and prorated by the remaining entries for segment files."""
     row = row_of((10, 2))
     taken = row.durable().log_bytes
     assert taken == sum(place.length for place in row.locations(1) if isinstance(place, Extent)) > 0
@@ -223,7 +221,7 @@ def test_what_a_log_takes_is_told_roughly() -> None:
     assert row.durable().log_bytes == 0
 
 
-def test_a_gap_is_named() -> None:
+def test_find_gap_returns_the_missing_range() -> None:
     row = row_of((10, 2))
     row.extend(15, 2)
     assert row.find_gap() == (11, 15)
@@ -241,7 +239,7 @@ def test_a_gap_is_named() -> None:
 
 @attrs.define
 class Model:
-    """What one group was told to write."""
+    """The expected state of one group."""
 
     key: GroupKey
     group: Group | None = None
@@ -258,7 +256,7 @@ class Model:
 
 
 def sealed(key: GroupKey, index: int, term: int) -> Entry:
-    """An entry. There is one of each position (log matching), sometimes a configuration."""
+    """Return an entry, sometimes a configuration, determined by its id as log matching requires."""
     rng = random.Random(f"{key} {index}@{term}")
     if rng.random() < 0.1:
         entry = Entry(
@@ -274,7 +272,7 @@ def sealed(key: GroupKey, index: int, term: int) -> Entry:
 
 
 class Life:
-    """Random things that happen to the groups of a node."""
+    """Applies random operations to the groups of a node."""
 
     def __init__(self, storage: WalStorage, rng: random.Random) -> None:
         self.storage, self.rng = storage, rng
@@ -344,7 +342,7 @@ class Life:
         model.start = index
 
     async def carry(self, model: Model, group: Group) -> None:
-        """As the cleaner does it; what it carries may be gone by then."""
+        """Rewrite entries as the cleaner does; they may be overwritten in the meantime."""
         if (copied := await self._copy(model)) is None:
             return
         if self.rng.random() < 0.3:
@@ -395,7 +393,7 @@ class Life:
 
 
 def outline(table: MetadataIndex) -> dict[int, object]:
-    """All of a table, in a form that can be compared."""
+    """Return the metadata index in comparable form."""
     return {
         group_id: (
             row.key,
@@ -408,7 +406,7 @@ def outline(table: MetadataIndex) -> dict[int, object]:
 
 
 def assert_kept_rows_are_true(table: MetadataIndex) -> None:
-    """What is ready for the next checkpoint is what would be encoded now."""
+    """Check that the metadata cached for the next checkpoint is up to date."""
     for group_id, segment in table.checkpoint_cache._kept.items():
         row = table.by_group[group_id]
         assert row.failure is not None or (
@@ -418,10 +416,8 @@ def assert_kept_rows_are_true(table: MetadataIndex) -> None:
 
 
 @pytest.mark.parametrize("seed", [0, 1, 2, *slow(3, 4, 5, 6, 7)])
-async def test_the_table_of_a_running_node_is_what_a_start_would_read(seed: int) -> None:
-    """Random writes, truncations, votes, installs, cuts, moves, removals and
-    roll-overs; compared after each.
-    """
+async def test_live_metadata_index_equals_the_recovered_one(seed: int) -> None:
+    """Compares after each random write, vote, install, compaction, move, removal and rollover."""
     rng = random.Random(seed)
     disk = SimulatedDisk(rng)
     storage = wal(disk.mount(), max_log_file_size=4096 * rng.choice((1, 4)))
@@ -460,7 +456,7 @@ async def test_the_table_of_a_running_node_is_what_a_start_would_read(seed: int)
 
 
 async def test_a_large_batch_is_applied_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Other tasks run in between, and no group is told before all of it is applied."""
+    """Other tasks run in between, and no group is notified until the whole batch is applied."""
     monkeypatch.setattr(committer_module, "WRITES_PER_YIELD", 7)
     disk = SimulatedDisk(random.Random(1))
     storage = wal(disk.mount())
@@ -484,10 +480,10 @@ async def test_a_large_batch_is_applied_in_pieces(monkeypatch: pytest.MonkeyPatc
     assert outline(replayed) == outline(storage._opened().metadata_index)
 
 
-# -- what comes late -------------------------------------------------------------------------------
+# -- late writes -----------------------------------------------------------------------------------
 
 
-def test_what_comes_behind_the_tombstone_of_its_own_replica_is_passed_over() -> None:
+def test_write_after_its_own_tombstone_is_ignored() -> None:
     table, key = MetadataIndex(LOG), GroupKey(7, 2)
     table.add_file(1)
     entry = Entry(1, 3, EntryKind.COMMAND, b"late")
@@ -508,10 +504,10 @@ def test_what_comes_behind_the_tombstone_of_its_own_replica_is_passed_over() -> 
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_short_way_through_a_batch_comes_to_the_same(
+def test_fast_path_and_slow_path_apply_batches_identically(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """Also for what no replica writes: it must fail in the same way."""
+    """Invalid writes must also fail in the same way on both paths."""
     rng, keys = random.Random(seed), [GroupKey(1), GroupKey(2)]
     ends, batches = dict.fromkeys(keys, EntryId(1, 0)), [*map(encode_group, map(record, keys))]
     for _ in range(60):
@@ -545,8 +541,8 @@ def test_the_short_way_through_a_batch_comes_to_the_same(
     assert applied() == short
 
 
-def test_a_batch_has_nothing_of_a_group_that_it_does_not_name() -> None:
-    """Otherwise damage to the batch would not be known to concern that group."""
+def test_segment_of_a_group_not_listed_in_the_header_is_rejected() -> None:
+    """Otherwise corruption of the batch could not be attributed to that group."""
     table, key = MetadataIndex(LOG), GroupKey(7)
     table.add_file(1)
 
@@ -564,7 +560,7 @@ def test_a_batch_has_nothing_of_a_group_that_it_does_not_name() -> None:
     assert table.by_group[7].outline.last_index == 1
 
 
-def test_what_was_cut_off_is_what_the_log_held_and_what_was_truncated_is_not() -> None:
+def test_still_has_includes_compacted_but_not_truncated_entries() -> None:
     row = row_of((6, 1), (9, 2))
     assert all(row.still_has(EntryId(term, index)) for term, index in ((1, 6), (2, 7), (2, 9)))
     assert not row.still_has(EntryId(1, 7))

@@ -64,7 +64,7 @@ def test_every_byte_flipped_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 30, 200, -1, -20])
-def test_a_cut_file_is_noticed(size: int) -> None:
+def test_truncated_file_is_detected(size: int) -> None:
     with pytest.raises(CorruptLogError, match=PATH):
         parse_node_file(render_node_file(SAMPLE)[:size], PATH)
 
@@ -73,7 +73,7 @@ def test_a_cut_file_is_noticed(size: int) -> None:
     "garbage",
     [b"", b"\0" * 300, b"\xff\xfe", b"format = 1", b'format = "x"', b"node_id = 1\n", b"<html>"],
 )
-async def test_garbage_is_refused_and_untouched(disk: SimulatedDisk, garbage: bytes) -> None:
+async def test_garbage_is_rejected_and_untouched(disk: SimulatedDisk, garbage: bytes) -> None:
     async with serving(wal(disk.mount())):
         pass
     disk.overwrite(PATH, garbage)
@@ -82,7 +82,7 @@ async def test_garbage_is_refused_and_untouched(disk: SimulatedDisk, garbage: by
     assert disk.contents(PATH) == garbage
 
 
-async def test_ST_22_a_directory_of_a_later_format_is_refused_and_untouched(
+async def test_ST_22_directory_of_a_newer_format_is_rejected_and_untouched(
     disk: SimulatedDisk,
 ) -> None:
     async with serving(wal(disk.mount())):
@@ -102,8 +102,8 @@ async def test_ST_22_a_directory_of_a_later_format_is_refused_and_untouched(
         assert disk.contents(FIRST) == before
 
 
-async def test_a_log_without_its_node_file_is_refused(disk: SimulatedDisk) -> None:
-    """Without `node.toml` the store id is lost: the disk must not pass for a new one."""
+async def test_log_without_its_node_file_is_rejected(disk: SimulatedDisk) -> None:
+    """Without `node.toml` the store id is lost, and the disk must not be mistaken for a new one."""
     async with serving(wal(disk.mount())):
         pass
     disk.delete(PATH)
@@ -112,7 +112,7 @@ async def test_a_log_without_its_node_file_is_refused(disk: SimulatedDisk) -> No
     assert caught.value.kind == "foreign"
 
 
-async def test_a_foreign_directory_says_whose_it_is(disk: SimulatedDisk) -> None:
+async def test_foreign_directory_error_names_its_owner(disk: SimulatedDisk) -> None:
     async with serving(wal(disk.mount())):
         pass
     with pytest.raises(StorageError, match="cluster 'demo', this is cluster 'prod'"):
@@ -122,7 +122,7 @@ async def test_a_foreign_directory_says_whose_it_is(disk: SimulatedDisk) -> None
     assert b"incarnation = 1\n" in disk.contents(PATH), "nothing was counted"
 
 
-async def test_a_peer_that_cannot_be_written_down(disk: SimulatedDisk) -> None:
+async def test_failed_write_of_a_peer_record_can_be_retried(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         await storage.remember_peer(PeerRecord(2, "aa" * 16))
@@ -149,11 +149,12 @@ async def test_a_peer_that_cannot_be_written_down(disk: SimulatedDisk) -> None:
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
-async def test_nothing_is_written_down_once_the_lock_is_given_back(
+async def test_node_file_is_not_written_after_the_lock_is_released(
     disk: SimulatedDisk, has_failed: bool
 ) -> None:
-    """A task of the user may still set an address when the node ends. Another process may have the
-    directory by then, and its start must stay counted.
+    """A user task may still set an address during shutdown.
+
+    Another process may own the directory by then, and its incarnation must not be overwritten.
     """
     storage, second = wal(disk.mount()), wal(disk.mount())
     is_writing, goes_on = trio.Event(), trio.Event()
@@ -187,7 +188,7 @@ async def test_nothing_is_written_down_once_the_lock_is_given_back(
             assert set(second.peers) == {2}
 
 
-async def test_nothing_is_written_down_while_the_storage_is_opened_again(
+async def test_node_file_is_not_written_while_the_storage_reopens(
     disk: SimulatedDisk,
 ) -> None:
     storage = wal(disk.mount())
@@ -286,7 +287,7 @@ async def test_ST_16_the_lock_ends_with_its_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", [WalStorage, FileStorage])
-async def test_a_second_opening_is_refused_and_leaves_the_lock_to_the_first(
+async def test_second_open_is_rejected_and_the_first_keeps_the_lock(
     tmp_path: Path, kind: type[WalStorage | FileStorage]
 ) -> None:
     config = StorageConfig(base_dir=str(tmp_path))
@@ -336,8 +337,8 @@ async def test_an_unwritable_directory(tmp_path: Path) -> None:
     assert caught.value.kind == "unwritable"
 
 
-async def test_without_the_file_lock_the_directory_is_locked_all_the_same(tmp_path: Path) -> None:
-    """And a link in its place harms nothing."""
+async def test_directory_stays_locked_if_the_lock_file_is_deleted(tmp_path: Path) -> None:
+    """If a symlink replaces the lock file, its target is not modified."""
     lock, other = tmp_path / "node" / "lock", tmp_path / "other"
     other.write_text("not ours")
     config = StorageConfig(base_dir=tmp_path / "node")
@@ -424,7 +425,7 @@ async def test_a_file_where_the_directory_should_be(tmp_path: Path) -> None:
         ("space_poll_interval", [0, -1, float("nan"), 3601]),
     ],
 )
-def test_a_value_out_of_range_is_refused_by_name(field: str, values: list[object]) -> None:
+def test_invalid_config_value_is_rejected_by_field_name(field: str, values: list[object]) -> None:
     for value in values:
         with pytest.raises(ConfigError, match=field):
             StorageConfig(**{field: value})

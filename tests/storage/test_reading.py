@@ -102,7 +102,7 @@ async def test_everything_that_was_written_is_read_from_anywhere(disk: Simulated
     assert at_once > 100
 
 
-async def test_what_the_log_does_not_have_is_nothing(disk: SimulatedDisk) -> None:
+async def test_reading_outside_the_log_returns_nothing(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -121,7 +121,7 @@ async def test_what_the_log_does_not_have_is_nothing(disk: SimulatedDisk) -> Non
             await load(group, 7, 8)
 
 
-async def test_what_lies_close_together_is_read_at_once(disk: SimulatedDisk) -> None:
+async def test_nearby_entries_are_fetched_in_one_read(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -150,7 +150,7 @@ async def test_a_small_piece_of_a_large_write_reads_little(disk: SimulatedDisk) 
 
         async def measured(file: object, offset: int, size: int) -> bytes:
             sizes.append(size)
-            return await read(file, offset, size)  # type: ignore[arg-type]  # of any type
+            return await read(file, offset, size)  # type: ignore[arg-type]  # loosely typed test value
 
         mount.read = measured  # type: ignore[method-assign]  # replaced on purpose
         for first in (1, 50, 100):
@@ -159,7 +159,7 @@ async def test_a_small_piece_of_a_large_write_reads_little(disk: SimulatedDisk) 
     assert max(sizes) <= 300_000
 
 
-async def test_what_lies_far_apart_is_not_read_without_a_wait(disk: SimulatedDisk) -> None:
+async def test_read_at_once_declines_widely_scattered_entries(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     sizes: list[int] = []
     async with serving(storage):
@@ -173,7 +173,7 @@ async def test_what_lies_far_apart_is_not_read_without_a_wait(disk: SimulatedDis
 
         def measured(file: object, offset: int, size: int) -> bytes | None:
             sizes.append(size)
-            return read_at_once(file, offset, size)  # type: ignore[arg-type]  # of any type
+            return read_at_once(file, offset, size)  # type: ignore[arg-type]  # loosely typed test value
 
         mount.read_at_once = measured  # type: ignore[method-assign]  # replaced on purpose
         assert one.log.read_at_once(LoadEntries(None, 1, 20, EVERYTHING)) is not None
@@ -183,7 +183,7 @@ async def test_what_lies_far_apart_is_not_read_without_a_wait(disk: SimulatedDis
         assert sum(sizes) <= READ_BYTES_MAX
 
 
-async def test_few_files_are_kept_open_and_none_that_is_gone(
+async def test_open_files_are_bounded_and_deleted_ones_are_closed(
     disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_reader_module, "FILES_OPEN_MAX", 2)
@@ -197,8 +197,8 @@ async def test_few_files_are_kept_open_and_none_that_is_gone(
         close = mount.close
 
         def note(file: object) -> None:
-            closed.append(file.path)  # type: ignore[attr-defined]  # of the one in use
-            close(file)  # type: ignore[arg-type]  # of any type
+            closed.append(file.path)  # type: ignore[attr-defined]  # the concrete type has it
+            close(file)  # type: ignore[arg-type]  # loosely typed test value
 
         mount.close = note  # type: ignore[method-assign]  # replaced on purpose
         disk.calls.clear()
@@ -243,8 +243,10 @@ async def test_a_file_that_is_removed_while_it_is_read_is_closed_by_its_reader(
         disk.hook = None
 
 
-async def test_what_moves_while_it_is_read_is_read_from_its_new_place(disk: SimulatedDisk) -> None:
-    """The old file is removed between the plan and the read."""
+async def test_entries_moved_during_a_read_are_read_from_the_new_location(
+    disk: SimulatedDisk,
+) -> None:
+    """The old file is deleted after the entries are located, but before they are read."""
     storage = wal(disk.mount(), max_log_file_size=4096)
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -266,7 +268,7 @@ async def test_what_moves_while_it_is_read_is_read_from_its_new_place(disk: Simu
         assert storage._opened().metadata_index.files.numbers == [2]
 
 
-async def test_what_is_replaced_while_it_is_read_is_not_handed_on(disk: SimulatedDisk) -> None:
+async def test_entries_overwritten_during_a_read_are_not_returned(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -284,7 +286,9 @@ async def test_what_is_replaced_while_it_is_read_is_not_handed_on(disk: Simulate
 
 
 @pytest.mark.parametrize("kind", ["flip", "cut", "missing", "other"])
-async def test_what_rotted_is_refused_with_path_and_offset(disk: SimulatedDisk, kind: str) -> None:
+async def test_corrupt_entries_are_rejected_with_path_and_offset(
+    disk: SimulatedDisk, kind: str
+) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         group, other = await start_group(storage, G1), await start_group(storage, G2)
@@ -314,10 +318,10 @@ async def test_what_rotted_is_refused_with_path_and_offset(disk: SimulatedDisk, 
 
 
 @pytest.mark.parametrize("wrong", [(2, 1, 1), (1, 3, 1), (1, 2, 2)])
-async def test_records_of_other_positions_are_refused(
+async def test_records_with_the_wrong_id_are_rejected(
     disk: SimulatedDisk, wrong: tuple[int, int, int]
 ) -> None:
-    """Each with a good checksum: a write that went to the wrong place."""
+    """Simulates a misdirected write: each record has a valid checksum."""
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -334,7 +338,7 @@ async def test_records_of_other_positions_are_refused(
         assert (caught.value.path, caught.value.offset) == (FIRST, extent.offset)
 
 
-async def test_an_error_of_the_disk_is_told_as_such(disk: SimulatedDisk) -> None:
+async def test_disk_error_is_reported_as_an_io_error(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -353,9 +357,7 @@ async def test_an_error_of_the_disk_is_told_as_such(disk: SimulatedDisk) -> None
 
 
 async def test_every_byte_of_a_write_flipped(disk: SimulatedDisk) -> None:
-    """While the node runs, and the batch's own checksum is not looked at:
-    all the data, or a refusal.
-    """
+    """Reads on a running node skip the batch checksum, but still return correct data or raise."""
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -376,7 +378,7 @@ async def test_every_byte_of_a_write_flipped(disk: SimulatedDisk) -> None:
 
 @attrs.define
 class Slow:
-    """Holds what is read until it may pass."""
+    """A disk hook that blocks reads until `may_pass` is set."""
 
     may_pass: trio.Event = attrs.Factory(trio.Event)
 
@@ -385,7 +387,7 @@ class Slow:
             await self.may_pass.wait()
 
 
-async def test_a_slow_read_holds_up_nobody_else(disk: SimulatedDisk) -> None:
+async def test_slow_read_does_not_block_writes(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)

@@ -38,11 +38,11 @@ OTHER = "other"
 KEEPS: tuple[Keep, ...] = ("none", "all", "random")
 
 cuts_every_way = False
-"""Whether each step is cut off in each way, as `nox -s powercuts` does. The suite takes turns."""
+"""Whether each step is crashed in every mode, as in `nox -s powercuts`, or the modes rotate."""
 
 
 def ways(number: int) -> tuple[Keep, ...]:
-    """What survives a power cut at one step."""
+    """Return the crash modes to test at step `number`."""
     return KEEPS if cuts_every_way else (KEEPS[number % len(KEEPS)],)
 
 
@@ -53,8 +53,10 @@ async def save_snapshot(group: Group, at: EntryId) -> None:
 
 
 async def live(storage: DirectoryStorage) -> None:
-    """Group 1 has a snapshot, a change of members half-way, and entries that may never have been
-    committed; group 2 has its whole log; group 3 is well.
+    """Create three groups.
+
+    Group 1 has a snapshot, a joint configuration and possibly uncommitted entries. Group 2 has its
+    whole log. Group 3 needs no recovery.
     """
     group = await start_group(storage, G1)
     await group.write_and_wait(*entries(G1, 1, 6), state=HardState(2, 1))
@@ -82,7 +84,7 @@ async def opened(
 
 
 async def recover(disk: SimulatedDisk, kind: type[DirectoryStorage] | None = None) -> None:
-    """What the command does: it begins all groups anew that are not this node's alone."""
+    """Like the CLI command, force the recovery of groups 1 and 2, unless already done."""
     async with opened(disk, kind=kind) as storage:
         renewal = Renewal(storage, disk.mount(), 1, "demo", disk.rng.randrange)
         await renewal.finish()
@@ -125,7 +127,9 @@ async def contents(disk: SimulatedDisk, kind: type[DirectoryStorage] | None = No
 
 
 @pytest.mark.parametrize("kind", [None, FileStorage])
-async def test_a_group_goes_on_where_its_copy_ends(kind: type[DirectoryStorage] | None) -> None:
+async def test_forced_recovery_preserves_the_local_replica(
+    kind: type[DirectoryStorage] | None,
+) -> None:
     disk = SimulatedDisk(random.Random(1))
     async with opened(disk, kind=kind) as storage:
         await live(storage)
@@ -140,7 +144,7 @@ async def test_a_group_goes_on_where_its_copy_ends(kind: type[DirectoryStorage] 
             assert found.record.key.incarnation >= 1 << 31
             assert found.durable.hard_state == HardState(found.durable.hard_state.term, None)
         assert storage.recovered[1].durable.outline.last == EntryId(2, 8)
-        assert storage.recovered[2].durable.hard_state.term == 6  # one of its own
+        assert storage.recovered[2].durable.hard_state.term == 6  # a new term
         assert storage.recovered[3].record == GroupRecord(G3, Member(1), THREE)
         assert storage.recovered[3].durable.hard_state == HardState(1, 2)
     assert "unfinished" not in disk.names(BASE)
@@ -175,7 +179,7 @@ async def test_power_cuts_at_every_step_of_a_recovery() -> None:
 
 
 async def is_refused(disk: SimulatedDisk) -> bool:
-    """Whether no node starts here. If one does, each group is there, whole: the old or the new."""
+    """Return whether startup is rejected; if not, check that each group is intact, old or new."""
     storage = wal(disk.mount(), seed=5)
     try:
         await storage.open(1, "demo")
@@ -194,7 +198,7 @@ async def is_refused(disk: SimulatedDisk) -> bool:
 
 
 async def test_the_state_may_come_from_another_directory() -> None:
-    """This node has a part of the log, damaged or not, and another one has all of it."""
+    """This node has only part of the log, and another node's directory has all of it."""
     disk = SimulatedDisk(random.Random(3))
     async with opened(disk, OTHER) as storage:
         await live(storage)
@@ -208,11 +212,11 @@ async def test_the_state_may_come_from_another_directory() -> None:
         assert home.recovered[1].durable.outline.last == EntryId(2, 8)
         assert home.recovered[1].durable.snapshot == EntryId(1, 4)
         assert home.recovered[2].durable.outline.last == EntryId(1, 3)
-        assert other.recovered[1].record is not None  # its directory keeps what it had
+        assert other.recovered[1].record is not None  # the source directory is unchanged
         assert other.recovered[1].record.key == G1
 
 
-async def test_lost_nodes_may_come_back_with_new_disks() -> None:
+async def test_lost_nodes_may_rejoin_with_new_disks() -> None:
     disk = SimulatedDisk(random.Random(4))
     async with opened(disk) as storage:
         await live(storage)
@@ -227,7 +231,7 @@ async def test_lost_nodes_may_come_back_with_new_disks() -> None:
         assert storage.peers[2] == PeerRecord(2, None, "127.0.0.1:2", 5)
 
 
-async def test_a_full_disk_is_told_and_nothing_is_lost() -> None:
+async def test_full_disk_is_reported_and_nothing_is_lost() -> None:
     disk = SimulatedDisk(random.Random(5))
     async with opened(disk) as storage:
         await live(storage)
@@ -269,7 +273,7 @@ async def make_new(disk: SimulatedDisk) -> None:
 
 
 async def groups_in(disk: SimulatedDisk, base_dir: str) -> set[int] | None:
-    """The groups that a node finds there; None if it must not start."""
+    """Return the groups that a node recovers from `base_dir`, or None if startup is rejected."""
     storage = wal(disk.mount())
     storage = type(storage)(StorageConfig(base_dir=base_dir), disk.mount())
     try:
@@ -309,11 +313,11 @@ async def test_power_cuts_at_every_step_of_new_directories() -> None:
             except StorageError as error:
                 if error.kind != "foreign" or list(started.values()) != [{1, 2}, {1, 2}]:
                     raise
-                # The last marks were gone: all was complete.
+                # All markers were already removed, so the directories were complete.
             assert [await groups_in(cut, base_dir) for base_dir in NEW] == [{1, 2}, {1, 2}], number
 
 
-async def test_a_directory_in_use_stays_as_it_is() -> None:
+async def test_directory_in_use_is_not_modified() -> None:
     disk = SimulatedDisk(random.Random(9))
     async with opened(disk, "new/2") as storage:
         await storage.create_group(GroupRecord(GroupKey(5), Member(2), THREE))
@@ -324,7 +328,7 @@ async def test_a_directory_in_use_stays_as_it_is() -> None:
         assert set(storage.recovered) == {5}
 
 
-async def test_a_caller_that_is_cancelled_leaves_work_for_the_next_one() -> None:
+async def test_cancelled_recovery_is_finished_by_the_next_call() -> None:
     disk = SimulatedDisk(random.Random(10))
     async with opened(disk) as storage:
         await live(storage)
@@ -334,7 +338,7 @@ async def test_a_caller_that_is_cancelled_leaves_work_for_the_next_one() -> None
 
             async def stop(call: DiskCall, last: int = disk._number + steps) -> None:
                 if call.number == last:
-                    scope.cancel()  # used only within this turn
+                    scope.cancel()  # called only within this iteration
 
             disk.hook = stop
             await recover(disk)
@@ -343,7 +347,7 @@ async def test_a_caller_that_is_cancelled_leaves_work_for_the_next_one() -> None
     assert await contents(disk) == before
 
 
-async def test_a_damaged_snapshot_is_noticed_before_anything_is_removed() -> None:
+async def test_corrupt_snapshot_is_detected_before_anything_is_removed() -> None:
     disk = SimulatedDisk(random.Random(11))
     async with opened(disk) as storage:
         await live(storage)

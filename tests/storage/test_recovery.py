@@ -55,7 +55,7 @@ def disk() -> SimulatedDisk:
 
 
 def refuses(recovery: Log, *group_ids: int, path: str = FIRST, offset: int | None = None) -> None:
-    """Exactly these groups are refused, naming where."""
+    """Check that exactly these groups failed, with the expected path and offset."""
     failures = {
         group_id: group.failure
         for group_id, group in recovery.groups.items()
@@ -70,7 +70,7 @@ def refuses(recovery: Log, *group_ids: int, path: str = FIRST, offset: int | Non
         assert str(failure.offset) in str(failure)
 
 
-# -- torn ------------------------------------------------------------------------------------------
+# -- torn writes -----------------------------------------------------------------------------------
 
 
 async def test_ST_1_tail_cut_at_every_byte_of_the_last_batch(disk: SimulatedDisk) -> None:
@@ -86,13 +86,13 @@ async def test_ST_1_tail_cut_at_every_byte_of_the_last_batch(disk: SimulatedDisk
         assert recovery.end.size == start
         assert recovery.cut == (None if size == start else start)
     for size in range(body_end(data, start), len(data)):
-        # Only padding is missing: nothing of the batch is.
+        # Only padding is missing, so the batch is complete.
         disk.overwrite(FIRST, data[:size])
         assert log_of(await read(disk), 1)[-1] == "8@1"
 
 
 @pytest.mark.parametrize("kept", [1, 63, 64, 72, 300, 511, 512, 513, 1500])
-async def test_ST_1_after_a_torn_tail_the_log_goes_on(disk: SimulatedDisk, kept: int) -> None:
+async def test_ST_1_log_accepts_writes_after_a_torn_tail(disk: SimulatedDisk, kept: int) -> None:
     data = await three_batches(disk)
     start = batches(data)[-1]
     disk.overwrite(FIRST, data[: start + kept])
@@ -128,7 +128,7 @@ async def test_ST_2_zeroed_sectors_of_the_last_batch(disk: SimulatedDisk) -> Non
 
 
 @pytest.mark.parametrize("zeros", [1, 63, 64, 511, 512, 4096, 10_000])
-async def test_ST_2_preallocated_zeros_are_no_records(disk: SimulatedDisk, zeros: int) -> None:
+async def test_ST_2_preallocated_zeros_are_not_records(disk: SimulatedDisk, zeros: int) -> None:
     data = await three_batches(disk)
     expected = await found_on(disk)
     disk.overwrite(FIRST, data + bytes(zeros))
@@ -137,8 +137,9 @@ async def test_ST_2_preallocated_zeros_are_no_records(disk: SimulatedDisk, zeros
 
 
 async def test_zeros_that_were_written_as_zeros_do_not_count_as_lost(disk: SimulatedDisk) -> None:
-    """A payload of zeros has zero sectors. Rot elsewhere in its batch is rot; one
-    more zero sector is a tear.
+    """The batch's payload contains zero sectors.
+
+    An altered byte is still corruption; only an additional zero sector indicates a torn write.
     """
     data = await three_batches(
         disk, last=[entry(G1, 4, payload=bytes(3000)), entry(G1, 5, payload=b"x" * 1000)]
@@ -158,13 +159,13 @@ async def test_zeros_that_were_written_as_zeros_do_not_count_as_lost(disk: Simul
     assert recovery.cut == start
 
 
-async def test_the_same_tears_in_an_older_batch_are_damage(disk: SimulatedDisk) -> None:
+async def test_lost_sectors_in_an_older_batch_are_corruption(disk: SimulatedDisk) -> None:
     """A later batch was written, so this one had been synced and confirmed."""
     data = await three_batches(disk)
     *_, of_one, of_two, last = batches(data)
     disk.overwrite(FIRST, patched(data, of_one, bytes(SECTOR)))
     refuses(await read(disk), 1, 2, offset=of_one)
-    # Even if what is left of the later batch is not whole.
+    # This holds even if the later batch is itself torn.
     disk.overwrite(FIRST, patched(data, of_two, bytes(SECTOR))[: last + 700])
     recovery = await read(disk)
     refuses(recovery, 1, 2, offset=of_two)
@@ -195,12 +196,12 @@ async def test_the_end_of_an_older_file_is_never_torn(disk: SimulatedDisk) -> No
     refuses(await read(disk), 1, 2, path=SECOND, offset=0)
 
 
-# -- damaged ---------------------------------------------------------------------------------------
+# -- corruption ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("flip", [0x01, *slow(0xFF)])
 async def test_every_byte_of_every_batch_flipped(disk: SimulatedDisk, flip: int) -> None:
-    """All the data, or a refusal with file and offset. Never something shorter."""
+    """Recovery returns all data or an error with file and offset, never a shorter log."""
     data = await three_batches(disk)
     whole = (await read(disk)).groups
     starts = batches(data)
@@ -234,10 +235,8 @@ async def _read_as(disk: SimulatedDisk, original: bytes) -> Log:
 
 @pytest.mark.parametrize("length", [0, 1, 1 << 20, 1 << 31, 1 << 40, (1 << 64) - 1])
 @pytest.mark.parametrize("sealed", [False, True])
-async def test_ST_4_rot_in_the_length_of_a_batch(
-    disk: SimulatedDisk, length: int, sealed: bool
-) -> None:
-    """Nothing is allocated on the word of a length, whether its checksum gives it away or not."""
+async def test_ST_4_corrupt_batch_length(disk: SimulatedDisk, length: int, sealed: bool) -> None:
+    """A corrupt length causes no large allocation, whether or not the header checksum matches."""
     data = await three_batches(disk)
     start = batches(data)[-2]
     rotten = bytearray(patched(data, start + 40, struct.pack("<Q", length)))
@@ -254,8 +253,8 @@ async def test_ST_4_rot_in_the_length_of_a_batch(
     if not sealed:
         refuses(recovery, 1, 2, offset=start)
     elif length > len(data):
-        # What only a forger can write: a batch that claims the rest of the newest
-        # file. It ends the log here.
+        # Only a forged header can claim the rest of the newest file with a valid checksum. It is
+        # treated as a torn write.
         assert recovery.cut == start
     else:
         assert recovery.groups[2].failure is not None
@@ -263,7 +262,7 @@ async def test_ST_4_rot_in_the_length_of_a_batch(
 
 @pytest.mark.parametrize("length", [0, 1 << 16, 1 << 31, (1 << 32) - 1])
 @pytest.mark.parametrize("place", ["segment", "record"])
-async def test_ST_4_rot_in_a_length_inside_a_body_that_matches_its_checksum(
+async def test_ST_4_corrupt_length_inside_a_body_with_a_valid_checksum(
     disk: SimulatedDisk, length: int, place: str
 ) -> None:
     data = await three_batches(disk)
@@ -283,8 +282,8 @@ async def test_ST_4_rot_in_a_length_inside_a_body_that_matches_its_checksum(
     if place == "segment":
         refuses(await read(disk), 1, offset=start)
     else:
-        # What only a forger can write. Records are opened when they are read,
-        # and then they are refused.
+        # Only a forged batch can contain this. Records are decoded, and rejected, when they are
+        # read.
         with pytest.raises(CorruptLogError) as caught:
             await read(disk)
         assert (caught.value.path, caught.value.offset) == (
@@ -375,12 +374,10 @@ async def test_damage_that_names_no_group_stops_all_and_makes_none(disk: Simulat
         ([("entries", 1, 3, 5), ("entries", 3, 4, 4)], "terms must not decrease"),
     ],
 )
-async def test_a_history_that_cannot_be_is_damage(
+async def test_invalid_history_is_corruption(
     disk: SimulatedDisk, written: list[tuple[Any, ...]], complaint: str
 ) -> None:
-    """This holds while the history is written as well as when it is read: the group has failed, and
-    none of its writes is confirmed after that.
-    """
+    """It is detected on write and on recovery, and no later write of the group is confirmed."""
     storage = wal(disk.mount())
     async with serving(storage):
         group, other = await start_group(storage, G1), await start_group(storage, G2)
@@ -407,7 +404,7 @@ async def test_a_history_that_cannot_be_is_damage(
 
 
 async def rolled(disk: SimulatedDisk, *, seed: int = 0) -> None:
-    """Three files, two groups, one of them only in the first file."""
+    """Write three log files with two groups; group 2 writes only to the first file."""
     storage = wal(disk.mount(), seed=seed, max_log_file_size=4608)
     async with serving(storage):
         one, two = await start_group(storage, G1), await start_group(storage, G2)
@@ -431,7 +428,7 @@ async def test_ST_14_an_idle_group_survives_all_files(disk: SimulatedDisk) -> No
 async def test_a_log_file_is_read_in_pieces(
     disk: SimulatedDisk, monkeypatch: pytest.MonkeyPatch, sectors: int
 ) -> None:
-    """A file that is larger than the memory says the same as one that fits."""
+    """Reading a file in chunks gives the same result as reading it at once."""
     data = await three_batches(disk)
     *_, second, last = batches(data)
     sizes = []
@@ -458,15 +455,15 @@ async def test_a_log_file_is_read_in_pieces(
 
 
 @pytest.mark.parametrize("missing", [FIRST, SECOND, THIRD])
-async def test_ST_11_a_missing_file_is_missed(disk: SimulatedDisk, missing: str) -> None:
+async def test_ST_11_missing_file_is_detected(disk: SimulatedDisk, missing: str) -> None:
     await rolled(disk)
-    await found_on(disk)  # a start, which notes the newest file
+    await found_on(disk)  # a restart records the newest file
     disk.delete(missing)
     for _ in range(2):
         for group_id, group in (await found_on(disk)).items():
             assert group.failure is not None
             if missing == FIRST:
-                # The next file has a checkpoint, which is all there is to know but for the entries.
+                # The next file's checkpoint has everything except the entries.
                 assert (
                     f"entries 1 to {2 if group_id == 2 else 3} of group {group_id} are not in any"
                     " file" in group.failure
@@ -499,10 +496,8 @@ async def test_ST_11_a_whole_log_that_is_gone_is_missed(disk: SimulatedDisk) -> 
             )
 
 
-async def test_ST_11_files_that_held_a_damaged_group_are_missed(disk: SimulatedDisk) -> None:
-    """No checkpoint describes these groups. So removing the damaged file does not get rid of the
-    damage.
-    """
+async def test_ST_11_missing_file_of_a_corrupt_group_is_detected(disk: SimulatedDisk) -> None:
+    """Checkpoints omit a corrupt group, so deleting its file does not clear the corruption."""
     data = await three_batches(disk)
     disk.overwrite(FIRST, patched(data, batches(data)[-1] + 700, b"?"))
     storage = wal(disk.mount())
@@ -518,7 +513,7 @@ async def test_ST_11_files_that_held_a_damaged_group_are_missed(disk: SimulatedD
     assert SECOND.rsplit("/", 1)[1] in disk.names(LOG)
 
 
-async def test_ST_11_a_log_put_back_from_an_older_copy_is_missed(disk: SimulatedDisk) -> None:
+async def test_ST_11_log_restored_from_an_older_copy_is_detected(disk: SimulatedDisk) -> None:
     """The copy is older than the last start of the node, which was killed."""
     await three_batches(disk)
     older = disk.contents(FIRST)
@@ -533,7 +528,7 @@ async def test_ST_11_a_log_put_back_from_an_older_copy_is_missed(disk: Simulated
 
 
 @pytest.mark.parametrize("name", [FIRST, SECOND, THIRD])
-async def test_ST_11_a_file_of_another_store_is_refused(disk: SimulatedDisk, name: str) -> None:
+async def test_ST_11_file_of_another_store_is_rejected(disk: SimulatedDisk, name: str) -> None:
     await rolled(disk)
     other = SimulatedDisk(random.Random(2))
     await rolled(other, seed=5)
@@ -546,7 +541,7 @@ async def test_ST_11_a_file_of_another_store_is_refused(disk: SimulatedDisk, nam
     assert all(group.failure is not None for group in recovery.groups.values())
 
 
-async def test_ST_11_files_that_changed_places_are_refused(disk: SimulatedDisk) -> None:
+async def test_ST_11_file_under_the_wrong_number_is_rejected(disk: SimulatedDisk) -> None:
     await rolled(disk)
     data = disk.contents(SECOND)
     disk.overwrite(THIRD, data)
@@ -555,7 +550,7 @@ async def test_ST_11_files_that_changed_places_are_refused(disk: SimulatedDisk) 
     assert "created as number 2" in str(recovery.corruption)
 
 
-async def test_a_batch_of_another_file_is_no_batch_of_this_one(disk: SimulatedDisk) -> None:
+async def test_batch_from_another_file_is_rejected(disk: SimulatedDisk) -> None:
     await rolled(disk)
     first, third = disk.contents(FIRST), disk.contents(THIRD)
     start = batches(third)[-1]
@@ -565,10 +560,10 @@ async def test_a_batch_of_another_file_is_no_batch_of_this_one(disk: SimulatedDi
     refuses(recovery, 1, 2, path=THIRD, offset=start)
 
 
-# -- from the future -------------------------------------------------------------------------------
+# -- newer formats ---------------------------------------------------------------------------------
 
 
-async def test_ST_22_a_log_of_a_later_format_is_refused_and_untouched(disk: SimulatedDisk) -> None:
+async def test_ST_22_log_of_a_newer_format_is_rejected_and_untouched(disk: SimulatedDisk) -> None:
     await rolled(disk)
     disk.overwrite(f"{LOG}/00000004.wal.tmp", b"left over")
     header = bytearray(disk.contents(THIRD))
@@ -588,7 +583,7 @@ async def test_ST_22_a_log_of_a_later_format_is_refused_and_untouched(disk: Simu
 
 
 async def test_leftover_temporary_files_are_removed_and_never_loaded(disk: SimulatedDisk) -> None:
-    """As SN-10."""
+    """The equivalent of SN-10 for log files."""
     await rolled(disk)
     expected = await found_on(disk)
     disk.overwrite(f"{LOG}/00000004.wal.tmp", disk.contents(THIRD))
@@ -599,10 +594,8 @@ async def test_leftover_temporary_files_are_removed_and_never_loaded(disk: Simul
     assert disk.names("data") == ["node.toml", "wal"]
 
 
-async def test_what_a_killed_process_wrote_is_synced_before_it_counts(disk: SimulatedDisk) -> None:
-    """The kernel still has the data, and the disk does not. A node that reads the data and builds
-    on it must not lose it to a power cut.
-    """
+async def test_recovery_syncs_data_left_by_a_killed_process(disk: SimulatedDisk) -> None:
+    """Data that is only in the page cache must be durable before a restarted node relies on it."""
     disk.dead_calls = "raise"
     storage = wal(disk.mount(), sync_on_write=False)
     async with serving(storage):
@@ -617,8 +610,8 @@ async def test_what_a_killed_process_wrote_is_synced_before_it_counts(disk: Simu
         assert len(found[1].entries) == 3
 
 
-async def test_recovery_of_a_log_of_many_groups_names_each(disk: SimulatedDisk) -> None:
-    """A header of many groups spans sectors; a lost one among them is a tear too."""
+async def test_recovery_of_a_batch_header_that_lists_many_groups(disk: SimulatedDisk) -> None:
+    """A header that lists many groups spans several sectors, and losing one is a torn write."""
     storage = wal(disk.mount())
     await storage.open(1, "demo")
     async with trio.open_nursery() as nursery:
@@ -647,7 +640,7 @@ async def test_recovery_of_a_log_of_many_groups_names_each(disk: SimulatedDisk) 
 
 
 def forged(data: bytes, *bodies: list[bytes], skip: int = 0) -> bytes:
-    """The file with further batches behind it, each of group 1, with right checksums."""
+    """Return `data` with additional batches for group 1 that have valid checksums."""
     identity = data[32:48]
     header = decode_batch_header(data, batches(data)[-1], identity)
     assert header is not None
@@ -679,7 +672,7 @@ def forged(data: bytes, *bodies: list[bytes], skip: int = 0) -> bytes:
         ([bytes(20)], "unknown kind"),
     ],
 )
-async def test_a_batch_that_makes_no_sense_is_damage(
+async def test_invalid_batch_contents_are_corruption(
     disk: SimulatedDisk, segments: list[bytes], complaint: str
 ) -> None:
     data = await three_batches(disk)
@@ -690,8 +683,8 @@ async def test_a_batch_that_makes_no_sense_is_damage(
     assert log_of(recovery, 2) == ["1@1", "2@1"]
 
 
-async def test_a_group_that_is_made_twice_alike_is_made_once(disk: SimulatedDisk) -> None:
-    """Asked for again, because the first time was cancelled after it had been written."""
+async def test_duplicate_identical_group_record_is_ignored(disk: SimulatedDisk) -> None:
+    """A cancelled `create_group` may be retried after its record was written."""
     data = await three_batches(disk)
     disk.overwrite(FIRST, forged(data, [encode_group(record(G1))]))
     recovery = await read(disk)
@@ -704,13 +697,13 @@ async def test_ST_11_a_batch_that_is_missing_in_the_sequence(disk: SimulatedDisk
     disk.overwrite(FIRST, forged(data, [encode_write(G1, HardState(9, 1), ())], skip=1))
     recovery = await read(disk)
     refuses(recovery, 1, 2, offset=len(data))
-    # And one that comes twice.
+    # A duplicated batch is detected too.
     disk.overwrite(FIRST, data + data[batches(data)[-1] :])
     refuses(await read(disk), 1, 2, offset=len(data))
 
 
-async def test_what_lies_behind_a_batch_was_written_after_its_sync(disk: SimulatedDisk) -> None:
-    """So a batch with a lost sector is no torn one, even if what is behind it is unreadable."""
+async def test_incomplete_batch_followed_by_data_is_corruption(disk: SimulatedDisk) -> None:
+    """A lost sector followed by any data, even unreadable, is corruption and not a torn write."""
     data = await three_batches(disk)
     start = batches(data)[-1]
     disk.overwrite(
@@ -721,7 +714,7 @@ async def test_what_lies_behind_a_batch_was_written_after_its_sync(disk: Simulat
     refuses(recovery, 1, 2)
 
 
-async def test_healing_counts_for_damage_before_it_only(disk: SimulatedDisk) -> None:
+async def test_recreating_a_group_clears_only_earlier_corruption(disk: SimulatedDisk) -> None:
     data = await three_batches(disk)
     first, second = GroupKey(1, 2), encode_write(G2, HardState(9, 1), ())
     is_repaired = forged(
@@ -739,8 +732,8 @@ async def test_healing_counts_for_damage_before_it_only(disk: SimulatedDisk) -> 
     refuses(await read(disk), 1, 2, offset=after)
 
 
-async def test_a_log_that_lost_its_newest_file_is_not_cut(disk: SimulatedDisk) -> None:
-    """What would be torn at the end of the newest file is damage now, and stays."""
+async def test_log_that_lost_its_newest_file_is_not_truncated(disk: SimulatedDisk) -> None:
+    """The previous file's incomplete tail is corruption, not a torn write, and is preserved."""
     await rolled(disk)
     await found_on(disk)
     disk.delete(THIRD)

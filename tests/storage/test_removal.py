@@ -54,7 +54,7 @@ def disk() -> SimulatedDisk:
 
 
 def own_files(disk: SimulatedDisk) -> list[str]:
-    """What lies in group 1's directory."""
+    """List the files in group 1's directory."""
     try:
         return [
             f"{part}/{name}" for part in disk.names(OWN) for name in disk.names(f"{OWN}/{part}")
@@ -68,7 +68,7 @@ def is_gone(disk: SimulatedDisk) -> bool:
 
 
 async def furnish(disk: SimulatedDisk, storage: WalStorage) -> None:
-    """Make group 1, with one of everything in its directory."""
+    """Create group 1 with a segment file, a snapshot and an uncommitted snapshot."""
     group, other = await start_group(storage, G1), await start_group(storage, G2)
     await group.write_and_wait(*entries(G1, 1, 7, payload=bytes(600)))
     writer = await group.log.snapshots.create(EntryId(1, 3))
@@ -91,7 +91,7 @@ def refusing(verb: str, part: str) -> Callable[[DiskCall], Awaitable[None]]:
     return refuse
 
 
-# -- what goes -------------------------------------------------------------------------------------
+# -- deleting files --------------------------------------------------------------------------------
 
 
 async def test_a_removed_group_leaves_no_files(disk: SimulatedDisk) -> None:
@@ -105,7 +105,7 @@ async def test_a_removed_group_leaves_no_files(disk: SimulatedDisk) -> None:
     assert is_gone(disk), "durably"
 
 
-async def test_on_a_real_disk_too(tmp_path: object) -> None:
+async def test_removed_group_leaves_no_files_on_a_real_disk(tmp_path: object) -> None:
     base = f"{tmp_path}/node"
     storage = WalStorage(StorageConfig(base_dir=base))
     async with serving(storage):
@@ -122,7 +122,7 @@ async def test_on_a_real_disk_too(tmp_path: object) -> None:
         assert await trio.Path(f"{base}/group-1/snapshots/3-1.snap").exists()
 
 
-async def test_what_is_not_ours_stays_and_is_told(disk: SimulatedDisk) -> None:
+async def test_unrelated_files_are_kept_and_reported(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
     foreign = [
         "logs/7.log.gz",
@@ -182,10 +182,10 @@ def test_names_of_directories() -> None:
         assert group_of_directory(name) is None, name
 
 
-# -- what comes later ------------------------------------------------------------------------------
+# -- late operations -------------------------------------------------------------------------------
 
 
-async def test_who_still_writes_for_a_removed_group_is_refused(disk: SimulatedDisk) -> None:
+async def test_snapshot_operations_of_a_removed_group_are_rejected(disk: SimulatedDisk) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         group = await start_group(storage, G1)
@@ -214,10 +214,8 @@ async def test_who_still_writes_for_a_removed_group_is_refused(disk: SimulatedDi
         reader.close()
 
 
-async def test_a_write_that_is_under_way_is_waited_for(disk: SimulatedDisk) -> None:
-    """A cancelled task of the group may still have work in a thread. That work does not come after
-    the removal.
-    """
+async def test_removal_waits_for_a_write_in_flight(disk: SimulatedDisk) -> None:
+    """A cancelled task may still have I/O running in a thread, which must precede the deletion."""
     storage = wal(disk.mount())
     reached, may_pass = trio.Event(), trio.Event()
 
@@ -241,11 +239,11 @@ async def test_a_write_that_is_under_way_is_waited_for(disk: SimulatedDisk) -> N
         assert is_gone(disk)
 
 
-# -- what a crash or an error left -----------------------------------------------------------------
+# -- leftovers of a crash or an error --------------------------------------------------------------
 
 
 async def leave_over(disk: SimulatedDisk) -> None:
-    """Group 1 is removed, and its directory is not."""
+    """Remove group 1, but leave its directory behind."""
     storage = wal(disk.mount(), max_log_file_size=8192)
     async with serving(storage):
         await furnish(disk, storage)
@@ -301,7 +299,7 @@ async def test_a_new_incarnation_finds_nothing_of_the_old_one(disk: SimulatedDis
     assert is_gone(disk)
 
 
-async def test_a_removal_that_fails_is_tried_again(
+async def test_failed_removal_is_retried(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
     storage = wal(disk.mount(), max_log_file_size=8192)
@@ -339,12 +337,10 @@ async def test_a_cancelled_removal_is_finished_by_the_cleaner(disk: SimulatedDis
         assert is_gone(disk)
 
 
-async def test_directories_of_unknown_groups_stay_until_somebody_makes_the_group(
+async def test_directory_of_an_unknown_group_is_kept_until_the_group_is_created(
     disk: SimulatedDisk,
 ) -> None:
-    """No crash makes such a directory. So a part of the log was lost without being noticed, and
-    this may be all that is left.
-    """
+    """No crash leaves such a directory, so it may be the only remnant of an undetected log loss."""
     async with serving(wal(disk.mount())):
         pass
     for name in ("group-8", "group-9", "group-09", "group-9.bak", "backup"):
@@ -361,7 +357,7 @@ async def test_directories_of_unknown_groups_stay_until_somebody_makes_the_group
     assert disk.contents(f"{BASE}/group-8/snapshots/3-1.snap") == b"snapshot"
 
 
-async def test_nothing_is_removed_in_the_background_while_a_group_is_damaged(
+async def test_nothing_is_removed_in_the_background_while_a_group_is_corrupt(
     disk: SimulatedDisk,
 ) -> None:
     await leave_over(disk)
@@ -385,7 +381,7 @@ async def test_nothing_is_removed_in_the_background_while_a_group_is_damaged(
 
 @pytest.mark.parametrize("seed", [2, *slow(0, 1)])
 async def test_a_power_cut_at_every_step(seed: int) -> None:
-    """A group is whole or gone; and when it is made anew, nothing of the old one is there."""
+    """A group is either intact or removed, and a re-created group inherits nothing."""
     history = History(random.Random(seed), groups=2, max_log_file_size=4096)
     async with serving(history.storage):
         await history.furnish()
@@ -403,7 +399,7 @@ async def test_a_power_cut_at_every_step(seed: int) -> None:
 
 
 @pytest.mark.parametrize("keep", ["none", "all", "random"])
-async def test_what_a_power_cut_left_of_a_removal_goes_at_the_next_start(keep: str) -> None:
+async def test_interrupted_removal_is_finished_at_the_next_start(keep: str) -> None:
     disk = SimulatedDisk(random.Random(1))
     copies: list[SimulatedDisk] = []
 
@@ -419,7 +415,7 @@ async def test_what_a_power_cut_left_of_a_removal_goes_at_the_next_start(keep: s
     assert len(copies) > 10
     gone = 0
     for twin in copies:
-        twin.crash(keep)  # type: ignore[arg-type]  # of any type
+        twin.crash(keep)  # type: ignore[arg-type]  # loosely typed test value
         async with serving(again := wal(twin.mount(), max_log_file_size=8192)):
             await quiet()
             state = await found_by(again, 1) if again.recovered[1].record is None else None
@@ -434,14 +430,14 @@ async def test_what_a_power_cut_left_of_a_removal_goes_at_the_next_start(keep: s
     assert gone > 5
 
 
-# -- what is not known of it -----------------------------------------------------------------------
+# -- removing a corrupt group ----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("asked", [GroupKey(1), GroupKey(1, 4), GroupKey(1, 7)], ids=str)
-async def test_who_lost_its_vote_does_not_come_again_whoever_it_was(
+async def test_corrupt_group_cannot_be_recreated_with_its_old_incarnation(
     disk: SimulatedDisk, asked: GroupKey
 ) -> None:
-    """Its beginning is unreadable; what it wrote later says which incarnation it was."""
+    """The group's creation record is corrupt, but its later writes show the incarnation."""
     key = GroupKey(1, 5)
     async with serving(storage := wal(disk.mount())):
         group = await start_group(storage, key)
@@ -460,7 +456,9 @@ async def test_who_lost_its_vote_does_not_come_again_whoever_it_was(
         await storage.create_group(record(GroupKey(1, 8)))
 
 
-async def test_damage_that_hides_a_later_replica(disk: SimulatedDisk) -> None:
+async def test_tombstone_covers_a_later_incarnation_hidden_by_corruption(
+    disk: SimulatedDisk,
+) -> None:
     async with serving(storage := wal(disk.mount())):
         await start_group(storage, G1)
         await storage.remove_group(G1)
@@ -478,10 +476,10 @@ async def test_damage_that_hides_a_later_replica(disk: SimulatedDisk) -> None:
 
 
 @pytest.mark.parametrize("kind", ["wal", "files"])
-async def test_a_number_says_nothing_of_another_incarnation(disk: SimulatedDisk, kind: str) -> None:
-    """A caller who takes a damaged replica for an earlier one names a number of that: it must not
-    let this one come again.
-    """
+async def test_replica_number_does_not_apply_to_another_incarnation(
+    disk: SimulatedDisk, kind: str
+) -> None:
+    """A replica number from an earlier incarnation must not allow a corrupt replica to rejoin."""
     key, wrong = GroupKey(1, 5), GroupKey(1, 3)
     config = StorageConfig(base_dir=BASE)
 
@@ -498,7 +496,7 @@ async def test_a_number_says_nothing_of_another_incarnation(disk: SimulatedDisk,
         await group.write_and_wait(*entries(key, 4, 6))
     path = FIRST if kind == "wal" else OWN_FIRST
     data = disk.contents(path)
-    for place in (0, 1):  # how it began, and the number that it learned
+    for place in (0, 1):  # the creation record and the replica number
         data = patched(data, batches(data)[place] + 100, b"?")
     disk.overwrite(path, data)
     async with serving(storage := make(2)):
@@ -515,10 +513,10 @@ async def test_a_number_says_nothing_of_another_incarnation(disk: SimulatedDisk,
 
 
 @pytest.mark.parametrize("touched", [True, False])
-async def test_a_group_is_gone_from_the_moment_its_removal_is_on_its_way(
+async def test_group_is_unavailable_once_its_removal_is_queued(
     disk: SimulatedDisk, touched: bool, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """Nothing may be written behind its tombstone."""
+    """Nothing may be written after the tombstone."""
     async with serving(storage := wal(disk.mount())):
         await storage.create_group(record(G1))
         if touched:

@@ -45,7 +45,7 @@ async def disk(tmp_path: Path) -> Disk:
 
 
 class HangingDisk:
-    """A pipe that takes no more until it goes on."""
+    """A full pipe, on which writes block until `go_on` is called."""
 
     def __init__(self) -> None:
         self.source, self.descriptor = os.pipe()
@@ -66,7 +66,7 @@ class HangingDisk:
         os.read(self.source, self._size)
 
     async def read(self, size: int) -> bytes:
-        """What was written after it went on."""
+        """Read the data that was written after `go_on`."""
         data = b""
         while len(data) < size:
             await trio.lowlevel.wait_readable(self.source)
@@ -78,12 +78,12 @@ class HangingDisk:
 def hanging() -> Iterator[HangingDisk]:
     disk = HangingDisk()
     yield disk
-    # A write that still hangs fails.
+    # Closing the pipe fails any write that is still blocked.
     os.close(disk.source)
     os.close(disk.descriptor)
 
 
-async def test_a_large_write_goes_in_pieces(
+async def test_large_write_is_split_into_chunks(
     disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_disk_thread, "_PIECE_BYTES", 1000)
@@ -94,8 +94,8 @@ async def test_a_large_write_goes_in_pieces(
     assert await disk.read_file(path) == bytes(100) + data
 
 
-async def test_a_thread_may_have_opened_the_file(disk: Disk, tmp_path: Path) -> None:
-    """As in a pool in which the system refused some of the rings."""
+async def test_ring_and_thread_can_use_each_others_files(disk: Disk, tmp_path: Path) -> None:
+    """This happens in a pool for which the system denied some of the rings."""
     other = await RealDisk(io_uring=False).for_log(str(tmp_path))
     for first, second in ((other, disk), (disk, other)):
         file = await first.open(path := str(tmp_path / "x"), create=True)
@@ -104,7 +104,7 @@ async def test_a_thread_may_have_opened_the_file(disk: Disk, tmp_path: Path) -> 
         disk.close(file)
 
 
-async def test_only_a_write_may_find_no_space(
+async def test_only_a_write_raises_no_space_error(
     disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     full = await disk.open("/dev/full")
@@ -196,7 +196,7 @@ async def test_a_write_that_syncs_tells_a_full_disk_from_a_failed_sync(
 
 
 @pytest.mark.parametrize("number", [errno.EINTR, errno.EAGAIN])
-async def test_a_write_that_was_put_off_is_tried_again_and_a_sync_is_not(
+async def test_interrupted_write_is_retried_but_a_sync_is_not(
     disk: Disk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     run, put_off = Ring._run, [1]
@@ -217,7 +217,7 @@ async def test_a_write_that_was_put_off_is_tried_again_and_a_sync_is_not(
     disk.close(file)
 
 
-async def test_what_is_given_up_goes_on_and_keeps_its_memory(
+async def test_abandoned_write_continues_and_keeps_its_buffer(
     disk: Disk, hanging: HangingDisk
 ) -> None:
     file = hanging.file
@@ -234,14 +234,14 @@ async def test_what_is_given_up_goes_on_and_keeps_its_memory(
 
 
 @pytest.mark.parametrize("kind", [WalStorage, FileStorage])
-async def test_a_batch_that_hangs_is_given_up_in_the_end(
+async def test_hung_batch_is_abandoned_at_shutdown(
     disk: Disk,
     hanging: HangingDisk,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     kind: type[WalStorage | FileStorage],
 ) -> None:
-    """The event loop goes on meanwhile, and the lock stays: the kernel may still write."""
+    """The event loop keeps running, and the lock is kept because the kernel may still write."""
     config = StorageConfig(base_dir=tmp_path / "data", shutdown_write_timeout=0.05)
     storage, write = kind(config), Ring.write
 
@@ -262,7 +262,9 @@ async def test_a_batch_that_hangs_is_given_up_in_the_end(
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-async def test_a_forked_child_does_not_take_the_outcome(disk: Disk, hanging: HangingDisk) -> None:
+async def test_forked_child_does_not_consume_the_completion(
+    disk: Disk, hanging: HangingDisk
+) -> None:
     file = hanging.file
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
@@ -278,7 +280,7 @@ async def test_a_forked_child_does_not_take_the_outcome(disk: Disk, hanging: Han
                     ring._context = None
                 gc.collect()
                 os._exit(0)
-            os.waitpid(child, 0)  # noqa: ASYNC222  # it ends at once
+            os.waitpid(child, 0)  # noqa: ASYNC222  # the child exits immediately
             hanging.go_on()
 
 
@@ -301,7 +303,7 @@ async def test_a_log_that_is_removed_while_a_write_hangs_is_noticed(
                 await disk.append(file, 0, b"x", sync=False)
 
 
-async def test_descriptors_are_given_back(tmp_path: Path) -> None:
+async def test_ring_descriptors_are_closed(tmp_path: Path) -> None:
     def rings() -> int:
         return sum(
             "io_uring" in str(link.readlink())
@@ -319,7 +321,7 @@ async def test_descriptors_are_given_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("reason", ["no module", "no ring", "no answer", "other data"])
-async def test_where_a_ring_does_not_work_a_thread_writes(
+async def test_writes_fall_back_to_a_thread_if_io_uring_fails(
     tmp_path: Path,
     hanging: HangingDisk,
     monkeypatch: pytest.MonkeyPatch,

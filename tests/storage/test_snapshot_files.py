@@ -57,7 +57,7 @@ def names(metal: SimulatedDisk) -> list[str]:
 
 
 class Descriptors:
-    """Counts what is open on a disk."""
+    """Tracks the open files of a disk."""
 
     def __init__(self, disk: Disk) -> None:
         self.open: list[DiskFile] = []
@@ -76,7 +76,7 @@ class Descriptors:
 
 
 def at_step(metal: SimulatedDisk, number: int, action: Callable[[], None]) -> None:
-    """Do something at the n-th disk step from now on."""
+    """Run `action` at the `number`-th disk operation from now."""
     first = sum(metal.calls.values())
 
     async def hook(call: DiskCall) -> None:
@@ -86,7 +86,7 @@ def at_step(metal: SimulatedDisk, number: int, action: Callable[[], None]) -> No
     metal.hook = hook
 
 
-# -- what it is for --------------------------------------------------------------------------------
+# -- writing and reading ---------------------------------------------------------------------------
 
 
 async def test_what_is_committed_is_read_back(metal: SimulatedDisk) -> None:
@@ -102,7 +102,7 @@ async def test_what_is_committed_is_read_back(metal: SimulatedDisk) -> None:
     reader.close()
 
 
-async def test_an_empty_one_is_one(metal: SimulatedDisk) -> None:
+async def test_empty_snapshot_is_valid(metal: SimulatedDisk) -> None:
     snapshots = snapshots_on(metal.mount())
     await write(snapshots, AT_5)
     assert await contents(snapshots, AT_5) == b""
@@ -210,7 +210,7 @@ async def test_SN_10_leftovers_are_removed_at_the_first_use(metal: SimulatedDisk
             )
 
 
-async def test_leftovers_that_cannot_be_removed_are_in_nobodys_way(metal: SimulatedDisk) -> None:
+async def test_undeletable_leftovers_do_not_block_reads(metal: SimulatedDisk) -> None:
     await write(snapshots_on(metal.mount()), AT_9, b"whole")
     metal.overwrite(f"{DIRECTORY}/x.tmp", b"half")
 
@@ -272,7 +272,7 @@ async def test_every_operation_can_fail(
         writer = await snapshots.create(AT_9)
         await writer.append(b"data")
         await writer.commit()
-    # A sync that finds no space is no lack of space: the state of the disk is unknown.
+    # ENOSPC from a sync is an I/O error, because the state of the disk is unknown.
     assert caught.value.kind == ("io" if "sync" in verb else kind)
     assert caught.value.path.startswith(DIRECTORY)
     if writer is not None:
@@ -306,7 +306,7 @@ async def test_reading_can_fail(metal: SimulatedDisk) -> None:
 
 @pytest.mark.parametrize("committed_before", [False, True])
 async def test_cancelled_at_every_step(committed_before: bool) -> None:
-    """No descriptor stays open, and a name means a whole file."""
+    """No descriptor leaks, and a file with its final name is complete."""
     for step in range(1, 60):
         metal = SimulatedDisk(random.Random(step))
         if committed_before:
@@ -342,7 +342,7 @@ async def test_cancelled_at_every_step(committed_before: bool) -> None:
     pytest.fail("the story has no end")
 
 
-async def test_no_descriptor_is_lost_on_a_real_disk(tmp_path: Path) -> None:
+async def test_no_descriptor_leaks_on_a_real_disk(tmp_path: Path) -> None:
     def opened() -> int:
         return sum(str(tmp_path) in _target(descriptor) for descriptor in descriptors.iterdir())
 
@@ -401,7 +401,7 @@ async def test_a_reader_that_is_closed_during_a_read_is_closed_after_it(
 # -- the group is removed --------------------------------------------------------------------------
 
 
-async def test_closed_for_good(metal: SimulatedDisk) -> None:
+async def test_closed_folder_rejects_further_operations(metal: SimulatedDisk) -> None:
     snapshots = snapshots_on(metal.mount())
     await write(snapshots, AT_5, b"data")
     reader = await snapshots.open(AT_5)
@@ -428,7 +428,7 @@ async def test_closed_for_good(metal: SimulatedDisk) -> None:
     )
 
 
-async def test_closing_waits_for_what_is_under_way(metal: SimulatedDisk) -> None:
+async def test_closing_waits_for_operations_in_flight(metal: SimulatedDisk) -> None:
     snapshots = snapshots_on(metal.mount())
     writer = await snapshots.create(AT_9)
     reached, may_pass, done = trio.Event(), trio.Event(), trio.Event()
@@ -459,9 +459,7 @@ async def test_closing_waits_for_what_is_under_way(metal: SimulatedDisk) -> None
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_power_cut_at_every_step(seed: int) -> None:
-    """What was committed is there, whole, until something newer is; what was not is
-    there whole or not at all.
-    """
+    """A committed snapshot survives until superseded; an uncommitted one is complete or absent."""
     rng = random.Random(seed)
     metal = SimulatedDisk(rng)
     data = {at: rng.randbytes(rng.randint(1, 3000)) for at in (AT_5, AT_9, AT_12)}
@@ -506,8 +504,8 @@ async def test_a_power_cut_at_every_step(seed: int) -> None:
     assert len(moments) >= 24
 
 
-async def test_a_missing_sync_would_be_noticed() -> None:
-    """Proof that these tests can fail: a drive that lies."""
+async def test_harness_detects_a_missing_sync() -> None:
+    """These tests can fail, as a drive that ignores syncs shows."""
     metal = SimulatedDisk(random.Random(3))
     metal.lying = True
     await write(snapshots_on(metal.mount()), AT_9, b"data" * 1000)

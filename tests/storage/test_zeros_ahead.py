@@ -25,7 +25,7 @@ from trioraft.storage.offline._read_only_disk import ReadOnlyDisk
 from trioraft.testing.storage_suite._parts import entry
 
 LARGE = b"L" * (100 << 10)
-"""Behind a batch of this size, the file is large enough for zeros."""
+"""After a batch of this size, the file is large enough for preallocation."""
 KEEPS: tuple[Keep, ...] = ("none", "all", "random", "random", "random")
 
 
@@ -92,7 +92,7 @@ async def test_large_batches_get_no_zeros(disk: SimulatedDisk) -> None:
 async def test_a_power_cut_at_any_step_loses_nothing_that_was_confirmed(
     disk: SimulatedDisk,
 ) -> None:
-    """Zeros are written, used up, written anew, and cut off for a new file and at the end."""
+    """Zeros are preallocated, used up, preallocated again, and truncated at rollover and close."""
     moments: list[tuple[SimulatedDisk, int]] = []
     confirmed = 2
 
@@ -118,7 +118,9 @@ async def test_a_power_cut_at_any_step_loses_nothing_that_was_confirmed(
         assert await zeros_in(after) == 0, "a start cuts them off"
 
 
-async def test_damage_before_the_zeros_is_not_taken_for_a_torn_end(disk: SimulatedDisk) -> None:
+async def test_corruption_before_the_zeros_is_not_mistaken_for_a_torn_write(
+    disk: SimulatedDisk,
+) -> None:
     storage = wal(disk.mount())
     async with serving(storage):
         await begin(storage)
@@ -130,7 +132,7 @@ async def test_damage_before_the_zeros_is_not_taken_for_a_torn_end(disk: Simulat
 
 
 @pytest.mark.parametrize("room", [4 * SECTOR, 4 * SECTOR + 100])
-async def test_a_disk_without_room_for_the_zeros_takes_the_batches_that_fit(
+async def test_disk_without_space_for_zeros_accepts_batches_that_fit(
     disk: SimulatedDisk, autojump_clock: trio.testing.MockClock, room: int
 ) -> None:
     storage = wal(disk.mount())
@@ -151,10 +153,10 @@ async def test_a_disk_without_room_for_the_zeros_takes_the_batches_that_fit(
     assert len((await found_on(disk))[1].entries) == 6
 
 
-async def test_an_inspection_does_not_see_batches_that_take_the_place_of_zeros(
+async def test_inspection_ignores_batches_that_overwrite_zeros_meanwhile(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise it would find zeros with a batch behind them, and that is damage."""
+    """Otherwise it would find zeros followed by a batch, and report corruption."""
     storage, read_file = WalStorage(StorageConfig(base_dir=tmp_path)), ReadOnlyDisk.read_file
     last = 2
 

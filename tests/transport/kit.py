@@ -70,7 +70,7 @@ def pulse(sequence: int = 1, incarnation: int = 1) -> Pulse:
 
 
 class FakeReceiver:
-    """Remembers what it hears, and lets a test wait for it."""
+    """Records every callback, and lets a test wait for a condition."""
 
     def __init__(self) -> None:
         self.frames: list[tuple[int, list[Envelope]]] = []
@@ -122,7 +122,7 @@ class FakeReceiver:
 
 
 class SnapshotTaker(FakeReceiver):
-    """Also takes snapshots, a piece at a time, when it is let."""
+    """Also accepts snapshot chunks, each after awaiting `gate`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -136,7 +136,7 @@ class SnapshotTaker(FakeReceiver):
 
 
 class Node:
-    """A whole node's worth of transport, without a node."""
+    """A node's transport, server and receiver, without any Raft groups."""
 
     def __init__(
         self,
@@ -172,7 +172,7 @@ async def send_pieces(transport: MultiplexedTransport, peer: int, *pieces: bytes
 
 
 async def until(reached: Callable[[], bool], seconds: float = 5) -> None:
-    """Wait for a state that no event announces; polls."""
+    """Poll for a condition that no event signals."""
     with trio.fail_after(seconds):
         while not reached():
             await trio.sleep(0.002)
@@ -182,7 +182,7 @@ async def until(reached: Callable[[], bool], seconds: float = 5) -> None:
 async def pair(
     one: Node | None = None, two: Node | None = None, *, both_ways: bool = False, wait: bool = True
 ) -> AsyncIterator[tuple[Node, Node, trio.Nursery]]:
-    """Node 1 dials node 2 on real sockets; also the other way if `both_ways`."""
+    """Connect node 1 to node 2 over real sockets, and node 2 to node 1 if `both_ways`."""
     one, two = one or Node(identity(1)), two or Node(identity(2))
     with trio.fail_after(15):
         async with trio.open_nursery() as nursery:
@@ -195,16 +195,15 @@ async def pair(
             await two.dial(nursery)
             if wait:
                 await until(lambda: one.peer(two.identity.node_id).connected_lanes == 2)
-                # NB: node 2 notes each lane only after it has answered, so later than node 1.
+                # Node 2 registers a connection only after its response, so it may lag behind node
+                # 1.
                 await until(lambda: two.receiver.connected_peers.count(one.identity.node_id) >= 2)
             yield one, two, nursery
             nursery.cancel_scope.cancel()
 
 
 class Cable:
-    """An `open_stream` over streams in memory, so that whole nodes run on a mock clock. What it
-    does is the test's choice.
-    """
+    """A configurable `open_stream` over in-memory streams, so that nodes run on a mock clock."""
 
     def __init__(self, nursery: trio.Nursery, server: RpcServer | None = None) -> None:
         self.nursery, self.server = nursery, server
@@ -227,9 +226,7 @@ class Cable:
         return ours
 
     def lose_what_is_sent(self) -> None:
-        """From now on the connections opened here are half-open: the bytes of the dialling side are
-        lost, and it gets no error.
-        """
+        """Make the existing connections half-open: the dialer's bytes are silently lost."""
         for ours, _ in self.ends:
             ours.send_stream.send_all_hook = partial(self._swallow, ours)
             ours.send_stream.close_hook = None
@@ -240,7 +237,7 @@ class Cable:
 
 @attrs.define
 class Caller:
-    """A raw connection to a listener, to say what no honest node would."""
+    """A raw connection to a listener, for sending invalid input."""
 
     stream: trio.SocketStream
     frames: FrameReader = attrs.Factory(lambda: FrameReader(1 << 20))
@@ -272,7 +269,7 @@ class Caller:
         return decode_welcome(body)
 
     async def hear(self) -> bytes | None:
-        """The next body, or None when the listener closes."""
+        """Return the next frame body, or None if the listener closes the connection."""
         while (body := self.frames.next_frame()) is None:
             try:
                 data = await self.stream.receive_some(65536)
@@ -284,7 +281,7 @@ class Caller:
         return body
 
     async def is_closed(self) -> bool:
-        """Wait until the listener closes; False if it says something first."""
+        """Wait for the listener to close the connection; return False if it sends a frame first."""
         return await self.hear() is None
 
     async def close(self) -> None:

@@ -15,7 +15,7 @@ from trioraft.transport import Address
         ("[2001:DB8::0]:80", "2001:db8::", 80),
     ],
 )
-def test_address_is_read(text: str, host: str, port: int) -> None:
+def test_address_is_parsed(text: str, host: str, port: int) -> None:
     assert Address.parse(text) == Address(host, port)
 
 
@@ -26,18 +26,18 @@ def test_address_is_read(text: str, host: str, port: int) -> None:
      "[::1:5001", "[host]:1", "[]:1", "http://host:1", "user@host:1",
      "host:123456789012345678901234567890"],
 )  # fmt: skip
-def test_what_is_no_address_is_named(text: str) -> None:
+def test_invalid_address_is_named_in_the_error(text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         Address.parse(text)
     assert repr(text) in str(caught.value)
 
 
-def test_address_that_is_no_text() -> None:
+def test_non_string_address_is_rejected() -> None:
     with pytest.raises(ConfigError, match="5001 is not a string"):
-        Address.parse(5001)  # type: ignore[arg-type]  # that is the point
+        Address.parse(5001)  # type: ignore[arg-type]  # deliberately invalid
 
 
-def test_port_0_only_to_listen_on() -> None:
+def test_port_0_is_valid_for_listening() -> None:
     assert Address.parse("127.0.0.1:0", low=0).port == 0
 
 
@@ -54,12 +54,12 @@ def test_not_loopback(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["0.0.0.0:1", "0:1", "[::]:1", "[0:0::0]:1", "[::ffff:0.0.0.0]:1", "*:1"]
 )
-def test_all_addresses_of_a_machine_are_good_to_listen_at_only(text: str) -> None:
+def test_wildcard_address_is_valid_only_for_listening(text: str) -> None:
     assert Address.parse(text, low=0).port == 1
     with pytest.raises(ConfigError, match="names no host"):
         Address.parse(text)
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1:1", "[::1]:1", "name:1"])
-def test_shown_as_written(text: str) -> None:
+def test_str_round_trips(text: str) -> None:
     assert str(Address.parse(text)) == text

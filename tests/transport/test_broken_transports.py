@@ -31,7 +31,7 @@ Patch = pytest.MonkeyPatch
 
 
 class Broken(TransportSuite):
-    """Not collected: its tests are run one by one."""
+    """Not collected by pytest: the tests below call its methods individually."""
 
     __test__ = False
     seconds = 0.75
@@ -180,7 +180,7 @@ def promises_more_than_fits(patch: Patch) -> None:
     patch.setattr(TcpTransport, "payload_bytes_max", property(lambda self: CONFIG.frame_bytes_max))
 
 
-# -- incidents and room ----------------------------------------------------------------------------
+# -- loss reports and capacity ---------------------------------------------------------------------
 
 
 @found_by(
@@ -301,7 +301,7 @@ def does_not_ask_where_it_dials(patch: Patch) -> None:
             return None
 
     async def introduce_blindly(stream: Any, me: Any, peer: Any, lane: Any, receiver: Any) -> Any:
-        return await introduce(stream, me, peer, lane, Nodder())  # type: ignore[arg-type]  # it is asked nothing else
+        return await introduce(stream, me, peer, lane, Nodder())  # type: ignore[arg-type]  # only check_peer is called
 
     patch.setattr(_peer, "introduce", introduce_blindly)
 
@@ -357,7 +357,7 @@ def keeps_removed_peers(patch: Patch) -> None:
 
 @found_by("test_removed_peer_gets_nothing_and_may_come_back")
 def sends_what_a_removed_peer_had_waiting(patch: Patch) -> None:
-    """Its connections stay, and its messages go."""
+    """The connections stay open, and queued messages are still sent."""
     patch.setattr(Peer, "close", lambda self: None)
 
 
@@ -384,7 +384,7 @@ def does_not_wait_for_the_receiver(patch: Patch) -> None:
 
             class Hasty:
                 async def snapshot(self, peer: int, data: bytes) -> None:
-                    nursery.start_soon(receiver.snapshot, peer, data)  # type: ignore[attr-defined]  # there is one where this is called
+                    nursery.start_soon(receiver.snapshot, peer, data)  # type: ignore[attr-defined]  # snapshot receivers have it
 
             if is_snapshot:
                 self._receiver = Hasty()  # type: ignore[assignment]  # nothing else is called for a snapshot
@@ -396,7 +396,7 @@ def does_not_wait_for_the_receiver(patch: Patch) -> None:
 
 @found_by("test_pieces_arrive_whole_and_in_order")
 def opens_a_connection_for_each_piece(patch: Patch) -> None:
-    """So that one overtakes the other."""
+    """Chunks can then overtake each other."""
     draw = random.Random(3)
 
     async def late(self: InboundReader) -> None:
@@ -433,7 +433,7 @@ def sends_pieces_whenever_asked(patch: Patch) -> None:
     patch.setattr(SnapshotConnections, "open", open_blindly)
 
 
-# -- beginning and end -----------------------------------------------------------------------------
+# -- startup and shutdown --------------------------------------------------------------------------
 
 
 @found_by("test_cancellation_leaves_nothing", "test_cancelled_while_it_dials")
@@ -445,7 +445,7 @@ def does_not_end(patch: Patch) -> None:
             await serve(self, *args, **kwargs)
         finally:
             with trio.CancelScope(shield=True):
-                await trio.sleep(4)  # noqa: ASYNC102  # that is what is wrong with it
+                await trio.sleep(4)  # noqa: ASYNC102  # this is the injected bug
 
     patch.setattr(TcpTransport, "serve", serve_on)
 
@@ -481,7 +481,9 @@ def cases() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("defect, test", [*cases()])
-async def test_the_suite_finds(defect: str, test: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_suite_detects_injected_bug(
+    defect: str, test: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     DEFECTS[defect][0](monkeypatch)
     with pytest.raises(Exception) as caught:
         await getattr(Broken(), test)()
@@ -492,9 +494,9 @@ async def test_the_suite_finds(defect: str, test: str, monkeypatch: pytest.Monke
 
 @pytest.mark.slow  # test_conformance.py runs the same tests on the same transport
 @pytest.mark.parametrize("test", sorted({test for _, tests in DEFECTS.values() for test in tests}))
-async def test_and_nothing_where_nothing_is_wrong(test: str) -> None:
+async def test_suite_passes_without_injected_bug(test: str) -> None:
     sound = Broken()
-    sound.seconds = 10  # nothing has to run out here
+    sound.seconds = 10  # no timeout is expected here
     await getattr(sound, test)()
 
 

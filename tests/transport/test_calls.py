@@ -54,7 +54,7 @@ ELSEWHERE = "10.0.0.9:1"
 
 
 class Desk:
-    """A node's service that does what a test asks for."""
+    """A fake client service whose methods return, block, fail or stream on request."""
 
     def __init__(self) -> None:
         self.callers: list[Caller] = []
@@ -103,7 +103,7 @@ class Desk:
 
 
 class Office:
-    """A listener without sockets, and callers that reach it."""
+    """A server that clients reach over in-memory streams."""
 
     def __init__(self, nursery: trio.Nursery, config: RpcServerConfig) -> None:
         self.desk = Desk()
@@ -140,7 +140,7 @@ async def calling(seconds: float = 300, **options: Any) -> AsyncIterator[Connect
             yield connection
 
 
-async def test_answers_come_in_any_order(autojump_clock: object, office: Office) -> None:
+async def test_responses_arrive_in_any_order(autojump_clock: object, office: Office) -> None:
     answers: list[Any] = []
 
     async def ask(key: int) -> None:
@@ -188,12 +188,12 @@ async def test_a_cancelled_call_ends_its_work(autojump_clock: object, office: Of
         assert await connection.call("echo", 1) == 1
 
 
-async def test_an_answer_may_cross_the_cancellation(autojump_clock: object, office: Office) -> None:
+async def test_response_may_race_with_cancellation(autojump_clock: object, office: Office) -> None:
     async with calling() as connection:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(connection.call, "wait", "x")
             await wait_all_tasks_blocked()
-            # The answer is on its way when the caller leaves.
+            # The response is in flight when the caller is cancelled.
             office.desk.gates["x"].set()
             nursery.cancel_scope.cancel()
         assert await connection.call("echo", 1) == 1
@@ -219,7 +219,7 @@ async def test_the_node_ends_its_work_when_the_caller_is_gone(
     assert office.is_at_rest()
 
 
-async def test_an_error_of_the_block_comes_out_as_it_is(
+async def test_exception_in_the_block_propagates_unwrapped(
     autojump_clock: object, office: Office
 ) -> None:
     with pytest.raises(KeyError, match="the program"):
@@ -266,9 +266,7 @@ async def test_a_lost_connection_fails_the_calls_at_once(
             await connection.call("echo", 1)
 
 
-async def test_a_node_that_says_nothing_counts_as_lost(
-    autojump_clock: object, office: Office
-) -> None:
+async def test_unresponsive_node_counts_as_lost(autojump_clock: object, office: Office) -> None:
     config = TcpTransportConfig(read_timeout=30, ping_interval=10)
     async with calling(3000, config=config) as connection:
         await trio.sleep(1000)  # pings keep an idle connection
@@ -281,7 +279,7 @@ async def test_a_node_that_says_nothing_counts_as_lost(
 
 
 def lose_what_is_sent(end: Any) -> None:
-    """What this end sends from now on is lost, and so is that it closes."""
+    """Silently drop all further data from this end, including its close."""
 
     async def swallow() -> None:
         end.send_stream.get_data_nowait()
@@ -297,7 +295,7 @@ async def test_a_stream_arrives_part_by_part(autojump_clock: object, office: Off
             assert [part async for part in empty] == [b"", b""]
 
 
-async def test_the_node_sends_no_more_than_the_caller_takes(
+async def test_stream_is_flow_controlled_by_the_client(
     autojump_clock: object, office: Office
 ) -> None:
     async with calling() as connection:
@@ -308,13 +306,13 @@ async def test_the_node_sends_no_more_than_the_caller_takes(
                 await parts.__anext__()
             await wait_all_tasks_blocked()
             assert office.desk.sent == 12
-            # Others are not held up.
+            # Other calls are not blocked.
             assert await connection.call("echo", 1) == 1
         await wait_all_tasks_blocked()
         assert office.desk.cancelled == [1000]
 
 
-async def test_the_error_of_a_stream_comes_behind_its_parts(
+async def test_stream_error_is_raised_after_its_parts(
     autojump_clock: object, office: Office
 ) -> None:
     async with calling() as connection, connection.stream("stream", 3, 1, "no more") as parts:
@@ -325,7 +323,7 @@ async def test_the_error_of_a_stream_comes_behind_its_parts(
         assert len(seen) == 3
 
 
-async def test_one_caller_takes_a_quarter_and_leaves_the_rest(
+async def test_one_client_gets_at_most_a_quarter_of_the_request_slots(
     autojump_clock: object, office: Office
 ) -> None:
     async with calling() as one, calling() as two, trio.open_nursery() as nursery:
@@ -354,9 +352,9 @@ async def test_all_callers_together_are_bounded(autojump_clock: object, office: 
             nursery.cancel_scope.cancel()
 
 
-async def test_bytes_under_way_are_bounded(autojump_clock: object, office: Office) -> None:
+async def test_bytes_in_flight_are_bounded(autojump_clock: object, office: Office) -> None:
     async with calling() as connection, trio.open_nursery() as nursery:
-        # A single one may be larger than the share.
+        # A single request may exceed the client's share.
         assert len(await connection.call("echo", bytes(400_000))) == 400_000
         nursery.start_soon(connection.call, "wait", bytes(200_000))
         await wait_all_tasks_blocked()
@@ -366,7 +364,9 @@ async def test_bytes_under_way_are_bounded(autojump_clock: object, office: Offic
         nursery.cancel_scope.cancel()
 
 
-async def test_parts_that_wait_count_as_well(autojump_clock: object, office: Office) -> None:
+async def test_pending_stream_parts_count_as_bytes_in_flight(
+    autojump_clock: object, office: Office
+) -> None:
     async with calling() as connection:
         async with connection.stream("stream", 20, 200_000):
             await wait_all_tasks_blocked()
@@ -376,7 +376,7 @@ async def test_parts_that_wait_count_as_well(autojump_clock: object, office: Off
         assert await connection.call("echo", bytes(100_000)) == bytes(100_000)
 
 
-async def test_answers_of_groups_that_wait_are_bounded(
+async def test_queued_group_responses_are_bounded(
     autojump_clock: object, office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replies: list[Reply] = []
@@ -397,7 +397,9 @@ async def test_answers_of_groups_that_wait_are_bounded(
     assert office.is_at_rest()
 
 
-async def test_too_large_is_told_by_name(autojump_clock: object, office: Office) -> None:
+async def test_oversized_request_or_result_error_names_the_limit(
+    autojump_clock: object, office: Office
+) -> None:
     limit = office.server._config.frame_bytes_max
     async with calling() as connection:
         with pytest.raises(EntryTooLargeError, match=f"node 1 accepts at most {limit}"):
@@ -412,7 +414,7 @@ async def test_too_large_is_told_by_name(autojump_clock: object, office: Office)
         assert await connection.call("echo", 1) == 1
 
 
-async def test_a_caller_that_does_not_read_is_cut_off(
+async def test_client_that_does_not_read_is_disconnected(
     autojump_clock: object, office: Office
 ) -> None:
     office.make_pair = trio.testing.lockstep_stream_pair
@@ -421,7 +423,7 @@ async def test_a_caller_that_does_not_read_is_cut_off(
     for number in (1, 2):
         await caller.send_all(encode_call(Request(number, "fill", [300_000])))
     begun = trio.current_time()
-    # The node reads no further request while so much waits to be taken.
+    # The node stops reading requests while this much response data is unread.
     with trio.move_on_after(5) as scope:
         await caller.send_all(encode_call(Request(3, "fill", [300_000])))
     assert scope.cancelled_caught
@@ -432,7 +434,7 @@ async def test_a_caller_that_does_not_read_is_cut_off(
 
 
 async def raw(office: Office, **fields: Any) -> Any:
-    """A connection behind its handshake, to say what no honest caller would."""
+    """Return a raw connection that has completed its handshake, for sending invalid input."""
     stream: Any = await office.open()
     frames = FrameReader(1 << 20)
     hello = Hello(fields.pop("cluster", "test"), 0, 0, NO_STORE, 0, CLIENT)
@@ -454,7 +456,7 @@ async def raw(office: Office, **fields: Any) -> Any:
     ],
     ids=["length", "head", "answer", "number", "cut"],
 )
-async def test_a_caller_that_talks_nonsense_is_cut_off(
+async def test_client_that_violates_the_protocol_is_disconnected(
     autojump_clock: object,
     office: Office,
     frames: list[bytes],
@@ -473,9 +475,7 @@ async def test_a_caller_that_talks_nonsense_is_cut_off(
         assert await connection.call("echo", 1) == 1
 
 
-async def test_late_words_about_a_request_do_no_harm(
-    autojump_clock: object, office: Office
-) -> None:
+async def test_late_ack_or_cancel_is_ignored(autojump_clock: object, office: Office) -> None:
     caller = await raw(office)
     await caller.send_all(encode_call(Taken(7, 1)) + encode_call(Cancel(8)))
     await caller.send_all(encode_call(Request(9, "echo", [5])))
@@ -484,7 +484,7 @@ async def test_late_words_about_a_request_do_no_harm(
     assert decode_call(frames.next_frame() or b"") == Answer(9, 5)
 
 
-async def test_a_silent_caller_is_cut_off(autojump_clock: object, office: Office) -> None:
+async def test_silent_client_is_disconnected(autojump_clock: object, office: Office) -> None:
     await raw(office)
     assert office.server.statistics().clients == 1
     await trio.sleep(31)
@@ -499,7 +499,7 @@ async def test_a_silent_caller_is_cut_off(autojump_clock: object, office: Office
     ],
     ids=["calls", "asks"],
 )
-async def test_a_flood_lets_others_have_their_turns(
+async def test_flood_does_not_starve_other_clients(
     make: Any, count: int, most: int, autojump_clock: object, office: Office
 ) -> None:
     office.server._config = RpcServerConfig(client_requests_max=4 * count)
@@ -515,7 +515,7 @@ async def test_a_flood_lets_others_have_their_turns(
 # --- the handshake --------------------------------------------------------------------------------
 
 
-async def test_a_caller_of_another_cluster_is_refused(
+async def test_client_of_another_cluster_is_rejected(
     autojump_clock: object, office: Office
 ) -> None:
     with pytest.raises(TransportError, match="is in cluster 'other', but this node") as caught:
@@ -525,7 +525,7 @@ async def test_a_caller_of_another_cluster_is_refused(
     assert "test" not in str(caught.value)
 
 
-async def test_the_cluster_may_be_unknown_on_the_same_machine_only(
+async def test_only_local_clients_may_omit_the_cluster_id(
     autojump_clock: object, office: Office
 ) -> None:
     async with calling():
@@ -539,7 +539,7 @@ async def test_the_cluster_may_be_unknown_on_the_same_machine_only(
     assert office.desk.callers == [Caller(ELSEWHERE)]
 
 
-async def test_places_for_callers_are_bounded(autojump_clock: object, office: Office) -> None:
+async def test_client_slots_are_bounded(autojump_clock: object, office: Office) -> None:
     office.server._config = RpcServerConfig(clients_max=1)
     async with calling():
         with pytest.raises(TransportError, match="all 1 client slots are in use") as caught:
@@ -551,15 +551,17 @@ async def test_places_for_callers_are_bounded(autojump_clock: object, office: Of
         pass
 
 
-async def test_a_node_without_a_service_says_so(autojump_clock: object, office: Office) -> None:
-    office.service = None  # type: ignore[assignment]  # as a transport without a node has it
+async def test_node_without_a_service_rejects_clients(
+    autojump_clock: object, office: Office
+) -> None:
+    office.service = None  # type: ignore[assignment]  # a transport without a node
     with pytest.raises(TransportError, match="does not accept clients") as caught:
         async with calling():
             pass
     assert caught.value.kind == "unknown-lane"
 
 
-async def test_an_older_node_refuses_without_harm(
+async def test_older_node_rejects_clients_cleanly(
     autojump_clock: object,
     office: Office,
     monkeypatch: pytest.MonkeyPatch,
@@ -574,7 +576,7 @@ async def test_an_older_node_refuses_without_harm(
 
 
 async def greet_as_before(office: Office, stream: Any, _hello: Hello) -> Any:
-    """Say hello as the real function does, whose own check would refuse it here."""
+    """Send a hello like `greet`, whose own validation would reject the patched connection type."""
     await stream.send_all(HELLO_FRAME)
     if not await stream.receive_some(100):
         raise TransportError("closed", None, "closed")
@@ -592,7 +594,7 @@ HELLO_FRAME = encode_frame([encode_hello(Hello("", 0, 0, NO_STORE, 0, CLIENT))])
     ],
     ids=["http", "closed", "silent"],
 )
-async def test_what_is_no_node_is_told_apart(
+async def test_connecting_to_a_non_node_gives_a_specific_error(
     autojump_clock: object,
     office: Office,
     monkeypatch: pytest.MonkeyPatch,
@@ -617,10 +619,10 @@ async def test_what_is_no_node_is_told_apart(
     assert "127.0.0.1:5001" in str(caught.value)
 
 
-async def test_a_machine_that_is_off_is_away(
+async def test_unresponsive_host_is_reported_as_away(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It refuses no connection: nothing comes back at all."""
+    """The connection is not refused: there is no response at all."""
 
     async def open_stream(*_: object) -> trio.abc.Stream:
         await trio.sleep_forever()
@@ -632,7 +634,7 @@ async def test_a_machine_that_is_off_is_away(
     assert caught.value.kind == "away"
 
 
-async def test_an_address_that_is_none_is_refused() -> None:
+async def test_malformed_address_is_rejected() -> None:
     with pytest.raises(ConfigError, match="is not an address"):
         async with connect_node("nowhere"):
             pass
@@ -640,13 +642,13 @@ async def test_an_address_that_is_none_is_refused() -> None:
 
 @contextmanager
 def socketless_port() -> Iterator[str]:
-    """An address of this machine at which nothing listens."""
+    """Yield a local address at which nothing listens."""
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         yield f"127.0.0.1:{bound.getsockname()[1]}"
 
 
-async def test_where_nothing_listens_the_error_says_so() -> None:
+async def test_error_reports_that_nothing_is_listening() -> None:
     with socketless_port() as address, trio.fail_after(5):
         with pytest.raises(
             TransportError, match=f"{address} cannot be reached: .*refused"
@@ -663,7 +665,7 @@ async def test_where_nothing_listens_the_error_says_so() -> None:
 
 
 class CancelAt(trio.abc.Instrument):
-    """Cancels a scope when so many steps of tasks have been taken."""
+    """Cancels a scope after the given number of task steps."""
 
     def __init__(self, scope: trio.CancelScope, steps: int) -> None:
         self.scope, self.steps = scope, steps
@@ -674,7 +676,7 @@ class CancelAt(trio.abc.Instrument):
             trio.lowlevel.current_trio_token().run_sync_soon(self.scope.cancel)
 
 
-async def test_cancelled_at_any_step_nothing_is_left(
+async def test_cancellation_at_any_step_leaks_nothing(
     autojump_clock: object, office: Office
 ) -> None:
     async def use() -> None:

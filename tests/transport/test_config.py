@@ -1,4 +1,4 @@
-"""Validation of the settings. `EFFECTS` names the test that covers the effect of each."""
+"""Validation and defaults of the transport and server settings."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ def fields(config: type[Any]) -> list[Any]:
 
 
 @pytest.mark.parametrize("config, name, bad", fields(TcpTransportConfig) + fields(RpcServerConfig))
-def test_value_out_of_range_is_refused_by_name(config: type[Any], name: str, bad: object) -> None:
+def test_value_out_of_range_is_rejected_by_field_name(
+    config: type[Any], name: str, bad: object
+) -> None:
     with pytest.raises(ConfigError, match=rf"^{name} must be .*not {re.escape(repr(bad))}"):
         config(**{name: bad})
 
@@ -63,11 +65,11 @@ def test_values_that_contradict_each_other(values: dict[str, Any], text: str) ->
 
 def test_config_cannot_be_changed() -> None:
     with pytest.raises(attrs.exceptions.FrozenInstanceError):
-        TcpTransportConfig().read_timeout = 1  # type: ignore[misc]  # that is the point
+        TcpTransportConfig().read_timeout = 1  # type: ignore[misc]  # deliberately invalid
 
 
 @pytest.mark.parametrize("address", ["nowhere", "127.0.0.1:99999", "[::1"])
-def test_bind_addr_that_is_none(address: str) -> None:
+def test_malformed_bind_addr_is_rejected(address: str) -> None:
     with pytest.raises(ConfigError, match=r"^bind_addr: "):
         RpcServerConfig(bind_addr=address)
 
@@ -75,7 +77,7 @@ def test_bind_addr_that_is_none(address: str) -> None:
 @pytest.mark.parametrize(
     "address", ["0.0.0.0:5001", "[::]:5001", "192.0.2.1:5001", "db.example.org:5001"]
 )
-def test_SE_1_plain_tcp_beyond_this_machine_needs_a_word(address: str) -> None:
+def test_SE_1_non_loopback_plaintext_listener_requires_insecure(address: str) -> None:
     node: Any = None
     with pytest.raises(ConfigError, match=r"tls=TlsConfig\(.*insecure=True in RpcServerConfig"):
         RpcServer(RpcServerConfig(bind_addr=address), node)

@@ -22,8 +22,8 @@ from trioraft.transport import (
     TcpTransportConfig,
 )
 
-# Small queues, since the suite fills them; and waits longer than any test, so that only what the
-# suite does can end them.
+# Queues are small because the suite fills them. Backoffs outlast any test, so that only the suite's
+# own actions can trigger a reconnect.
 CONFIG = TcpTransportConfig(
     frame_bytes_max=2 << 20,
     queue_bytes_max=1 << 20,
@@ -59,7 +59,7 @@ class TestTls(TransportSuite):
 
 
 class TestUnixSockets(TransportSuite):
-    """At a path of its own for each endpoint, and afterwards there is no file."""
+    """Each endpoint gets a new path, and no socket file may be left behind."""
 
     @pytest.fixture(autouse=True)
     def _directory(self, tmp_path: Path):  # type: ignore[no-untyped-def]  # a fixture
@@ -76,7 +76,7 @@ class TestUnixSockets(TransportSuite):
 
 
 class TestUnixSocketsAtTheirOldPlaces(TestUnixSockets):
-    """A node that comes back is where it was, so its peers are told nothing new."""
+    """A restarted node reuses its path, so its peers get no new address."""
 
     @pytest.fixture(autouse=True)
     def _places(self, tmp_path: Path) -> None:

@@ -52,20 +52,20 @@ class MemoryNode:
 
     @property
     def lost(self) -> set[int]:
-        """The peers of which `unreachable` told: at most once for each lane."""
+        """The peers reported as `unreachable`, each at most once per connection."""
         told = self.receiver.unreachable_peers
         assert all(told.count(peer) <= 2 for peer in told)
         return {*told}
 
     async def send_votes(self, target: int, count: int) -> None:
-        """Send votes of the terms from 1, each in a frame of its own."""
+        """Send vote requests for terms 1 to `count`, each in a separate frame."""
         for term in range(1, count + 1):
             self.transport.send_vote(target, [vote(self.identity.node_id, target, term=term)])
             await trio.testing.wait_all_tasks_blocked()
 
 
 async def lanes_open(node: MemoryNode, peer: int) -> None:
-    """Wait until both lanes to a peer are open on both sides."""
+    """Wait until both connections to a peer are open at both ends."""
     await until(lambda: node.peer(peer).connected_lanes == 2)
     await trio.testing.wait_all_tasks_blocked()
 
@@ -86,7 +86,7 @@ async def cluster(
         nursery.cancel_scope.cancel()
 
 
-async def test_verbs_reach_the_receiver(autojump_clock: MockClock) -> None:
+async def test_send_methods_reach_the_receiver(autojump_clock: MockClock) -> None:
     async with cluster() as (_, nodes, _nursery):
         nodes[1].transport.send_append_entries(2, [append(1, 2, size=10), append(1, 2, group=8)])
         nodes[1].transport.send_vote(2, [vote(1, 2)])
@@ -103,7 +103,9 @@ async def test_verbs_reach_the_receiver(autojump_clock: MockClock) -> None:
         assert not nodes[1].transport.has_room(9)
 
 
-async def test_both_sides_hear_of_a_link_and_check_each_other(autojump_clock: MockClock) -> None:
+async def test_both_sides_are_notified_of_a_connection_and_check_each_other(
+    autojump_clock: MockClock,
+) -> None:
     async with cluster() as (_, nodes, _nursery):
         assert sorted(nodes[1].receiver.connected_peers) == [2] * 4 + [3] * 4, (
             "once for each lane in each direction"
@@ -113,7 +115,9 @@ async def test_both_sides_hear_of_a_link_and_check_each_other(autojump_clock: Mo
         assert nodes[1].peer(2).connects == 2
 
 
-async def test_cut_breaks_what_is_under_way_and_is_told_once(autojump_clock: MockClock) -> None:
+async def test_partition_drops_messages_in_flight_and_is_reported_once(
+    autojump_clock: MockClock,
+) -> None:
     async with cluster() as (network, nodes, _):
         network.set_delay(0.5)
         await nodes[1].send_votes(2, 1)
@@ -133,7 +137,7 @@ async def test_cut_breaks_what_is_under_way_and_is_told_once(autojump_clock: Moc
         assert nodes[2].receiver.frames == [(1, [vote(1, 2, term=2)])]
 
 
-async def test_one_way_cut_leaves_the_other_way(autojump_clock: MockClock) -> None:
+async def test_one_way_partition_leaves_the_other_direction(autojump_clock: MockClock) -> None:
     async with cluster() as (network, nodes, _):
         network.cut_one_way(1, 2)
         nodes[1].transport.send_vote(2, [vote(1, 2)])
@@ -200,7 +204,7 @@ def weather(seed: int) -> int:
     return trio.run(run, clock=MockClock(autojump_threshold=0))
 
 
-def test_same_seed_same_weather() -> None:
+def test_same_seed_gives_the_same_network_conditions() -> None:
     assert weather(5) == weather(5)
     assert len({weather(seed) for seed in range(5)}) > 1
 
@@ -246,7 +250,7 @@ async def test_restarted_node_takes_the_place_of_the_killed_one(autojump_clock: 
         assert identity(1, incarnation=2) in nodes[2].receiver.checked
 
 
-async def test_stopped_node_leaves_and_a_second_one_of_its_id_is_refused(
+async def test_stopped_node_frees_its_id_and_a_duplicate_is_rejected(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster() as (network, nodes, nursery):
@@ -260,8 +264,8 @@ async def test_stopped_node_leaves_and_a_second_one_of_its_id_is_refused(
         nursery.cancel_scope.cancel()
 
 
-async def test_stopping_node_refuses_callers_until_it_is_gone(autojump_clock: MockClock) -> None:
-    """At any step of its end."""
+async def test_stopping_node_rejects_connections(autojump_clock: MockClock) -> None:
+    """This holds at every step of the shutdown."""
     async with cluster() as (network, nodes, _):
         nodes[1].transport.set_address(4, "memory:4")
         for steps in [*range(20)] * 5:
@@ -276,7 +280,7 @@ async def test_stopping_node_refuses_callers_until_it_is_gone(autojump_clock: Mo
                         await send_pieces(nodes[1].transport, 4, b"x")
 
 
-async def test_refusals_are_those_of_a_real_handshake_and_are_tried_again_seldom(
+async def test_rejections_match_a_real_handshake_and_are_retried_with_backoff(
     autojump_clock: MockClock,
 ) -> None:
     network = MemoryNetwork()
@@ -322,7 +326,7 @@ async def test_unknown_removed_and_own_peers(autojump_clock: MockClock) -> None:
 
 
 async def test_connection_is_bounded_in_bytes(autojump_clock: MockClock) -> None:
-    """What is on its way fills it up, then the sender's queue, and then messages are dropped."""
+    """Data in flight fills the connection, then the sender's queue; later messages are dropped."""
     config = TcpTransportConfig(queue_bytes_max=10_000, batch_bytes_max=1024)
     async with cluster(config=config) as (network, nodes, _):
         network.set_delay(1)
@@ -340,7 +344,7 @@ async def test_connection_is_bounded_in_bytes(autojump_clock: MockClock) -> None
         assert nodes[1].peer(2).queued_bytes == nodes[1].peer(2).queued_messages == 0
 
 
-async def test_snapshot_pieces_arrive_in_order_and_hold_up_their_sender(
+async def test_snapshot_chunks_arrive_in_order_with_backpressure(
     autojump_clock: MockClock,
 ) -> None:
     async with cluster() as (network, nodes, _):
@@ -370,7 +374,9 @@ async def test_snapshot_pieces_arrive_in_order_and_hold_up_their_sender(
             network.cut(1, 2)
 
 
-async def test_snapshot_to_who_takes_none(autojump_clock: MockClock) -> None:
+async def test_snapshot_to_a_receiver_without_snapshot_support_fails(
+    autojump_clock: MockClock,
+) -> None:
     network = MemoryNetwork()
     async with trio.open_nursery() as nursery:
         one = MemoryNode(network, identity(1))

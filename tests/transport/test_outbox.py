@@ -58,7 +58,7 @@ class Box:
         return [envelope.group.group_id for envelope in decoded(self.box.take(bytes_max))]
 
 
-def test_everything_that_waits_makes_one_batch_in_order() -> None:
+def test_queued_messages_form_one_batch_in_order() -> None:
     box = Box()
     box.put(1, 2)
     box.put(3)
@@ -76,21 +76,21 @@ def test_batch_ends_before_its_limit() -> None:
 
 
 @pytest.mark.parametrize("limit", [{"messages_max": 3}, {"bytes_max": 3 * SIZE}])
-def test_append_lane_gives_up_the_newest(limit: dict[str, Any]) -> None:
+def test_append_queue_drops_the_newest(limit: dict[str, Any]) -> None:
     box = Box(**limit)
     box.put(1, 2, 3, 4, 5)
     assert (box.take(), box.box.dropped, box.incidents) == ([1, 2, 3], 2, 1)
 
 
 @pytest.mark.parametrize("limit", [{"messages_max": 3}, {"bytes_max": 3 * SIZE}])
-def test_control_lane_gives_up_the_oldest(limit: dict[str, Any]) -> None:
+def test_control_queue_drops_the_oldest(limit: dict[str, Any]) -> None:
     box = Box(Overflow.DROP_OLDEST, **limit)
     box.put(1, 2, 3, 4, 5)
     assert (box.take(), box.box.dropped, box.incidents) == ([3, 4, 5], 2, 1)
     assert box.box.size == 0
 
 
-def test_control_lane_gives_up_the_oldest_of_a_flood_and_not_the_newest_of_others() -> None:
+def test_control_queue_drops_from_the_flooding_group_only() -> None:
     box = Box(Overflow.DROP_OLDEST, messages_max=12, bytes_max=1000 * SIZE)
     box.put(*[1] * 10, 2, 3)
     taken = box.take(2 * SIZE)
@@ -141,9 +141,7 @@ def test_messages_of_a_group_keep_their_order_whatever_the_load(seed: int) -> No
     assert (box.box.count, box.box.size) == (0, 0)
 
 
-def test_what_waits_for_its_turn_counts_against_the_limits_and_is_lost_with_the_connection() -> (
-    None
-):
+def test_backlog_counts_against_the_limits_and_is_lost_with_the_connection() -> None:
     box = Box(messages_max=4)
     box.put(1, 1, 1, 2)
     assert box.take(SIZE) == [1]
@@ -161,12 +159,12 @@ def test_message_above_the_queue_limit_goes_alone_but_not_above_the_frame_limit(
     assert len(box.box.take(1)) == 1
     box.box.put([Envelope(GroupKey(7), Forward(1, 1, bytes(25 * SIZE)))])
     assert (box.box.take(1), box.box.dropped) == ([], 2)
-    # A follower has no other way to get an entry of the log.
+    # Log entries are exempt, because a follower has no other way to get them.
     box.box.put([append(1, 2, size=25 * SIZE)])
     assert (len(box.box.take(1)), box.box.dropped) == (1, 2)
 
 
-def test_shut_box_keeps_only_the_newest_pulse() -> None:
+def test_closed_outbox_keeps_only_the_newest_heartbeat() -> None:
     box = Box(is_open=False)
     box.put(1, 2)
     box.box.put_pulse(pulse(1))
@@ -176,7 +174,7 @@ def test_shut_box_keeps_only_the_newest_pulse() -> None:
     assert (box.box.take_pulse(), box.box.take_pulse()) == (pulse(2), None)
 
 
-def test_incident_is_told_once_until_the_queue_is_at_its_half() -> None:
+def test_overflow_is_reported_once_until_the_queue_is_half_empty() -> None:
     box = Box(messages_max=4)
     box.put(1, 2, 3, 4, 5)
     box.put(6)
@@ -189,7 +187,7 @@ def test_incident_is_told_once_until_the_queue_is_at_its_half() -> None:
     assert box.incidents == 2
 
 
-def test_shutting_is_an_incident_even_if_nothing_waits() -> None:
+def test_closing_is_reported_even_with_an_empty_queue() -> None:
     box = Box()
     box.put(1)
     box.box.shut()
@@ -202,7 +200,7 @@ def test_shutting_is_an_incident_even_if_nothing_waits() -> None:
     assert box.incidents == 2
 
 
-def test_room_is_for_open_boxes_that_are_not_full() -> None:
+def test_has_room_only_if_open_and_not_full() -> None:
     box = Box(messages_max=1, is_open=False)
     seen = [box.box.has_room]
     box.box.open(1)

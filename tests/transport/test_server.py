@@ -61,7 +61,7 @@ class Listening:
         return self
 
     async def dial(self) -> Caller:
-        """A raw connection, closed with the listener if not before."""
+        """Open a raw connection that is closed with the listener at the latest."""
         self._callers.append(await Caller.dial(self.address))
         return self._callers[-1]
 
@@ -70,7 +70,7 @@ class Listening:
         self.nursery.cancel_scope.cancel()
         for caller in self._callers:
             caller.stream.socket.close()
-        await self._manager.__aexit__(*error)  # type: ignore[arg-type]  # the three as they came
+        await self._manager.__aexit__(*error)  # type: ignore[arg-type]  # passed through unchanged
         assert not timed_out, "the test took too long"
 
     @property
@@ -78,7 +78,7 @@ class Listening:
         return self.node.server.statistics()
 
 
-async def test_bound_addresses_are_told_and_a_taken_one_is_an_error() -> None:
+async def test_bound_address_is_reported_and_an_address_in_use_is_an_error() -> None:
     async with Listening() as here:
         host, _, port = here.address.rpartition(":")
         assert (host, int(port) > 0) == ("127.0.0.1", True)
@@ -113,7 +113,7 @@ async def test_backlog_is_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def remember(*arguments: object, **more: object) -> object:
         asked.append(more["backlog"])
-        return await real(*arguments, **more)  # type: ignore[arg-type]  # passed on as they came
+        return await real(*arguments, **more)  # type: ignore[arg-type]  # passed through unchanged
 
     monkeypatch.setattr(trio, "open_tcp_listeners", remember)
     async with Listening(backlog=7):
@@ -140,7 +140,7 @@ async def test_socket_options_of_accepted_connections(
         await caller.close()
 
 
-# Who is let in.
+# Handshakes.
 
 
 async def test_TP_8_wrong_cluster_is_named_on_both_sides(caplog: pytest.LogCaptureFixture) -> None:
@@ -159,7 +159,7 @@ async def test_TP_8_wrong_cluster_is_named_on_both_sides(caplog: pytest.LogCaptu
 
 
 async def test_wrong_node_behind_an_address() -> None:
-    """The address of node 2 is node 3's: nothing is sent there."""
+    """Node 3 is configured with node 2's address, so nothing may be sent there."""
     async with pair(Node(identity(1), config=FAST), wait=False) as (one, two, _nursery):
         one.transport.set_address(3, two.address)
         await until(lambda: one.peer(3).last_refusal is not None)
@@ -170,7 +170,7 @@ async def test_wrong_node_behind_an_address() -> None:
         assert one.peer(3).connects == 0
 
 
-async def test_answer_of_another_node_is_refused_by_who_dialled() -> None:
+async def test_dialer_rejects_a_response_from_the_wrong_node() -> None:
     async with pair(Node(identity(1), config=FAST), wait=False) as (one, _two, nursery):
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
 
@@ -187,7 +187,7 @@ async def test_answer_of_another_node_is_refused_by_who_dialled() -> None:
         assert one.peer(3).last_refusal == "wrong-node: node 4 is at that address"
 
 
-async def test_what_is_no_node_is_refused_by_who_dialled() -> None:
+async def test_dialer_rejects_a_server_that_is_not_a_node() -> None:
     async with pair(Node(identity(1), config=FAST), wait=False) as (one, _two, nursery):
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
 
@@ -200,8 +200,8 @@ async def test_what_is_no_node_is_refused_by_who_dialled() -> None:
         await until(lambda: str(one.peer(3).last_refusal).startswith("protocol: "))
 
 
-async def test_wrong_store_of_the_caller_and_of_the_answerer() -> None:
-    """A wiped disk under an old node id: the receiver knows, both logs say it."""
+async def test_wrong_store_is_rejected_by_either_side() -> None:
+    """A wiped disk under an old node id is rejected by whichever side detects it."""
     two = Node(identity(2))
     two.receiver.refusal = "wrong-store: node 1 was another store"
     async with pair(Node(identity(1), config=FAST), two, wait=False) as (one, _, _nursery):
@@ -222,7 +222,7 @@ async def test_wrong_store_of_the_caller_and_of_the_answerer() -> None:
         await until(lambda: one.peer(2).connected_lanes == 2)
 
 
-async def test_refusal_without_a_kind_still_travels() -> None:
+async def test_rejection_without_a_kind_still_reaches_the_dialer() -> None:
     two = Node(identity(2))
     two.receiver.refusal = "No, THANKS"
     async with pair(Node(identity(1), config=FAST), two, wait=False) as (one, _, _nursery):
@@ -230,7 +230,7 @@ async def test_refusal_without_a_kind_still_travels() -> None:
         assert one.peer(2).last_refusal == "refused: rejected by the other side: No, THANKS"
 
 
-async def test_caller_with_our_own_node_id_is_refused() -> None:
+async def test_caller_with_our_own_node_id_is_rejected() -> None:
     async with Listening() as here:
         caller = await here.dial()
         assert (await caller.hello(2, 2)).refusal == "wrong-node"
@@ -238,7 +238,7 @@ async def test_caller_with_our_own_node_id_is_refused() -> None:
         await caller.close()
 
 
-async def test_TP_15_unknown_version_is_refused_by_name() -> None:
+async def test_TP_15_unknown_version_is_rejected_and_named() -> None:
     async with Listening() as here:
         caller = await here.dial()
         who = identity(1)
@@ -259,7 +259,7 @@ async def test_TP_15_unknown_message_is_skipped_and_unknown_body_ends_the_connec
         caller = await here.dial()
         await caller.hello(1, 2)
         body = bytearray(encode_messages([vote(1, 2, group=1), vote(1, 2, group=2)], 1, 2))
-        body[1] = 23  # there is no such message
+        body[1] = 23  # an unknown message kind
         await caller.say(bytes(body))
         await here.receiver.wait(lambda: len(here.receiver.envelopes) == 1)
         assert here.receiver.envelopes == [vote(1, 2, group=2)]
@@ -270,7 +270,7 @@ async def test_TP_15_unknown_message_is_skipped_and_unknown_body_ends_the_connec
         await caller.close()
 
 
-async def test_TP_10_recorded_connection_of_an_older_start_is_refused() -> None:
+async def test_TP_10_replayed_connection_of_an_older_incarnation_is_rejected() -> None:
     async with Listening() as here:
         old = encode_frame(
             [encode_hello(Hello("test", 1, 2, identity(1).store_id, 4, "append"))]
@@ -289,10 +289,8 @@ async def test_TP_10_recorded_connection_of_an_older_start_is_refused() -> None:
         await replayed.close()
 
 
-async def test_a_new_store_starts_counting_anew() -> None:
-    """The receiver has accepted the node with another store (added anew): its first start must not
-    lose against the old one's fifth.
-    """
+async def test_new_store_id_resets_the_incarnation() -> None:
+    """A node re-added with a new store is accepted despite the old store's higher incarnation."""
     async with Listening() as here:
         old, new = await here.dial(), await here.dial()
         await old.hello(1, 2, incarnation=5)
@@ -302,7 +300,7 @@ async def test_a_new_store_starts_counting_anew() -> None:
         await new.close()
 
 
-# What strangers may cost.
+# Limits on unauthenticated connections.
 
 
 @pytest.mark.parametrize(
@@ -342,7 +340,7 @@ async def test_hello_never_finished_is_hung_up_on_after_handshake_timeout() -> N
         assert here.seen.refusals == {"handshake-timeout": 3}
 
 
-async def test_caller_that_hangs_up_in_the_handshake_is_forgotten() -> None:
+async def test_caller_that_disconnects_during_the_handshake_is_forgotten() -> None:
     async with Listening() as here:
         for _ in range(20):
             caller = await here.dial()
@@ -365,7 +363,7 @@ async def test_flood_of_silent_connections_is_bounded_and_peers_still_get_in() -
             await one.close()
 
 
-async def test_max_connections_bounds_those_that_are_let_in() -> None:
+async def test_max_connections_bounds_accepted_connections() -> None:
     async with Listening(max_connections=2) as here:
         callers = [await here.dial() for _ in range(3)]
         refusals = [
@@ -380,7 +378,7 @@ async def test_max_connections_bounds_those_that_are_let_in() -> None:
             await one.close()
 
 
-async def test_newest_connection_of_a_lane_wins() -> None:
+async def test_newest_connection_of_a_type_wins() -> None:
     async with Listening() as here:
         old, new = await here.dial(), await here.dial()
         await old.hello(1, 2)
@@ -393,7 +391,7 @@ async def test_newest_connection_of_a_lane_wins() -> None:
         await new.close()
 
 
-async def test_newer_start_of_a_peer_ends_all_of_the_older_one() -> None:
+async def test_newer_incarnation_closes_all_connections_of_the_older_one() -> None:
     async with Listening() as here:
         lanes = {lane: await here.dial() for lane in ("control", "append")}
         for lane, caller in lanes.items():
@@ -428,7 +426,7 @@ async def test_max_connections_per_addr_of_one_peer() -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_callers_under_ever_new_node_ids_are_forgotten(
+async def test_state_for_disconnected_node_ids_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("trioraft.transport._server._ABSENT_PEERS_MAX", 5)
@@ -441,12 +439,13 @@ async def test_callers_under_ever_new_node_ids_are_forgotten(
         assert list(here.seen.peers) == list(range(32, 40))
 
 
-# What a peer may send.
+# Input from peers.
 
 
 async def test_TP_6_flipped_bit_ends_the_connection_and_nothing_is_delivered() -> None:
-    """Every bit of a sample frame, a connection each. A flip in the length may also leave a frame
-    without its rest: it is cut.
+    """Flips each bit of a frame, on a new connection each time.
+
+    A flip in the length field may also make the frame appear truncated.
     """
     frame = encode_frame([encode_messages([vote(1, 2)], 1, 2)])
     assert len(frame) < 64
@@ -465,7 +464,7 @@ async def test_TP_6_flipped_bit_ends_the_connection_and_nothing_is_delivered() -
         assert here.receiver.envelopes == []
 
 
-async def test_oversized_frame_is_cut_off_before_it_is_read() -> None:
+async def test_oversized_frame_is_rejected_before_it_is_read() -> None:
     async with Listening(frame_bytes_max=1 << 20) as here:
         caller = await here.dial()
         await caller.hello(1, 2)
@@ -480,7 +479,7 @@ async def test_oversized_frame_is_cut_off_before_it_is_read() -> None:
         await caller.close()
 
 
-async def test_cut_frame_is_counted_and_nothing_of_it_delivered() -> None:
+async def test_truncated_frame_is_counted_and_not_delivered() -> None:
     async with Listening() as here:
         caller = await here.dial()
         await caller.hello(1, 2)
@@ -508,7 +507,7 @@ async def test_body_that_cannot_be_decoded_ends_the_connection(body: bytes) -> N
         await caller.close()
 
 
-async def test_decoder_that_fails_costs_the_peer_its_connection_and_not_the_node(
+async def test_decoder_failure_closes_the_connection_but_not_the_node(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object, **__: object) -> None:
@@ -552,8 +551,8 @@ async def test_ping_is_answered_on_the_same_connection() -> None:
         await caller.close()
 
 
-async def test_other_tasks_have_their_turn_between_frames_that_have_piled_up() -> None:
-    """A busy group takes what a frame brings at once, and its machine may compute meanwhile."""
+async def test_reader_yields_between_buffered_frames() -> None:
+    """A group may process a frame synchronously, including slow state machine calls."""
     passes, taken = 0, list[int]()
 
     def take(peer: int, envelopes: object) -> None:
@@ -578,9 +577,9 @@ async def test_other_tasks_have_their_turn_between_frames_that_have_piled_up() -
 
 
 async def test_MG_11_flood_of_messages_leaves_memory_flat() -> None:
-    """Random group ids, delivered and forgotten: the listener itself keeps nothing of them."""
+    """The listener keeps no state for the random group ids that it delivers."""
     async with Listening() as here:
-        here.receiver.messages = lambda peer, envelopes: None  # type: ignore[method-assign]  # forgets them
+        here.receiver.messages = lambda peer, envelopes: None  # type: ignore[method-assign]  # discards them
         caller = await here.dial()
         await caller.hello(1, 2)
         draw, sent, before = random.Random(1), 0, 0
@@ -593,7 +592,7 @@ async def test_MG_11_flood_of_messages_leaves_memory_flat() -> None:
                     )
                 )
                 sent += 500
-                await until(lambda: here.seen.peers[1].messages == sent)  # noqa: B023  # it is called before the loop goes on
+                await until(lambda: here.seen.peers[1].messages == sent)  # noqa: B023  # called within this iteration
                 if round_ == 10:
                     before = tracemalloc.get_traced_memory()[0]
             grown = tracemalloc.get_traced_memory()[0] - before
@@ -622,10 +621,10 @@ def test_local_config_is_loopback() -> None:
     assert LOCAL.address.is_loopback
 
 
-# What strangers hear, and what the log hears of them.
+# Rejections: what the caller learns, and what is logged.
 
 
-async def test_refused_callers_learn_nothing_by_which_they_could_pass() -> None:
+async def test_rejection_reveals_no_cluster_or_store_identity() -> None:
     async with Listening() as here:
         known = await here.dial()
         assert (await known.hello(1, 2, incarnation=71)).refusal is None
@@ -646,7 +645,9 @@ async def test_refused_callers_learn_nothing_by_which_they_could_pass() -> None:
         await known.close()
 
 
-async def test_equal_refusals_are_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+async def test_repeated_rejections_are_logged_once_a_minute(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     async with Listening() as here:
         for number in range(100):
             caller = await here.dial()
@@ -657,7 +658,7 @@ async def test_equal_refusals_are_logged_once_a_minute(caplog: pytest.LogCapture
     assert record.levelno == logging.WARNING
 
 
-async def test_lack_of_descriptors_closes_strangers_and_is_logged_once(
+async def test_descriptor_shortage_closes_unauthenticated_connections_and_is_logged_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     accept, failures = trio.SocketListener.accept, 3
@@ -683,7 +684,9 @@ async def test_lack_of_descriptors_closes_strangers_and_is_logged_once(
     assert "no connection can be accepted: Too many open files" in caplog.text
 
 
-async def test_strangers_leave_descriptors_to_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unauthenticated_connections_leave_descriptors_for_the_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with Listening() as here:
         first = await here.dial()
         await until(lambda: here.seen.unauthenticated == 1)
@@ -698,7 +701,7 @@ async def test_strangers_leave_descriptors_to_the_node(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("missing", [0, 1])
-def test_low_limit_is_told_with_what_is_needed(
+def test_low_descriptor_limit_warning_states_the_required_number(
     missing: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     taken = os.dup(0)

@@ -46,7 +46,7 @@ from trioraft.transport._tcp import open_tcp, quick_receive
 from trioraft.wire import BodyKind, Envelope, Forward, FrameReader, Settings
 
 
-async def test_three_verbs_reach_the_receiver() -> None:
+async def test_three_send_methods_reach_the_receiver() -> None:
     async with pair() as (one, two, _):
         one.transport.send_append_entries(
             2, [append(1, 2, group=group, size=100) for group in (1, 2, 3)]
@@ -62,7 +62,7 @@ async def test_three_verbs_reach_the_receiver() -> None:
         assert frames[1] == (1, [vote(1, 2, term=9)])
 
 
-async def test_two_lanes_each_its_own_connection_and_both_sides_are_told() -> None:
+async def test_two_connections_are_opened_and_both_sides_are_notified() -> None:
     async with pair() as (one, two, _):
         await until(lambda: one.receiver.connected_peers == [2, 2])
         await until(lambda: two.receiver.connected_peers == [1, 1])
@@ -71,7 +71,7 @@ async def test_two_lanes_each_its_own_connection_and_both_sides_are_told() -> No
         assert two.receiver.checked == [identity(1)] * 2
 
 
-async def test_what_waits_goes_as_one_frame_and_is_delivered_by_one_call() -> None:
+async def test_queued_messages_are_sent_as_one_frame_and_delivered_in_one_call() -> None:
     async with pair() as (one, two, _):
         for group in range(500):
             one.transport.send_append_entries(2, [append(1, 2, group=group)])
@@ -92,7 +92,7 @@ async def test_a_small_round_leaves_as_one_frame_before_any_other_task_runs() ->
         assert len(two.receiver.frames) == 1
 
 
-async def test_what_the_socket_does_not_take_at_once_follows_in_order() -> None:
+async def test_remainder_of_a_partial_write_follows_in_order() -> None:
     async with pair() as (one, two, _):
         for index in range(1, 101):
             one.transport.begin_round()
@@ -106,7 +106,7 @@ async def test_what_the_socket_does_not_take_at_once_follows_in_order() -> None:
 
 
 class Sealed(trio.abc.Stream):
-    """Encrypts, in its way, and shows the socket below."""
+    """A toy encrypting stream that exposes its underlying socket."""
 
     def __init__(self, inner: trio.SocketStream) -> None:
         self._inner, self.socket = inner, inner.socket
@@ -128,7 +128,7 @@ class Sealed(trio.abc.Stream):
 async def connection(
     wrap: Callable[[trio.SocketStream], trio.abc.Stream], config: TcpTransportConfig
 ) -> AsyncIterator[tuple[Outbox, SendRound, trio.abc.Stream]]:
-    """An open lane with a small buffer of the socket, and the stream of its peer."""
+    """Yield an open connection's outbox, round and remote stream; the socket buffer is small."""
     sockets = socket.socketpair()
     sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
     ours, theirs = (trio.SocketStream(trio.socket.from_stdlib_socket(each)) for each in sockets)
@@ -184,7 +184,7 @@ async def test_an_earlier_frames_deadline_does_not_end_the_connection(
             await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_nothing_goes_past_a_stream_that_encrypts() -> None:
+async def test_direct_write_does_not_bypass_an_encrypting_stream() -> None:
     async with connection(Sealed, TcpTransportConfig()) as (outbox, send_round, theirs):
         send_round.is_active = True
         outbox.put([append(1, 2)])
@@ -194,7 +194,7 @@ async def test_nothing_goes_past_a_stream_that_encrypts() -> None:
         assert reader.next_frame() is not None
 
 
-async def test_a_round_into_a_broken_connection_is_an_incident() -> None:
+async def test_round_sent_to_a_broken_connection_is_reported() -> None:
     async with pair() as (one, two, _):
         await trio.testing.wait_all_tasks_blocked()
         one.transport.remove_peer(2)
@@ -217,7 +217,7 @@ async def test_batch_bytes_max_splits_and_one_larger_message_goes_alone() -> Non
         assert [len(envelopes) for _, envelopes in two.receiver.frames] == [3, 3, 3, 1]
 
 
-async def test_messages_of_one_lane_stay_in_order() -> None:
+async def test_messages_on_one_connection_stay_in_order() -> None:
     async with pair() as (one, two, _):
         for index in range(1, 2001):
             one.transport.send_append_entries(2, [append(1, 2, index=index, size=500)])
@@ -243,7 +243,7 @@ async def test_peer_without_an_address_is_counted() -> None:
         assert (caught.value.kind, caught.value.peer) == ("unknown-peer", 9)
 
 
-async def test_absent_peer_costs_messages_and_one_word() -> None:
+async def test_messages_to_an_absent_peer_are_dropped_and_reported_once() -> None:
     async with pair(wait=False) as (one, _two, _nursery):
         one.transport.set_address(3, "127.0.0.1:1")
         await until(lambda: one.peer(3).last_refusal is not None)
@@ -257,7 +257,7 @@ async def test_absent_peer_costs_messages_and_one_word() -> None:
         assert one.peer(3).last_refusal.startswith("away: ")
 
 
-async def test_receiver_is_not_entered_from_inside_a_verb() -> None:
+async def test_receiver_is_not_called_from_inside_a_send_method() -> None:
     one = Node(identity(1), config=TcpTransportConfig(queue_messages_max=1))
     async with pair(one):
         one.transport.send_append_entries(2, [append(1, 2)] * 5)
@@ -265,7 +265,7 @@ async def test_receiver_is_not_entered_from_inside_a_verb() -> None:
         await one.receiver.wait(lambda: one.receiver.unreachable_peers == [2])
 
 
-async def test_broken_connection_is_told_and_dialled_anew() -> None:
+async def test_broken_connection_is_reported_and_reopened() -> None:
     async with pair() as (one, two, _nursery):
         for callers in list(two.server._callers.values()):
             for caller in list(callers):
@@ -288,8 +288,8 @@ async def test_message_above_frame_bytes_max_is_dropped_and_the_others_go() -> N
         assert one.peer(2).dropped_messages == 1
 
 
-async def test_an_entry_of_the_log_is_sent_and_read_whatever_both_limits_are() -> None:
-    """It was taken while a limit was higher, and a follower has no other way to get it."""
+async def test_log_entry_is_delivered_despite_both_frame_limits() -> None:
+    """The entry was accepted under a higher limit, and a follower has no other way to get it."""
     told = attrs.evolve(identity(1), settings=Settings(frame_bytes_max=3 << 20))
     one = Node(told, config=TcpTransportConfig(frame_bytes_max=1 << 20))
     two = Node(identity(2), server=attrs.evolve(LOCAL, frame_bytes_max=1 << 20))
@@ -299,7 +299,7 @@ async def test_an_entry_of_the_log_is_sent_and_read_whatever_both_limits_are() -
         assert one.peer(2).dropped_messages == 0
 
 
-async def test_message_that_cannot_be_encoded_costs_only_itself(
+async def test_unencodable_message_is_dropped_alone(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with pair() as (one, two, _):
@@ -311,9 +311,7 @@ async def test_message_that_cannot_be_encoded_costs_only_itself(
 
 
 async def test_TP_3_slow_peer_is_bounded_and_others_do_not_notice() -> None:
-    """A peer that reads next to nothing: its queue is bounded in bytes, memory is flat, the
-    other peer's latency stays.
-    """
+    """A slow reader's queue is bounded, memory stays flat, and the other peer stays responsive."""
     limit = 4 << 20
     one = Node(identity(1), config=TcpTransportConfig(queue_bytes_max=limit))
     async with pair(one) as (_, two, nursery):
@@ -356,7 +354,7 @@ async def test_TP_3_slow_peer_is_bounded_and_others_do_not_notice() -> None:
         one.transport.send_vote(3, [vote(1, 3)])
 
 
-async def test_TP_3_write_timeout_cuts_off_a_peer_that_does_not_read() -> None:
+async def test_TP_3_write_timeout_disconnects_a_peer_that_does_not_read() -> None:
     one = Node(identity(1), config=TcpTransportConfig(write_timeout=0.2, read_timeout=30))
     async with pair(one, wait=False) as (_, _two, nursery):
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -378,7 +376,7 @@ async def test_TP_3_write_timeout_cuts_off_a_peer_that_does_not_read() -> None:
 
 
 class Slow:
-    """A peer that introduces itself properly and then does what its test wants."""
+    """Completes a valid handshake for a fake peer, and leaves the rest to the test."""
 
     def __init__(self, node_id: int) -> None:
         self.identity, self.receiver = identity(node_id), FakeReceiver()
@@ -392,10 +390,8 @@ class Slow:
         assert await server._greet(stream, caller) is not None
 
 
-async def test_LR_10_hung_peer_that_accepts_and_never_answers() -> None:
-    """Its backlog takes our connection, and no welcome comes: nothing grows, and the attempts are
-    spaced.
-    """
+async def test_LR_10_hung_peer_that_accepts_but_never_responds() -> None:
+    """The connection sits in the peer's backlog: nothing is queued, and attempts back off."""
     one = Node(
         identity(1),
         config=TcpTransportConfig(connect_timeout=0.1, backoff_min=0.05, backoff_max=0.1),
@@ -420,9 +416,7 @@ async def test_LR_10_hung_peer_that_accepts_and_never_answers() -> None:
 
 
 async def test_TP_13_both_dial_at_once() -> None:
-    """Each direction has connections of its own, so neither node has to give way: two attempts a
-    side and no more.
-    """
+    """Each direction has its own connections, so each side needs exactly two attempts."""
     async with pair(both_ways=True) as (one, two, _):
         await until(lambda: two.peer(1).connected_lanes == 2)
         one.transport.retry_now(2)
@@ -458,7 +452,7 @@ async def test_same_address_again_changes_nothing() -> None:
         assert (one.peer(2).connected_lanes, one.peer(2).attempts) == (2, 2)
 
 
-async def test_removed_peer_is_hung_up_on_and_may_come_back() -> None:
+async def test_removed_peer_is_disconnected_and_can_be_added_again() -> None:
     async with pair() as (one, two, _):
         one.transport.remove_peer(2)
         await until(lambda: two.server.statistics().connections == 0)
@@ -481,13 +475,13 @@ async def test_transport_serves_once() -> None:
             await one.transport.serve(one.identity, one.receiver)
 
 
-def test_SE_1_plain_tcp_is_not_dialled_beyond_this_machine_without_a_word() -> None:
+def test_SE_1_plaintext_to_a_remote_host_requires_insecure() -> None:
     with pytest.raises(ConfigError, match="insecure=True"):
         TcpTransport(TcpTransportConfig()).set_address(2, "192.0.2.1:5001")
     TcpTransport(TcpTransportConfig(insecure=True)).set_address(2, "192.0.2.1:5001")
 
 
-async def test_SE_1_warning_when_listening_beyond_this_machine(
+async def test_SE_1_warning_when_listening_on_all_interfaces_without_tls(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     node = Node(identity(1), server=RpcServerConfig(bind_addr="0.0.0.0:0", insecure=True))
@@ -540,7 +534,7 @@ async def test_socket_options_of_dialled_connections(nodelay: bool, keepalive: b
             )
 
 
-async def test_a_quick_reader_ends_as_that_of_the_stream_does() -> None:
+async def test_quick_receive_behaves_like_receive_some_on_close() -> None:
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
             (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -552,7 +546,7 @@ async def test_a_quick_reader_ends_as_that_of_the_stream_does() -> None:
             await there.send_all(b"ab")
             assert (await receive_some(1), await receive_some(5)) == (b"a", b"b")
             nursery.start_soon(here.aclose)
-            for _ in range(2):  # closed while it reads, and before
+            for _ in range(2):  # closed during the read, then before it
                 with pytest.raises(trio.ClosedResourceError):
                     await receive_some(1)
             await there.aclose()
@@ -574,9 +568,7 @@ async def test_dialled_socket_that_dies_at_once_is_closed(monkeypatch: pytest.Mo
 
 
 async def test_shutdown_closes_every_socket() -> None:
-    """With ResourceWarning as an error: a socket that is left open fails the
-    test when it is collected.
-    """
+    """ResourceWarning is an error, so a leaked socket fails the test when it is collected."""
     async with pair(both_ways=True) as (one, two, nursery):
         one.transport.send_append_entries(2, [append(1, 2, size=1 << 20)] * 8)
         caller = await Caller.dial(two.address)
@@ -592,8 +584,8 @@ async def test_shutdown_closes_every_socket() -> None:
 # Snapshots.
 
 
-async def test_snapshot_pieces_arrive_in_order_on_a_connection_of_their_own() -> None:
-    """It is closed at the end of the stream, and what was sent before still arrives."""
+async def test_snapshot_chunks_arrive_in_order_on_a_separate_connection() -> None:
+    """The connection closes at the end of the stream, and all data sent before still arrives."""
     two = Node(identity(2), receiver=SnapshotTaker())
     async with pair(two=two) as (one, _, _nursery):
         connected = len(two.receiver.connected_peers)
@@ -609,7 +601,7 @@ async def test_snapshot_pieces_arrive_in_order_on_a_connection_of_their_own() ->
         assert len(two.receiver.connected_peers) == connected, "a stream is no news about its node"
 
 
-async def test_snapshot_to_a_slow_receiver_holds_up_its_sender_and_nothing_else() -> None:
+async def test_slow_snapshot_receiver_blocks_only_the_snapshot_sender() -> None:
     two = Node(identity(2), receiver=SnapshotTaker())
     two.receiver.gate = trio.sleep_forever  # type: ignore[attr-defined]  # it is a SnapshotTaker
     async with pair(two=two) as (one, _, _nursery):
@@ -632,7 +624,7 @@ async def test_max_connections_per_addr_bounds_snapshot_connections() -> None:
         assert two.server.statistics().connections == 4
 
 
-async def test_snapshot_that_stalls_fails_by_name() -> None:
+async def test_stalled_snapshot_fails_with_write_timeout() -> None:
     two = Node(identity(2), receiver=SnapshotTaker())
     two.receiver.gate = trio.sleep_forever  # type: ignore[attr-defined]  # it is a SnapshotTaker
     async with pair(Node(identity(1), config=TcpTransportConfig(write_timeout=0.2)), two) as (
@@ -645,8 +637,8 @@ async def test_snapshot_that_stalls_fails_by_name() -> None:
         assert caught.value.kind == "write-timeout"
 
 
-async def test_nothing_follows_a_piece_that_was_cut() -> None:
-    """The receiver could not read it, and the sender would not hear of that."""
+async def test_snapshot_stream_is_broken_after_a_cancelled_chunk() -> None:
+    """The receiver could not parse further data, and the sender would never find out."""
     taker, gate = SnapshotTaker(), trio.Event()
     taker.gate = gate.wait
     async with pair(two=Node(identity(2), receiver=taker)) as (one, two, _):
@@ -662,7 +654,7 @@ async def test_nothing_follows_a_piece_that_was_cut() -> None:
         await until(lambda: two.server.statistics().connections == 2)
 
 
-async def test_snapshot_to_a_peer_that_moves_fails_by_name() -> None:
+async def test_snapshot_to_a_peer_that_moves_fails_with_moved() -> None:
     two = Node(identity(2), receiver=SnapshotTaker())
     two.receiver.gate = trio.sleep_forever  # type: ignore[attr-defined]  # it is a SnapshotTaker
     async with pair(two=two) as (one, _, nursery):
@@ -680,7 +672,7 @@ async def test_snapshot_to_a_peer_that_moves_fails_by_name() -> None:
         await until(lambda: kinds == ["moved"])
 
 
-async def test_snapshot_to_nobody_and_to_who_takes_none() -> None:
+async def test_snapshot_to_an_absent_or_unsupporting_peer_fails() -> None:
     async with pair() as (one, _two, _):
         with pytest.raises(TransportError) as caught:
             await send_pieces(one.transport, 2, b"x")
@@ -692,14 +684,14 @@ async def test_snapshot_to_nobody_and_to_who_takes_none() -> None:
         assert (caught.value.kind, caught.value.peer) == ("away", 3)
 
 
-async def test_snapshot_piece_that_no_frame_holds_fails_by_name() -> None:
+async def test_oversized_snapshot_chunk_fails_with_too_large() -> None:
     async with pair(two=Node(identity(2), receiver=SnapshotTaker())) as (one, _two, _):
         with pytest.raises(TransportError) as caught:
             await send_pieces(one.transport, 2, b"x" * (17 << 20))
         assert caught.value.kind == "too-large"
 
 
-async def test_snapshot_before_serve_fails_by_name() -> None:
+async def test_snapshot_before_serve_fails_with_not_serving() -> None:
     transport = TcpTransport(random=random.Random(1))
     transport.set_address(2, "127.0.0.1:1")
     with pytest.raises(TransportError) as caught:
@@ -707,7 +699,7 @@ async def test_snapshot_before_serve_fails_by_name() -> None:
     assert caught.value.kind == "not-serving"
 
 
-def test_member_names_are_of_the_connection() -> None:
+def test_helper_messages_have_the_connections_source() -> None:
     """The kit's messages are from node 1 to node 2; another source would not be encoded."""
     assert append(1, 2).message.source == Member(1)  # type: ignore[union-attr]  # it is an append
 
@@ -728,8 +720,8 @@ async def test_verbs_after_the_end_are_harmless() -> None:
         await send_pieces(one.transport, 2, b"x")
 
 
-async def test_address_that_is_set_while_the_transport_ends() -> None:
-    """At any step of its end."""
+async def test_set_address_during_shutdown() -> None:
+    """This is safe at every step of the shutdown."""
     for steps in [*range(10)] * 10:
         transport = TcpTransport(open_stream=_no_answer)
         transport.set_address(2, "127.0.0.1:1")
@@ -748,10 +740,10 @@ async def _no_answer(address: Address) -> trio.abc.Stream:
     raise AssertionError
 
 
-# Names.
+# DNS.
 
 
-async def test_a_name_server_that_hangs_costs_its_peer_one_thread_and_the_others_nothing(
+async def test_hung_dns_lookup_takes_one_thread_and_blocks_no_other_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     asked, answer, real = list[str](), threading.Event(), socket.getaddrinfo
@@ -770,7 +762,7 @@ async def test_a_name_server_that_hangs_costs_its_peer_one_thread_and_the_others
     shared = trio.to_thread.current_default_thread_limiter()
     shared.total_tokens, before = 1, shared.total_tokens
     try:
-        # The application uses its threads itself.
+        # The application occupies all of Trio's default threads.
         async with pair(one, wait=False) as (_, two, _nursery), shared:
             one.transport.set_address(3, "node-3.example:5001")
             await until(lambda: one.peer(3).attempts >= 4)
@@ -783,7 +775,7 @@ async def test_a_name_server_that_hangs_costs_its_peer_one_thread_and_the_others
         answer.set()
 
 
-async def test_next_address_of_a_name_is_dialled_if_one_does_not_answer(
+async def test_next_address_of_a_host_name_is_tried_if_one_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with pair() as (_, two, _nursery):
@@ -803,14 +795,12 @@ async def test_next_address_of_a_name_is_dialled_if_one_does_not_answer(
         await stream.aclose()
 
 
-# Children.
+# Forked children.
 
 
 @needs_proc
 async def test_a_forked_child_keeps_no_socket_open() -> None:
-    """Otherwise the peers would not notice that this process was killed, and its port would stay
-    taken, for as long as the child lives.
-    """
+    """Otherwise a child would keep a killed node's port bound, and hide the kill from its peers."""
     before = open_here()
     async with pair(both_ways=True) as (one, two, _):
         await until(lambda: two.peer(1).connected_lanes == 2)

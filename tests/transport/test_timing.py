@@ -49,7 +49,7 @@ async def wired(
         nursery.cancel_scope.cancel()
 
 
-async def test_idle_lanes_stay_open_by_pings(autojump_clock: MockClock) -> None:
+async def test_pings_keep_idle_connections_open(autojump_clock: MockClock) -> None:
     async with wired() as (one, _two, _):
         await trio.sleep(3600)
         assert (one.peer(2).connects, one.peer(2).connected_lanes) == (2, 2)
@@ -58,10 +58,8 @@ async def test_idle_lanes_stay_open_by_pings(autojump_clock: MockClock) -> None:
         assert one.peer(2).frames_received == asked
 
 
-async def test_ping_interval_is_kept_by_busy_lanes_too(autojump_clock: MockClock) -> None:
-    """Pulses never pause, and never fill a system's buffer: only a ping notices that the peer is
-    gone.
-    """
+async def test_busy_connections_are_pinged_too(autojump_clock: MockClock) -> None:
+    """Heartbeats never pause or fill the socket buffer, so only a ping detects a dead peer."""
     async with wired(TcpTransportConfig(ping_interval=2)) as (one, two, _):
         for sequence in range(1, 201):
             one.transport.send_heartbeat_batch(2, pulse(sequence))
@@ -106,7 +104,7 @@ async def test_reader_closes_after_read_timeout_of_silence(autojump_clock: MockC
         assert one.receiver.unreachable_peers == [2]
 
 
-async def test_peer_that_talks_unasked_is_hung_up_on(autojump_clock: MockClock) -> None:
+async def test_peer_that_sends_unsolicited_data_is_disconnected(autojump_clock: MockClock) -> None:
     async with wired() as (one, _two, cable):
         await cable.ends[0][1].send_all(PING)
         await trio.sleep(0.001)
@@ -134,7 +132,7 @@ async def test_write_timeout_ends_a_peer_that_pings_and_never_reads(
 @pytest.mark.parametrize(
     "answer, reason", [(b"\x01", "the response to a ping is not a pong"), (b"", "frame of 0 bytes")]
 )
-async def test_wrong_answer_to_a_ping_ends_the_connection(
+async def test_wrong_response_to_a_ping_ends_the_connection(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, answer: bytes, reason: str
 ) -> None:
     monkeypatch.setattr("trioraft.transport._inbound.PONG", encode_frame([answer]))
@@ -143,7 +141,7 @@ async def test_wrong_answer_to_a_ping_ends_the_connection(
         assert reason in str(one.peer(2).last_refusal)
 
 
-async def test_peer_that_goes_instead_of_answering_a_ping(
+async def test_peer_that_closes_instead_of_responding_to_a_ping(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(self: InboundReader) -> None:
@@ -179,7 +177,7 @@ async def test_connection_that_breaks_in_a_write(autojump_clock: MockClock) -> N
         assert one.peer(2).last_refusal == "broken: the connection broke"
 
 
-async def test_pulse_that_cannot_be_encoded_costs_only_itself(
+async def test_unencodable_heartbeat_is_dropped_alone(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with wired() as (one, two, _):
@@ -193,10 +191,8 @@ async def test_pulse_that_cannot_be_encoded_costs_only_itself(
         assert "node heartbeat to node 2 that cannot be sent" in caplog.text
 
 
-async def test_TP_14_peer_that_is_away_for_an_hour(autojump_clock: MockClock) -> None:
-    """Attempts are bounded and jittered, memory is flat, and the lanes open within
-    two seconds of its return.
-    """
+async def test_TP_14_peer_that_is_down_for_an_hour(autojump_clock: MockClock) -> None:
+    """Attempts are bounded and jittered, memory is flat, and it reconnects within two seconds."""
     async with wired(is_up=False) as (one, two, cable):
         before = 0
         for sequence in range(1, 361):
@@ -242,7 +238,7 @@ async def test_retry_now_ends_a_wait(autojump_clock: MockClock) -> None:
         assert len(cable.attempts) == 4
 
 
-async def test_retry_now_resets_the_waits_of_a_peer_that_was_away(
+async def test_retry_now_resets_the_backoff(
     autojump_clock: MockClock,
 ) -> None:
     async with wired(TcpTransportConfig(backoff_min=0.1, backoff_max=100), is_up=False) as (
@@ -257,7 +253,7 @@ async def test_retry_now_resets_the_waits_of_a_peer_that_was_away(
         assert len(cable.attempts) - count >= 2 * 3
 
 
-async def test_refused_caller_backs_off_and_hearing_of_the_peer_does_not_make_it_hurry(
+async def test_rejected_dialer_backs_off_despite_retry_now(
     autojump_clock: MockClock,
 ) -> None:
     async with wired(is_up=False) as (one, two, cable):
@@ -288,7 +284,7 @@ async def test_peer_that_accepts_and_closes_at_once_is_not_dialled_in_a_tight_lo
         assert len(cable.attempts) <= 2 * 100 / 0.5 + 20
 
 
-async def test_connection_that_lived_resets_the_waits(autojump_clock: MockClock) -> None:
+async def test_long_lived_connection_resets_the_backoff(autojump_clock: MockClock) -> None:
     async with wired(TcpTransportConfig(backoff_min=0.1, backoff_max=50), is_up=False) as (
         one,
         two,
@@ -321,7 +317,7 @@ async def test_connect_timeout_covers_the_handshake(autojump_clock: MockClock) -
         assert one.peer(2).last_refusal == "timeout: no handshake within 4 s"
 
 
-def test_waits_double_with_jitter_up_to_a_limit_and_start_anew() -> None:
+def test_backoff_doubles_with_jitter_up_to_a_limit_and_resets() -> None:
     backoff = Backoff(0.1, 1.0, random.Random(7))
     for low in (0.1, 0.2, 0.4, 0.8, 1.0, 1.0):
         assert low / 2 <= backoff.draw() <= low
@@ -329,7 +325,7 @@ def test_waits_double_with_jitter_up_to_a_limit_and_start_anew() -> None:
     assert backoff.draw() <= 0.1
 
 
-def test_waits_are_those_of_the_given_generator() -> None:
+def test_backoff_uses_the_given_random_generator() -> None:
     draws = [
         [Backoff(0.1, 1.0, random.Random(seed)).draw() for _ in range(5)] for seed in (1, 1, 2)
     ]
@@ -351,11 +347,12 @@ async def test_wakeup_is_kept_and_has_one_waiter(autojump_clock: MockClock) -> N
     assert patience.cancelled_caught
 
 
-async def test_restless_peer_is_dialled_once_a_second_although_each_connection_tells_of_it(
+async def test_retry_now_is_rate_limited_for_a_flapping_peer(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A node calls `retry_now` whenever a lane opens, in either direction. So the lanes of a peer
-    that accepts and closes would wake each other.
+    """A node calls `retry_now` whenever a connection opens, in either direction.
+
+    Without a rate limit, the connections to a flapping peer would keep waking each other.
     """
     caplog.set_level(logging.INFO, "trioraft.transport")
     async with wired(is_up=False) as (one, two, cable):
@@ -369,7 +366,7 @@ async def test_restless_peer_is_dialled_once_a_second_although_each_connection_t
             connected(peer)
             one.transport.retry_now(peer)
 
-        cable.handler, cable.is_up, one.receiver.connected = flap, True, met  # type: ignore[method-assign]  # the test's own
+        cable.handler, cable.is_up, one.receiver.connected = flap, True, met  # type: ignore[method-assign]  # test doubles
         await trio.sleep(100)
         dialled = len(cable.attempts)
         assert 100 < dialled <= 2 * 100 * 3

@@ -56,7 +56,7 @@ def mint(tmp_path_factory: pytest.TempPathFactory) -> Mint:
 
 
 def node(number: int, tls: TlsConfig | None, *, is_open: bool = False, **options: Any) -> Node:
-    """A node that speaks TLS, if it has certificates."""
+    """Return a node that uses TLS unless `tls` is None."""
     if is_open:
         options["config"] = OPEN
     made = Node(identity(number), **options)
@@ -81,7 +81,7 @@ def refusals(here: Node) -> dict[str, int]:
         PeerName("x" * 128, "node", "4294967295"),
     ],
 )
-def test_a_name_is_read_as_it_was_written(name: PeerName) -> None:
+def test_peer_name_round_trips(name: PeerName) -> None:
     assert PeerName.parse(name.uri) == name
 
 
@@ -100,14 +100,14 @@ def test_a_name_is_read_as_it_was_written(name: PeerName) -> None:
         "",
     ],
 )
-def test_a_name_has_one_form(uri: str) -> None:
+def test_non_canonical_peer_name_is_rejected(uri: str) -> None:
     assert PeerName.parse(uri) is None
 
 
-# What a node starts with.
+# Loading credentials.
 
 
-def test_good_credentials_know_their_name_and_their_end(mint: Mint) -> None:
+def test_credentials_report_their_name_and_expiry(mint: Mint) -> None:
     credentials = Credentials(mint.make(3, cluster="demo"))
     assert credentials.name == PeerName.of_node("demo", 3)
     own, authority = credentials.validities
@@ -151,7 +151,7 @@ FAULTS: dict[str, tuple[Callable[[Mint], TlsConfig], str]] = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_certificate_that_peers_would_refuse(mint: Mint, fault: str) -> None:
+def test_certificate_that_peers_would_reject_fails_to_load(mint: Mint, fault: str) -> None:
     make, text = FAULTS[fault]
     tls = make(mint)
     with pytest.raises(ConfigError, match=text) as caught:
@@ -186,15 +186,13 @@ def test_files_that_cannot_be_used(mint: Mint, which: str, harm: Any, text: str)
 
 
 @pytest.mark.filterwarnings("ignore:DSA is deprecated")  # that is why it is used here
-def test_a_kind_of_key_that_tls_does_not_know(mint: Mint) -> None:
+def test_unsupported_key_type_is_rejected(mint: Mint) -> None:
     tls = mint.make(key=dsa.generate_private_key(1024))
     with pytest.raises(ConfigError, match="would be rejected: |of an unsupported type: "):
         Credentials(tls)
 
 
-def test_a_file_that_is_gone_in_the_midst_of_reading(
-    mint: Mint, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_key_file_deleted_during_loading(mint: Mint, monkeypatch: pytest.MonkeyPatch) -> None:
     tls = mint.make()
     tls.key.unlink()
     monkeypatch.setattr("trioraft.transport._tls._check_files", lambda tls: None)
@@ -202,7 +200,7 @@ def test_a_file_that_is_gone_in_the_midst_of_reading(
         Credentials(tls)
 
 
-def test_a_key_that_does_not_fit(mint: Mint) -> None:
+def test_key_that_does_not_match_the_certificate_is_rejected(mint: Mint) -> None:
     tls, other = mint.make(), mint.make()
     with pytest.raises(ConfigError, match="does not match the certificate"):
         Credentials(TlsConfig(tls.certificate, other.key, tls.authorities))
@@ -216,15 +214,15 @@ def test_an_encrypted_key_asks_for_no_password(mint: Mint) -> None:
 
 
 @pytest.mark.parametrize("path", [5, None, b"key", "a\0b"])
-def test_paths_that_are_none(path: Any) -> None:
+def test_invalid_path_is_rejected(path: Any) -> None:
     with pytest.raises(ConfigError, match="key must be the path of a file, not "):
         TlsConfig("certificate", path, "authorities")
 
 
-# Replacing them.
+# Reloading credentials.
 
 
-def test_new_files_are_taken_and_bad_ones_are_not(mint: Mint) -> None:
+def test_reload_accepts_valid_files_and_rejects_invalid_ones(mint: Mint) -> None:
     tls = mint.make()
     credentials = Credentials(tls)
     first = credentials.validities
@@ -245,7 +243,7 @@ def test_new_files_are_taken_and_bad_ones_are_not(mint: Mint) -> None:
     assert credentials.validities == second
 
 
-def test_files_count_as_changed_when_they_stay_as_they_are(mint: Mint) -> None:
+def test_file_change_is_reported_once_the_files_are_stable(mint: Mint) -> None:
     tls = mint.make()
     credentials = Credentials(tls)
     assert not credentials.have_changed()
@@ -257,7 +255,7 @@ def test_files_count_as_changed_when_they_stay_as_they_are(mint: Mint) -> None:
     assert credentials.have_changed()
     with pytest.raises(ConfigError):
         credentials.reload()
-    assert not credentials.have_changed()  # told once
+    assert not credentials.have_changed()  # reported only once
     mint.make(into=tls)
     assert [credentials.have_changed() for _ in range(2)] == [False, True]
     credentials.reload()
@@ -268,7 +266,7 @@ def test_files_count_as_changed_when_they_stay_as_they_are(mint: Mint) -> None:
 
 
 async def tls_pair(one: TlsConfig, two: TlsConfig) -> tuple[TlsStream, TlsStream, Any]:
-    """Node 1 has dialled node 2, in memory. The last value is what lies below node 1."""
+    """Connect node 1 to node 2 in memory; return both TLS streams and node 1's raw stream."""
     streams: dict[int, TlsStream] = {}
     below = trio.testing.memory_stream_pair()
 
@@ -293,7 +291,7 @@ async def test_streams_carry_everything_in_order(
             taken = bytearray()
 
             async def take(taker: TlsStream = taker, size: int | None = size) -> None:
-                while len(taken) < len(sent):  # noqa: B023  # it ends within the round
+                while len(taken) < len(sent):  # noqa: B023  # ends within this iteration
                     piece = await taker.receive_some(size)
                     assert 0 < len(piece) <= (size or 1 << 20)
                     taken.extend(piece)  # noqa: B023  # as above
@@ -322,7 +320,7 @@ async def test_changed_bytes_end_the_stream(
             two.seal(b"more")
 
 
-async def test_a_handshake_has_a_limit(mint: Mint, autojump_clock: trio.testing.MockClock) -> None:
+async def test_handshake_times_out(mint: Mint, autojump_clock: trio.testing.MockClock) -> None:
     ours, theirs = trio.testing.memory_stream_pair()
     began = trio.current_time()
     for begin in (Credentials(mint.make()).client_stream, Credentials(mint.make()).server_stream):
@@ -333,7 +331,9 @@ async def test_a_handshake_has_a_limit(mint: Mint, autojump_clock: trio.testing.
     assert trio.current_time() - began == pytest.approx(20)
 
 
-async def test_a_handshake_that_is_cut(mint: Mint, autojump_clock: trio.testing.MockClock) -> None:
+async def test_connection_closed_during_the_handshake(
+    mint: Mint, autojump_clock: trio.testing.MockClock
+) -> None:
     ours, theirs = trio.testing.memory_stream_pair()
     said = ssl.MemoryBIO()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -347,12 +347,10 @@ async def test_a_handshake_that_is_cut(mint: Mint, autojump_clock: trio.testing.
     assert caught.value.kind == "closed"
 
 
-async def test_the_refused_side_hears_the_reason_when_it_can_send_nothing(
+async def test_rejected_side_gets_the_reason_when_its_send_fails(
     mint: Mint, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """In TLS 1.3 the handshake is over for the dialling side before the other side has looked at
-    its certificate.
-    """
+    """In TLS 1.3, the client finishes its handshake before the server checks its certificate."""
     ours, theirs = trio.testing.memory_stream_pair()
     other = Mint(mint.directory, "other")
     outsider = Credentials(other.make(1, authorities=[mint, other]))
@@ -390,7 +388,7 @@ async def test_other_implementations_of_tls_are_understood(
             assert [await stream.receive_some() for _ in range(3)] == [b"hello", b"", b""]
 
 
-async def test_nothing_counts_after_a_goodbye(
+async def test_data_after_close_notify_is_ignored(
     mint: Mint, autojump_clock: trio.testing.MockClock
 ) -> None:
     with trio.fail_after(5):
@@ -401,7 +399,7 @@ async def test_nothing_counts_after_a_goodbye(
         assert [await two.receive_some() for _ in range(2)] == [b"", b""]
 
 
-async def test_the_reason_of_openssl_is_the_cause(
+async def test_openssl_error_is_chained_as_the_cause(
     mint: Mint, autojump_clock: trio.testing.MockClock
 ) -> None:
     with pytest.RaisesGroup(TlsError) as caught:
@@ -413,7 +411,7 @@ async def test_the_reason_of_openssl_is_the_cause(
 
 
 async def test_all_connections_are_encrypted(mint: Mint) -> None:
-    """Both lanes and snapshots, and messages that the engine writes itself."""
+    """Covers both connections, snapshots, and messages that the scheduler writes directly."""
     one = node(1, mint.make(1))
     two = node(2, mint.make(2), receiver=SnapshotTaker())
     async with pair(one, two):
@@ -429,7 +427,7 @@ async def test_all_connections_are_encrypted(mint: Mint) -> None:
 
 
 class Wire(trio.abc.Stream):
-    """Remembers what is sent over another stream, and can damage what passes."""
+    """A stream wrapper that records sent data, and can corrupt data in either direction."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self.transport_stream, self.sent = stream, bytearray()
@@ -460,7 +458,7 @@ async def _open_wire(wires: list[Wire], address: Address) -> Wire:
 
 
 @pytest.mark.parametrize("side", ["dialling", "accepting"])
-async def test_damage_on_the_way_is_named(
+async def test_corruption_in_transit_is_logged(
     mint: Mint, caplog: pytest.LogCaptureFixture, side: str
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -476,7 +474,7 @@ async def test_damage_on_the_way_is_named(
         await until(lambda: re.search(f"{about[side]}: {text}", caplog.text) is not None)
 
 
-async def test_TP_10_a_recorded_connection_opens_nothing(mint: Mint) -> None:
+async def test_TP_10_replayed_connection_is_rejected(mint: Mint) -> None:
     recorded: list[Wire] = []
     one = node(1, mint.make(1), open_stream=partial(_open_wire, recorded))
     two = node(2, mint.make(2))
@@ -493,7 +491,7 @@ async def test_TP_10_a_recorded_connection_opens_nothing(mint: Mint) -> None:
 
 
 async def _refused(one: Node, two: Node) -> tuple[str, dict[str, int]]:
-    """Node 1 dials node 2, and one of them refuses. Return what node 1 has noted, and node 2."""
+    """Let node 1 dial node 2; return node 1's last rejection and node 2's rejection counts."""
     async with pair(one, two, wait=False):
         await until(lambda: one.peer(2).last_refusal is not None)
         assert one.peer(2).connects == 0
@@ -509,14 +507,14 @@ async def test_a_stolen_certificate_of_node_3_is_not_node_1(mint: Mint) -> None:
     assert set(noted) == {"wrong-node"}
 
 
-async def test_a_node_with_the_certificate_of_another_is_not_told_who_calls(mint: Mint) -> None:
+async def test_dialer_sends_no_hello_to_a_node_with_the_wrong_certificate(mint: Mint) -> None:
     two = node(2, mint.make(3))
     told, _ = await _refused(node(1, mint.make(1)), two)
     assert told.startswith("wrong-node: rejected by this node: the certificate belongs to node 3")
     assert two.receiver.checked == []
 
 
-async def test_a_client_is_no_node(mint: Mint) -> None:
+async def test_client_certificate_is_not_accepted_for_a_node(mint: Mint) -> None:
     told, noted = await _refused(node(1, mint.make("1")), node(2, mint.make(2)))
     assert "belongs to client 1 of cluster 'test', not to node 1" in told
     assert set(noted) == {"wrong-node"}
@@ -531,7 +529,7 @@ async def test_a_node_of_another_cluster_with_the_same_authority(mint: Mint) -> 
 async def test_an_unknown_authority_is_named_on_both_sides(
     mint: Mint, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The accepting side refuses, after the handshake of TLS was over for the dialling side."""
+    """The accepting side rejects it after the dialing side has finished its TLS handshake."""
     other = Mint(mint.directory, "other")
     tls = other.make(1, authorities=[mint, other])
     told, noted = await _refused(node(1, tls), node(2, mint.make(2)))
@@ -541,7 +539,7 @@ async def test_an_unknown_authority_is_named_on_both_sides(
     assert "its CA is missing from `authorities`" in caplog.text
 
 
-async def test_the_dialling_side_refuses_an_unknown_authority(
+async def test_dialing_side_rejects_an_unknown_authority(
     mint: Mint, caplog: pytest.LogCaptureFixture
 ) -> None:
     other = Mint(mint.directory, "other")
@@ -556,7 +554,7 @@ async def test_the_dialling_side_refuses_an_unknown_authority(
 async def test_a_certificate_that_expires_while_its_node_runs(
     mint: Mint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # The node was started when the certificate was still good.
+    # Simulate a node that started while its certificate was valid.
     monkeypatch.setattr("trioraft.transport._tls._self_handshake", _let_pass)
     told, noted = await _refused(node(1, mint.make(1, begin=-9, end=-1)), node(2, mint.make(2)))
     assert told.startswith("refused-certificate: ")
@@ -588,7 +586,7 @@ async def test_a_caller_without_a_certificate(mint: Mint) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_old_versions_of_tls_are_refused(mint: Mint) -> None:
+async def test_old_tls_versions_are_rejected(mint: Mint) -> None:
     tls = mint.make(1)
     two = node(2, mint.make(2))
     with trio.fail_after(10):
@@ -609,9 +607,7 @@ async def test_old_versions_of_tls_are_refused(mint: Mint) -> None:
 
 
 def test_no_first_frame_begins_like_tls() -> None:
-    """A record of TLS begins with 22, 3, and 1 or 3. As the length of a frame, that is more than a
-    first frame may have.
-    """
+    """A TLS record starts with 22, 3, and 1 or 3; as a length, that exceeds the hello limit."""
     for version in (1, 3):
         for high in range(256):
             start = bytes([22, 3, version, high])
@@ -623,7 +619,7 @@ def test_no_first_frame_begins_like_tls() -> None:
     assert HELLO_BYTES_MAX < 1 << 16 < FRAME_BYTES_LIMIT
 
 
-async def test_plain_text_is_refused_with_the_reason(mint: Mint) -> None:
+async def test_plaintext_is_rejected_with_a_reason(mint: Mint) -> None:
     told, noted = await _refused(node(1, None), node(2, mint.make(2)))
     assert told == (
         "plain-text: rejected by the other side: this node accepts TLS only: give the caller"
@@ -632,7 +628,7 @@ async def test_plain_text_is_refused_with_the_reason(mint: Mint) -> None:
     assert set(noted) == {"plain-text"}
 
 
-async def test_a_node_without_certificates_says_what_it_lacks(mint: Mint) -> None:
+async def test_tls_to_a_plaintext_node_reports_missing_certificates(mint: Mint) -> None:
     told, noted = await _refused(node(1, mint.make(1)), node(2, None))
     assert told.startswith("no-tls: ")
     assert "it may accept only plaintext" in told
@@ -640,7 +636,7 @@ async def test_a_node_without_certificates_says_what_it_lacks(mint: Mint) -> Non
 
 
 async def test_with_insecure_both_are_accepted_and_tls_is_dialled_first(mint: Mint) -> None:
-    """The three steps of a cluster that goes from plain text to TLS, two neighbours at a time."""
+    """Covers each step of a migration from plaintext to TLS, with nodes at most one step apart."""
     plain, both = partial(node, tls=None), partial(node, is_open=True)
     for one, two in (
         (both(1, mint.make(1)), plain(2)),
@@ -649,12 +645,12 @@ async def test_with_insecure_both_are_accepted_and_tls_is_dialled_first(mint: Mi
     ):
         encrypted = 2 if two.server._credentials is not None else 0
         async with pair(one, two, both_ways=True):
-            await until(lambda: two.peer(1).connected_lanes == 2)  # noqa: B023  # it ends within the round
+            await until(lambda: two.peer(1).connected_lanes == 2)  # noqa: B023  # ends within this iteration
             assert [one.peer(2).encrypted_lanes, two.peer(1).encrypted_lanes] == [encrypted] * 2
 
 
 async def test_without_insecure_no_plain_text_is_dialled(mint: Mint) -> None:
-    """An attacker who cuts the handshakes of TLS must not get the messages in plain text."""
+    """An attacker who aborts TLS handshakes must not be able to force a downgrade to plaintext."""
     heard: list[bytes] = []
 
     async def cut(stream: trio.SocketStream) -> None:
@@ -677,7 +673,7 @@ async def test_without_insecure_no_plain_text_is_dialled(mint: Mint) -> None:
 
 
 def made_by_another_user() -> tuple[trio.SocketStream, trio.SocketStream]:
-    """Two ends of a Unix socket. The system takes the user from the process that makes them."""
+    """Return a Unix socket pair whose peer credentials are those of another user."""
     if os.geteuid():
         pytest.skip("only root can be another user for a moment")
     os.seteuid(65534)
@@ -689,7 +685,7 @@ def made_by_another_user() -> tuple[trio.SocketStream, trio.SocketStream]:
     return one, other
 
 
-async def test_a_unix_socket_takes_the_same_user_only() -> None:
+async def test_unix_socket_accepts_only_the_same_user() -> None:
     two = node(2, None)
     with trio.fail_after(10):
         async with trio.open_nursery() as nursery:
@@ -708,5 +704,5 @@ async def test_a_unix_socket_takes_the_same_user_only() -> None:
             ):
                 await introduce(ours, identity(1), 2, "control", two.receiver)
             await ours.aclose()
-            assert await theirs.receive_some(1) == b""  # not even who calls
+            assert await theirs.receive_some(1) == b""  # not even a hello was sent
             await theirs.aclose()

@@ -46,9 +46,7 @@ LIMIT = 107 if sys.platform == "linux" else 103
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A directory whose path leaves room for a name: the system allows a
-    socket some hundred bytes.
-    """
+    """A directory whose path is short enough for sockets, which are limited to about 100 bytes."""
     if len(str(tmp_path)) > 80:
         pytest.skip("the directory for tests has too long a name for sockets")
     return tmp_path
@@ -63,7 +61,7 @@ def node(place: Path, number: int, **options: object) -> Node:
 # Addresses.
 
 
-def test_address_is_read_and_shown_as_written() -> None:
+def test_address_round_trips() -> None:
     address = parse_address("unix:/run/raft/1.sock")
     assert address == UnixAddress("/run/raft/1.sock")
     assert str(address) == "unix:/run/raft/1.sock"
@@ -89,7 +87,7 @@ def test_address_is_read_and_shown_as_written() -> None:
         ("unix:/a\udc80b", "unprintable"),
     ],
 )
-def test_what_is_no_address_is_named(text: str, why: str) -> None:
+def test_invalid_address_is_named_in_the_error(text: str, why: str) -> None:
     for refused in (
         lambda: parse_address(text),
         lambda: RpcServerConfig(bind_addr=text),
@@ -109,7 +107,7 @@ def test_path_too_long_is_an_error_with_the_limit() -> None:
         parse_address("unix:/" + "é" * (LIMIT // 2 + 1))
 
 
-async def test_the_limit_is_the_system_s(place: Path) -> None:
+async def test_path_limit_matches_the_system_limit(place: Path) -> None:
     """The longest path that is allowed can be listened on."""
     path = f"{place}/".ljust(LIMIT, "x")
     listener = await open_unix_listener(UnixAddress(path), 1)
@@ -124,10 +122,10 @@ def test_system_without_unix_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
         parse_address("unix:/run/1.sock")
 
 
-# The same transport.
+# Messaging over Unix sockets.
 
 
-async def test_verbs_and_snapshots_go_through_it(place: Path) -> None:
+async def test_messages_and_snapshots_over_a_unix_socket(place: Path) -> None:
     taker = SnapshotTaker()
     async with pair(node(place, 1), node(place, 2, receiver=taker), both_ways=True) as (
         one,
@@ -161,7 +159,7 @@ async def test_tcp_on_one_side_and_a_unix_socket_on_the_other(place: Path) -> No
         await until(lambda: two.peer(1).connected_lanes == 2)
 
 
-async def test_opener_for_tcp_does_not_get_unix_sockets(place: Path) -> None:
+async def test_custom_open_stream_is_not_used_for_unix_sockets(place: Path) -> None:
     async def fail(address: Address) -> trio.abc.Stream:
         raise AssertionError(address)
 
@@ -192,7 +190,7 @@ async def test_absent_peer_is_named_by_its_path(
     )
 
 
-async def test_opened_lanes_name_peer_and_path(
+async def test_opened_connections_are_logged_with_peer_and_path(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "trioraft.transport")
@@ -203,7 +201,7 @@ async def test_opened_lanes_name_peer_and_path(
     assert f"the append connection to node 2 is open, at unix:{place}/2" in said
 
 
-async def test_a_lane_that_opens_again_is_told(
+async def test_reopened_connection_is_logged_again(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "trioraft.transport")
@@ -213,7 +211,7 @@ async def test_a_lane_that_opens_again_is_told(
                 three = node(place, 3)
                 await three.listen(nursery)
                 one.transport.set_address(3, three.address)
-                await until(lambda: one.peer(3).connects >= connects)  # noqa: B023  # asked at once
+                await until(lambda: one.peer(3).connects >= connects)  # noqa: B023  # called within this iteration
                 nursery.cancel_scope.cancel()
     said = [record.getMessage() for record in caplog.records]
     assert said.count(f"the append connection to node 3 is open, at unix:{place}/3") == 2
@@ -264,7 +262,7 @@ async def test_connections_are_counted_by_node(place: Path) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_strangers_are_bounded_and_the_oldest_goes(
+async def test_unauthenticated_connections_are_bounded_and_the_oldest_is_evicted(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     here = node(place, 2, limits={"unauthenticated_connections_max": 3})
@@ -288,10 +286,10 @@ async def test_strangers_are_bounded_and_the_oldest_goes(
     )
 
 
-# The file.
+# The socket file.
 
 
-async def test_file_is_the_owner_s_alone_and_goes_at_an_orderly_end(place: Path) -> None:
+async def test_file_is_owner_only_and_removed_on_clean_shutdown(place: Path) -> None:
     before = os.umask(0)
     try:
         async with pair(node(place, 1), node(place, 2)):
@@ -317,11 +315,11 @@ trio.run(main)
 
 
 async def test_file_of_a_killed_process_is_replaced(place: Path) -> None:
-    """And not while that process is alive, be it ever so still."""
+    """The file is not replaced while that process is alive, even if it is stopped."""
     path = place / "2"
     with (
         trio.fail_after(30),
-        # It is stopped and killed, which Trio's own would wait for.
+        # Not a Trio process: Trio would wait for the process that this test stops and kills.
         subprocess.Popen(  # noqa: ASYNC220
             [sys.executable, "-c", LISTEN_AND_SAY_SO, str(path)], stdout=subprocess.PIPE
         ) as process,
@@ -330,7 +328,7 @@ async def test_file_of_a_killed_process_is_replaced(place: Path) -> None:
             assert process.stdout is not None
             assert await trio.to_thread.run_sync(process.stdout.readline) == b"listening\n"
             process.send_signal(signal.SIGSTOP)
-            # NB: the last two come when the backlog of the other process is full.
+            # The last two attempts find the other process's backlog full.
             for _ in range(5):
                 with pytest.raises(OSError, match="another process listens there"):
                     await open_unix_listener(UnixAddress(str(path)), 1)
@@ -348,7 +346,7 @@ async def test_file_is_not_removed_by_a_forked_child(place: Path) -> None:
     listener = await open_unix_listener(UnixAddress(f"{place}/2"), 1)
     closing: Any = listener.aclose
     child = fork(lambda: closing().send(None))
-    os.waitpid(child, 0)  # noqa: ASYNC222  # the child ends at once
+    os.waitpid(child, 0)  # noqa: ASYNC222  # the child exits immediately
     await (await open_unix(UnixAddress(f"{place}/2"))).aclose()
     await listener.aclose()
 
@@ -363,7 +361,7 @@ async def test_live_listener_is_left_alone(place: Path) -> None:
 
 
 @pytest.mark.parametrize("what", ["file", "directory", "link", "datagram socket"])
-async def test_what_is_no_socket_of_ours_is_never_removed(place: Path, what: str) -> None:
+async def test_other_file_types_at_the_path_are_never_removed(place: Path, what: str) -> None:
     path = place / "2"
     made = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     match what:
@@ -383,7 +381,7 @@ async def test_what_is_no_socket_of_ours_is_never_removed(place: Path, what: str
     assert (path.lstat().st_ino, path.lstat().st_mode) == (before.st_ino, before.st_mode)
 
 
-async def test_no_directory_no_listener(place: Path) -> None:
+async def test_listening_in_a_missing_directory_fails(place: Path) -> None:
     with pytest.raises(TransportError, match="No such file or directory") as caught:
         await RpcServer(
             RpcServerConfig(bind_addr=f"unix:{place}/none/2"), Node(identity(2))
@@ -391,7 +389,7 @@ async def test_no_directory_no_listener(place: Path) -> None:
     assert caught.value.kind == "bind"
 
 
-async def test_file_that_somebody_put_in_place_of_ours_stays(place: Path) -> None:
+async def test_file_that_replaced_ours_is_not_removed(place: Path) -> None:
     path = place / "2"
     listener = await open_unix_listener(UnixAddress(str(path)), 1)
     path.unlink()
@@ -405,7 +403,7 @@ async def test_file_that_somebody_put_in_place_of_ours_stays(place: Path) -> Non
     assert path.exists(), "closed a second time, it removes nothing"
 
 
-async def test_directory_that_went_first_is_no_error(place: Path) -> None:
+async def test_close_succeeds_if_the_directory_was_removed(place: Path) -> None:
     (place / "d").mkdir()
     listener = await open_unix_listener(UnixAddress(f"{place}/d/2"), 1)
     (place / "d/2").unlink()
@@ -423,10 +421,8 @@ async def test_failed_listener_leaves_no_file(place: Path, monkeypatch: pytest.M
     assert list(place.iterdir()) == []
 
 
-async def test_two_that_start_at_once_on_a_stale_file_are_one(place: Path) -> None:
-    """Who has bound and does not listen yet looks like who is dead: the lock on the
-    directory keeps the two apart.
-    """
+async def test_only_one_of_two_concurrent_listeners_replaces_a_stale_file(place: Path) -> None:
+    """A bound socket that is not listening yet looks stale, so a directory lock serializes them."""
     import fcntl
 
     path = place / "2"
@@ -455,8 +451,8 @@ async def test_two_that_start_at_once_on_a_stale_file_are_one(place: Path) -> No
     await kept[0].aclose()
 
 
-async def test_full_backlog_is_an_attempt_that_failed(place: Path) -> None:
-    """Linux answers it as it answers a connection that is under way."""
+async def test_full_backlog_fails_the_connection_attempt(place: Path) -> None:
+    """Linux reports a full backlog in the same way as a connection in progress."""
     listener = await open_unix_listener(UnixAddress(f"{place}/2"), 1)
     opened = []
     with trio.fail_after(5), pytest.raises(OSError):
