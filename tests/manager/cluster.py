@@ -125,13 +125,14 @@ class Cluster:
         placement: Callable[[int], PlacementConfig | None] | None = None,
         **storage: Any,
     ) -> None:
-        """
+        """Create the nodes without starting them.
+
         Args:
-            members: of all groups at their beginning; empty: all nodes. Other nodes are there, and
-                join when they are told to.
-            machine_of: makes the machine of a node, instead of `machine`.
-            lazy: groups that are on a disk wait there until they are needed.
-            placement: makes the setting of a node, by its id.
+            members: the initial voters of all groups; empty means all nodes. Other nodes run too,
+                and join only through `join`.
+            machine_of: creates a state machine for a given node id; overrides `machine`.
+            lazy: open the groups found on disk on demand instead of at startup.
+            placement: returns the placement configuration for a given node id.
             storage: fields of `StorageConfig`.
         """
         self.rng = random.Random(seed)
@@ -254,9 +255,7 @@ class Cluster:
         return [node for node in self.nodes.values() if node.manager is not None]
 
     async def leader(self, group_id: int = 1, *, among: set[int] | None = None) -> SimNode:
-        """Wait until a running node leads the group and some other running
-        one agrees, or it is alone.
-        """
+        """Wait until a running node considers itself the group's leader, and return that node."""
         while True:
             for node in self.running():
                 if (
@@ -268,7 +267,7 @@ class Cluster:
             await trio.sleep(0.05)
 
     async def settle(self, group_id: int = 1) -> list[Any]:
-        """Wait until all running replicas have applied the same; return it."""
+        """Wait until all running replicas have applied the same commands, and return these."""
         while True:
             status = [node.group(group_id).status() for node in self.running()]
             applied = {s.applied_index for s in status}
@@ -287,7 +286,7 @@ class Cluster:
 
 @asynccontextmanager
 async def running_cluster(**options: Any) -> AsyncIterator[Cluster]:
-    """A started cluster; everything is gone at the end."""
+    """Yield a started cluster, and cancel all its nodes on exit."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, **options)
         await cluster.start()

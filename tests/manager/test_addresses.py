@@ -56,7 +56,7 @@ def all_live(cluster: Cluster) -> bool:
 async def test_MB_17_a_node_that_moves_is_found_by_all_and_its_old_address_gets_nothing(
     tmp_path: Path,
 ) -> None:
-    """On real sockets, groups untouched: the node starts at another port, and says so itself."""
+    """On real sockets: the node restarts on another port and announces it. No group changes."""
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             town = _Town(nursery, tmp_path)
@@ -92,7 +92,7 @@ async def test_MB_17_a_node_that_moves_is_found_by_all_and_its_old_address_gets_
                 for manager in town.managers.values()
             ):
                 await trio.sleep(0.01)
-            await trio.sleep(0.1)  # what had been dialled before the word came has come in
+            await trio.sleep(0.1)  # let connections dialled before the announcement arrive
             before = callers
             assert await propose_until_done(lambda: group.propose("after")) == 2
             while machine.commands != ["before", "after"]:
@@ -104,7 +104,7 @@ async def test_MB_17_a_node_that_moves_is_found_by_all_and_its_old_address_gets_
 
 
 class _Town:
-    """Nodes on loopback sockets that are told nothing of each other at their start."""
+    """Nodes on loopback sockets that start without knowing each other's addresses."""
 
     def __init__(self, nursery: trio.Nursery, base: Path) -> None:
         self._nursery, self._base = nursery, base
@@ -138,7 +138,7 @@ class _Town:
         await done.wait()
 
 
-async def test_an_unknown_node_is_refused_until_its_address_is_known_and_then_needs_no_restart(
+async def test_an_unknown_node_is_rejected_until_its_address_is_set(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with trio.open_nursery() as nursery:
@@ -155,15 +155,15 @@ async def test_an_unknown_node_is_refused_until_its_address_is_known_and_then_ne
             await cluster.nodes[1].up.set_address(3, address_of(3))
             await eventually(lambda: all_live(cluster))
 
-            # Both have the address on their disks by now: a node that hears of another one
-            # remembers it.
+            # Both nodes have persisted the address by now, including the one that learned it by
+            # gossip.
             await cluster.crash(1, 2)
             await cluster.start(1, 2)
             await eventually(lambda: all_live(cluster))
             nursery.cancel_scope.cancel()
 
 
-async def test_what_was_told_wins_over_what_a_node_is_given_at_its_start(
+async def test_set_address_overrides_the_startup_configuration(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
@@ -173,7 +173,7 @@ async def test_what_was_told_wins_over_what_a_node_is_given_at_its_start(
             await cluster.crash(1, 2, 3)
             await cluster.start()
             assert everybody_says(cluster, 3, NEW)
-            # And the next `set_address` wins over this one, on any node.
+            # A later `set_address` on any node overrides this one.
             await cluster.nodes[2].up.set_address(3, address_of(3))
             await eventually(lambda: everybody_says(cluster, 3, address_of(3)))
 
@@ -189,7 +189,7 @@ async def test_a_node_that_starts_where_it_is_configured_has_not_moved(
         assert f"node 2 is at {NEW} from now on; it was at {address_of(2)}" in caplog.text
 
 
-async def test_a_node_may_say_where_it_moves_to_itself(
+async def test_a_node_can_announce_its_own_new_address(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
@@ -201,7 +201,7 @@ async def test_a_node_may_say_where_it_moves_to_itself(
             )
 
 
-async def test_who_was_away_hears_of_it_when_it_comes_back(
+async def test_a_restarted_node_learns_the_addresses_it_missed(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
@@ -214,7 +214,7 @@ async def test_who_was_away_hears_of_it_when_it_comes_back(
 
 
 @pytest.mark.parametrize("chunk, count", [(16, 20), pytest.param(256, 300, marks=pytest.mark.slow)])
-async def test_a_stranger_is_told_everything_before_its_disk_is_known(
+async def test_a_new_peer_gets_all_addresses_before_its_store_id_is_pinned(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, chunk: int, count: int
 ) -> None:
     """The addresses span several chunks, and arrive before the sender's store id is durable."""
@@ -231,7 +231,7 @@ async def test_a_stranger_is_told_everything_before_its_disk_is_known(
 
 
 @pytest.mark.parametrize("first", [1, 2])
-async def test_nodes_that_were_told_differently_at_once_agree(
+async def test_concurrent_conflicting_announcements_converge(
     autojump_clock: trio.testing.MockClock, first: int
 ) -> None:
     async with running_cluster(groups=0) as cluster:
@@ -262,7 +262,7 @@ async def test_nodes_that_were_told_differently_at_once_agree(
         (2, "[::]:5001", "names no host"),
     ],
 )
-async def test_a_bad_address_is_refused_and_changes_nothing(
+async def test_a_bad_address_is_rejected_and_changes_nothing(
     node_id: int, address: str, text: str
 ) -> None:
     with trio.fail_after(30):
@@ -276,7 +276,7 @@ async def test_a_bad_address_is_refused_and_changes_nothing(
             assert manager.addresses == before
 
 
-async def test_an_address_that_the_transport_may_not_dial_is_refused() -> None:
+async def test_an_address_that_the_transport_may_not_dial_is_rejected() -> None:
     with trio.fail_after(30):
         async with open_manager(
             node_id=1, cluster_id="c", storage=MemoryStorage(), transport=TcpTransport()
@@ -287,7 +287,7 @@ async def test_an_address_that_the_transport_may_not_dial_is_refused() -> None:
             assert manager.addresses == {}
 
 
-async def test_a_node_that_stops_takes_no_address() -> None:
+async def test_set_address_fails_on_a_stopped_node() -> None:
     with trio.fail_after(30):
         async with open_manager(
             node_id=1, cluster_id="c", storage=MemoryStorage(), transport=TcpTransport()
@@ -297,10 +297,10 @@ async def test_a_node_that_stops_takes_no_address() -> None:
             await manager.set_address(2, NEW)
 
 
-async def test_a_node_may_stop_while_it_writes_an_address_down(
+async def test_a_node_can_stop_while_it_persists_an_address(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The caller hears that it is written; the others hear of it after the next start."""
+    """The call succeeds once the address is durable; peers learn it after the next start."""
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
             await eventually(lambda: all_live(cluster))
@@ -322,7 +322,7 @@ async def test_a_node_may_stop_while_it_writes_an_address_down(
             await eventually(lambda: everybody_says(cluster, 3, NEW))
 
 
-async def test_a_remembered_address_that_may_not_be_dialled_any_more_does_not_stop_the_node(
+async def test_a_persisted_address_that_is_now_forbidden_does_not_prevent_startup(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     storage = MemoryStorage()
@@ -343,7 +343,7 @@ async def test_a_remembered_address_that_may_not_be_dialled_any_more_does_not_st
             assert storage.peers[2].address_version > 5, "newer than what others may still have"
 
 
-async def test_nobody_hears_of_an_address_that_a_crash_could_undo(
+async def test_an_address_is_announced_only_once_durable(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
@@ -364,7 +364,7 @@ async def test_nobody_hears_of_an_address_that_a_crash_could_undo(
             await eventually(lambda: everybody_says(cluster, 3, NEW))
 
 
-async def test_a_failing_disk_is_told_to_the_caller_and_tried_again_by_those_who_hear(
+async def test_a_disk_error_fails_set_address_but_is_retried_for_gossip(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=0) as cluster:
@@ -383,7 +383,7 @@ async def test_a_failing_disk_is_told_to_the_caller_and_tried_again_by_those_who
             await cluster.nodes[1].up.set_address(3, NEW)
             await trio.sleep(5)
             assert known(cluster.nodes[2], 3) == address_of(3), "not on its disk, so not in use"
-            # A newer word that comes meanwhile is the one that is taken.
+            # A newer announcement that arrives during the retries wins.
             await cluster.nodes[3].up.set_address(3, "127.0.0.1:9001")
             await trio.sleep(5)
             cluster.nodes[2].disk.hook = None
@@ -391,7 +391,7 @@ async def test_a_failing_disk_is_told_to_the_caller_and_tried_again_by_those_who
             assert cluster.nodes[2].up._parts.storage.peers[3].address == "127.0.0.1:9001"
 
 
-async def test_no_more_nodes_are_taken_from_others_than_the_book_holds(
+async def test_gossip_cannot_overfill_the_address_book(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_address_book, "ADDRESSES_MAX", 5)
@@ -408,7 +408,7 @@ async def test_no_more_nodes_are_taken_from_others_than_the_book_holds(
                 await cluster.nodes[1].up.set_address(20, address_of(20))
 
 
-async def test_an_absurd_time_does_not_end_all_later_statements(
+async def test_an_implausible_timestamp_does_not_block_later_announcements(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running_cluster(groups=0) as cluster:
@@ -420,7 +420,7 @@ async def test_an_absurd_time_does_not_end_all_later_statements(
         await eventually(lambda: everybody_says(cluster, 3, NEW))
 
 
-async def test_several_connections_at_once_cost_one_telling(
+async def test_simultaneous_connections_send_the_address_book_once(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=0, nodes=2) as cluster:
@@ -435,8 +435,8 @@ async def test_several_connections_at_once_cost_one_telling(
             assert manager.counters.messages_out == sent + len(manager.addresses)
 
 
-async def test_records_of_peers_are_changed_one_after_the_other() -> None:
-    """The store of a node and its address are one record, and two tasks write it."""
+async def test_peer_record_updates_are_serialized() -> None:
+    """A peer's store id and address share one record, which two tasks update."""
     storage = MemoryStorage()
     await storage.open(1, "c")
     records = PeerRecords(storage)

@@ -34,7 +34,7 @@ E = 1.0
 
 
 class Tally(Replicated):
-    """Remembers every call, in order; the answer is its position."""
+    """Records every call in order, and returns its position."""
 
     def __init__(self) -> None:
         self.commands: list[Any] = []
@@ -63,7 +63,7 @@ class BlockingTally(Tally):
 
 
 class HangingTally(BlockingTally):
-    """Its database is stuck on some nodes."""
+    """Hangs in `put` on the nodes listed in `STUCK`."""
 
     STUCK: ClassVar[dict[int, threading.Event]] = {}
 
@@ -85,9 +85,7 @@ def tally(node: SimNode) -> Tally:
 
 @attrs.define
 class Client:
-    """Calls one after the other, without a loop that asks again; remembers the answers, and how
-    long the longest call took.
-    """
+    """Makes sequential calls without retrying; records the results and the highest latency."""
 
     name: str
     node: SimNode
@@ -105,9 +103,7 @@ class Client:
 
 
 def check_places(commands: list[Any], clients: list[Client]) -> None:
-    """Every call that was answered is in effect once, where its answer says; no
-    other one is there twice.
-    """
+    """Check that each acknowledged call is at the position it returned, and none applied twice."""
     assert len(set(commands)) == len(commands), "applied twice"
     assert {
         value: commands[place - 1] for client in clients for value, place in client.places.items()
@@ -118,7 +114,7 @@ def check_places(commands: list[Any], clients: list[Client]) -> None:
 def raises_in_all(
     kind: type[Exception], count: int, **options: Any
 ) -> Iterator[Callable[[Any], Any]]:
-    """Start calls through what this yields; each of them must raise."""
+    """Yield a wrapper for calls, and check that `count` of them raised `kind`."""
     errors = list[Exception]()
 
     async def call(function: Any) -> None:
@@ -165,8 +161,8 @@ async def test_a_killed_leader_fails_no_call(
 async def test_whatever_happens_each_call_is_applied_once(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
-    """Nodes are killed, links cut one way or both, snapshots taken and callers cancelled;
-    only the library asks again.
+    """Inject crashes, one- and two-way partitions, snapshots and cancellations. Only the library
+    retries.
     """
     generator = random.Random(seed)
     limits = GroupConfig(snapshot_entries=50, keep_entries=5)
@@ -230,7 +226,7 @@ async def test_whatever_happens_each_call_is_applied_once(
         assert len(answered) > 30
 
 
-async def test_calls_at_a_leader_whose_machine_hangs_are_answered_by_the_next_one(
+async def test_the_next_leader_completes_calls_stuck_on_a_hung_state_machine(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_tallies(HangingTally) as cluster:
@@ -249,14 +245,14 @@ async def test_calls_at_a_leader_whose_machine_hangs_are_answered_by_the_next_on
                     begun = trio.current_time()
                     await leader.group().transfer_leadership()
                 assert trio.current_time() - begun < E
-                # The replica that is the first to apply a call may answer it.
+                # The first replica to apply a call may return its result.
                 assert max(len(tally(node).commands) for node in others) == 31
             finally:
                 HangingTally.STUCK.pop(leader.node_id).set()
             assert sorted((await cluster.settle())[1:]) == list(range(30))
 
 
-async def test_calls_and_queries_wait_for_a_majority_and_say_so(
+async def test_calls_and_queries_wait_for_a_majority_and_report_the_delay(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_tallies() as cluster:
@@ -308,7 +304,7 @@ async def test_thousands_of_calls_at_once(
             assert sorted(await cluster.settle()) == list(range(count))
 
 
-async def test_more_calls_than_are_allowed_are_refused(
+async def test_calls_beyond_calls_max_are_rejected(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_tallies(nodes=2, group_config=GroupConfig(calls_max=100)) as cluster:
@@ -328,9 +324,9 @@ async def test_more_calls_than_are_allowed_are_refused(
 
 
 class TestSessions:
-    """What the library does with the session of an object."""
+    """How the library manages the session of a replicated object."""
 
-    async def test_it_is_opened_by_the_first_call(
+    async def test_the_first_call_opens_the_session(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_tallies() as cluster:
@@ -344,7 +340,7 @@ class TestSessions:
                     await tally(others[0]).put("x")
                     assert leader.group().status().last_index == last + entries
 
-    async def test_one_that_was_forgotten_is_replaced(
+    async def test_an_evicted_session_is_replaced(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_tallies(group_config=GroupConfig(sessions_max=1)) as cluster:
@@ -353,7 +349,7 @@ class TestSessions:
                     assert await tally(cluster.nodes[place % 3 + 1]).put(place) == place
                 assert await cluster.settle() == list(range(1, 10))
 
-    async def test_a_call_that_may_have_been_applied_is_not_made_in_another_one(
+    async def test_a_possibly_applied_call_is_not_retried_in_a_new_session(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_tallies(group_config=GroupConfig(sessions_max=1)) as cluster:
@@ -370,7 +366,7 @@ class TestSessions:
                 assert await tally(node).put("after") == 4
                 assert (await cluster.settle()).count("once") == 1
 
-    async def test_an_object_that_is_started_again_has_a_new_one(
+    async def test_a_restarted_object_opens_a_new_session(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_tallies() as cluster:
@@ -384,7 +380,7 @@ class TestSessions:
 
 
 class TestAnswers:
-    """Those that are lost on the way, and are asked for again."""
+    """Results that are lost in transit and fetched again by a retry."""
 
     async def lose_answer(self, size: int) -> tuple[Any, int]:
         async with running_tallies() as cluster:
@@ -407,12 +403,12 @@ class TestAnswers:
                     cluster.network.heal_all()
                 return answers[0], (await cluster.settle()).count("once")
 
-    async def test_one_that_can_be_kept_comes_all_the_same(
+    async def test_a_lost_result_is_returned_from_the_cache(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         assert await self.lose_answer(200_000) == (b"x" * 200_000, 1)
 
-    async def test_one_that_is_too_large_is_told_as_such(
+    async def test_a_lost_result_too_large_to_cache_raises_result_error(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         answer, count = await self.lose_answer(400_000)
@@ -420,7 +416,7 @@ class TestAnswers:
         assert "applied, once" in str(answer)
         assert count == 1
 
-    async def test_a_large_one_reaches_the_first_who_asks(
+    async def test_a_large_result_is_returned_on_the_first_attempt(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_tallies() as cluster:
@@ -465,7 +461,7 @@ async def test_a_replica_gets_a_snapshot_while_its_caller_waits(
 
 
 class NewerTally(Tally):
-    """The same after an upgrade."""
+    """Version 2 of `Tally`."""
 
     @command(version=2)
     def put(self, value: Any, note: str = "") -> int:
@@ -493,9 +489,11 @@ async def test_an_upgrade_outlives_the_leader(autojump_clock: trio.testing.MockC
 
 
 class TestTheEnd:
-    """Calls of a replica that goes away."""
+    """Pending calls on a replica that is stopped or removed."""
 
-    async def test_of_one_that_is_stopped(self, autojump_clock: trio.testing.MockClock) -> None:
+    async def test_calls_fail_when_the_replica_stops(
+        self, autojump_clock: trio.testing.MockClock
+    ) -> None:
         async with running_tallies(nodes=2) as cluster:
             with trio.fail_after(60):
                 _, (node,) = await leader_and_others(cluster)
@@ -514,7 +512,7 @@ class TestTheEnd:
                         await node.up.remove_group(1, force=True)
                     assert trio.current_time() - begun < 0.1
 
-    async def test_they_say_whether_they_may_be_in_a_log(
+    async def test_errors_distinguish_sent_from_unsent_calls(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_tallies() as cluster:
@@ -530,12 +528,14 @@ class TestTheEnd:
                 ):
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(sent, partial(tally(leader).put, "sent"))
-                        await trio.sleep(5)  # it leads no longer
+                        await trio.sleep(5)  # it has stepped down by now
                         nursery.start_soon(unsent, partial(tally(leader).put, "unsent"))
                         await trio.sleep(1)
                         await leader.up.remove_group(1, force=True)
 
-    async def test_of_one_that_is_removed(self, autojump_clock: trio.testing.MockClock) -> None:
+    async def test_calls_fail_when_the_replica_is_removed(
+        self, autojump_clock: trio.testing.MockClock
+    ) -> None:
         async with running_tallies(nodes=4) as cluster:
             with trio.fail_after(120):
                 leader, (node, *_) = await leader_and_others(cluster)
@@ -552,15 +552,15 @@ class TestTheEnd:
                         for _ in range(20):
                             nursery.start_soon(call, partial(tally(node).put, "y"))
                         await leader.group().change_membership(voters=remaining)
-                        # Another member tells of the removal: the leader itself
-                        # would still take the calls.
+                        # Let another member report the removal, because the leader would still
+                        # accept the calls.
                         cluster.network.heal_all()
                         cluster.network.cut_one_way(leader.node_id, node.node_id)
                         cluster.network.cut_one_way(node.node_id, leader.node_id)
                 await eventually(lambda: node.group().status().is_removed)
                 assert tally(leader).commands == ["x"]
 
-    async def test_of_a_learner_that_never_heard_of_its_removal(
+    async def test_calls_fail_on_a_learner_that_missed_its_removal(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_tallies(nodes=4) as cluster:
@@ -582,7 +582,7 @@ class TestTheEnd:
                 ):
                     await tally(node).put("y")
 
-    async def test_an_orderly_stop_of_the_node_answers_all(
+    async def test_a_clean_shutdown_fails_all_pending_calls(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_tallies() as cluster:

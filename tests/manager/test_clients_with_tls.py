@@ -45,7 +45,7 @@ CLIENTS = {
 
 
 class Note(Replicated):
-    """One text."""
+    """Stores one string."""
 
     def __init__(self) -> None:
         self.text = ""
@@ -68,7 +68,7 @@ def mint(tmp_path: Path) -> Mint:
 async def node(
     tls: TlsConfig | None, clients: Mapping[str, Rights] = CLIENTS, **config: Any
 ) -> AsyncIterator[str]:
-    """Node 1 of cluster "test", alone with group 7. The block gets its address."""
+    """Run node 1 of cluster "test" as the sole voter of groups 7 and 8, and yield its address."""
     with trio.fail_after(60):
         async with open_manager(
             node_id=1,
@@ -85,7 +85,7 @@ async def node(
             yield manager.bound_addresses[0]
 
 
-async def test_a_certificate_reads_at_once_and_does_more_by_its_rights(mint: Mint) -> None:
+async def test_a_client_can_read_by_default_and_needs_rights_for_more(mint: Mint) -> None:
     async with node(mint.make(1)) as address:
         async with connect_node(address, tls=mint.make("new")) as new:
             assert (await new.call("status"))["node"]["id"] == 1
@@ -93,7 +93,7 @@ async def test_a_certificate_reads_at_once_and_does_more_by_its_rights(mint: Min
                 NotAllowedError, match="'new' has no right to operate .* `clients` of open_manager"
             ):
                 await new.call("transfer", 7)
-        # The operator, and another node, are told what stands in the way of a transfer.
+        # An operator and a peer pass the access check; the transfer fails for another reason.
         for name in ("ops", 2):
             async with connect_node(address, tls=mint.make(name)) as operator:
                 with pytest.raises(TransferRefusedError):
@@ -112,7 +112,7 @@ async def test_a_certificate_reads_at_once_and_does_more_by_its_rights(mint: Min
         ("unknown there", "refused-certificate", "unknown ca; its log has the reason"),
     ],
 )
-async def test_others_are_refused_with_the_reason(
+async def test_invalid_clients_are_rejected_with_the_reason(
     mint: Mint, tmp_path: Path, case: str, kind: str, text: str
 ) -> None:
     other = Mint(tmp_path, "other")
@@ -129,7 +129,7 @@ async def test_others_are_refused_with_the_reason(
         assert refused.value.kind == kind
 
 
-async def test_certificates_may_be_for_commands_or_for_queries_alone(mint: Mint) -> None:
+async def test_command_and_query_rights_are_independent(mint: Mint) -> None:
     async with node(mint.make(1)) as address:
         for name, may_write, may_read in ("writer", True, False), ("reader", False, True):
             async with connect([address], cluster_id="test", tls=mint.make(name)) as cluster:
@@ -155,7 +155,7 @@ async def test_an_expired_certificate_is_not_even_sent(mint: Mint) -> None:
 
 
 async def test_a_client_takes_no_part_in_consensus(mint: Mint) -> None:
-    """Even if its name is the number of a node."""
+    """This holds even if the client's name looks like a node id."""
     async with node(mint.make(1)) as address:
         stream = await open_stream(parse_address(address))
         async with await Credentials(mint.make("2")).client_stream(stream) as encrypted:
@@ -164,9 +164,9 @@ async def test_a_client_takes_no_part_in_consensus(mint: Mint) -> None:
         assert refused.value.kind == "wrong-node"
 
 
-async def test_what_answers_must_be_the_node_that_it_says(mint: Mint) -> None:
+async def test_a_client_rejects_a_server_that_impersonates_a_node(mint: Mint) -> None:
     class Impostor:
-        """Has the certificate of a client, and says that it is node 1."""
+        """Claims to be node 1, but has a client certificate."""
 
         identity, receiver, service = identity(1), FakeReceiver(), object()
 
@@ -185,7 +185,7 @@ async def test_what_answers_must_be_the_node_that_it_says(mint: Mint) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_a_node_without_certificates_is_told_apart(mint: Mint) -> None:
+async def test_a_client_detects_a_node_without_tls(mint: Mint) -> None:
     async with node(None) as address:
         with pytest.raises(TransportError, match="it may accept only plaintext") as refused:
             async with connect_node(address, tls=mint.make("ops")):
@@ -193,13 +193,13 @@ async def test_a_node_without_certificates_is_told_apart(mint: Mint) -> None:
         assert refused.value.kind == "no-tls"
 
 
-async def test_plain_text_leaves_the_machine_only_if_asked_for() -> None:
+async def test_plaintext_to_a_remote_host_is_rejected_by_default() -> None:
     with pytest.raises(ConfigError, match="not a loopback address, and plain TCP is unprotected"):
         async with connect_node("192.0.2.1:5001", cluster_id="test"):
             pass
 
 
-async def test_the_command_shows_its_certificate(mint: Mint) -> None:
+async def test_the_cli_presents_its_certificate(mint: Mint) -> None:
     async with node(mint.make(1)) as address:
 
         async def ask(*arguments: str) -> Any:

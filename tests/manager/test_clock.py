@@ -29,7 +29,7 @@ def test_groups_come_due_once_and_in_time() -> None:
     assert queue.next == NEVER
 
 
-def test_a_later_wish_replaces_an_earlier_one_and_an_earlier_one_a_later_one() -> None:
+def test_a_new_deadline_replaces_the_previous_one() -> None:
     queue = DeadlineQueue(lambda: None)
     queue.set(1, 100)
     queue.set(1, 300)
@@ -39,7 +39,7 @@ def test_a_later_wish_replaces_an_earlier_one_and_an_earlier_one_a_later_one() -
     assert queue.due(300) == []
 
 
-def test_never_takes_the_wish_back() -> None:
+def test_setting_never_cancels_the_deadline() -> None:
     queue = DeadlineQueue(lambda: None)
     queue.set(1, 100)
     queue.set(1, NEVER)
@@ -71,7 +71,7 @@ def test_the_heap_does_not_grow_with_moves() -> None:
     assert len(queue._heap) == 1
 
 
-def test_any_sequence_of_wishes_behaves_like_a_plain_dict() -> None:
+def test_any_sequence_of_deadlines_matches_a_dict_model() -> None:
     rng = random.Random(5)
     queue, model = DeadlineQueue(lambda: None), dict[int, int]()
     now = 0
@@ -92,7 +92,7 @@ def test_any_sequence_of_wishes_behaves_like_a_plain_dict() -> None:
 
 @attrs.frozen
 class LeaderlessGroup:
-    """Has a turn follow when it is to look at the clock."""
+    """A stub group that schedules a step whenever its timer is checked."""
 
     id: int
     engine: GroupScheduler
@@ -107,12 +107,12 @@ class LeaderlessGroup:
         self.engine.wake(lambda _now: None)
 
 
-def test_elections_begin_only_while_few_turns_wait() -> None:
+def test_elections_start_only_while_few_steps_are_queued() -> None:
     engine, begun = GroupScheduler(lambda: 0, MemoryTransport(MemoryNetwork())), list[int]()
     elections = Elections(engine)
     groups = [LeaderlessGroup(id, engine, begun) for id in range(TURNS_WAITING_MAX + 50)]
     for group in [*groups, *groups]:
-        elections.put(group)  # type: ignore[arg-type]  # has all that is used
+        elections.put(group)  # type: ignore[arg-type]  # a stub
     assert elections.begin_some(0)
     assert begun == [*range(TURNS_WAITING_MAX)]
     assert elections.begin_some(0)
@@ -139,16 +139,16 @@ async def test_sleeping_until_a_moment_reaches_it(autojump_clock: trio.testing.M
         assert moment <= clock.now() <= moment + 1
 
 
-async def test_time_that_the_machine_was_suspended_counts_and_never_goes_back(
+async def test_host_suspension_counts_and_the_clock_stays_monotonic(
     mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also a moment of it: a lease lasts no longer than an election timeout."""
+    """Even a short suspension counts, because a lease lasts at most one election timeout."""
     asleep, between = 0.0, 0.0
     awake = 100.0
 
     def read(which: int) -> float:
         nonlocal awake
-        awake += between  # the scheduler comes between two readings
+        awake += between  # the process is preempted between two readings
         return awake + (asleep if which == getattr(time, "CLOCK_BOOTTIME", None) else 0.0)
 
     monkeypatch.setattr(time, "clock_gettime", read)

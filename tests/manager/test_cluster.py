@@ -23,7 +23,7 @@ from trioraft.manager._router import Router
 from .cluster import Cluster, Journal, SimNode, eventually, propose_until_done, running_cluster
 
 
-async def test_a_proposal_on_any_node_is_applied_everywhere_and_answered(
+async def test_a_proposal_on_any_node_is_applied_everywhere_and_returns_its_result(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -38,7 +38,7 @@ async def test_a_proposal_on_any_node_is_applied_everywhere_and_answered(
             assert await cluster.settle() == [{"from": 1}, {"from": 2}, {"from": 3}]
 
 
-async def test_declared_errors_come_back_from_any_node_and_stop_nobody(
+async def test_declared_errors_reach_callers_on_any_node_and_stop_no_replica(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -74,7 +74,7 @@ async def test_MG_12_a_failing_machine_stops_its_group_and_no_other(
 
 
 class OnlyOnce(Journal):
-    """Fails on one node only: the others lead on."""
+    """Fails on one node only, so the other replicas continue."""
 
     broken_node = 0
 
@@ -169,7 +169,7 @@ async def test_PV_3_a_deaf_leader_steps_down_and_another_is_elected(
             assert trio.current_time() - start <= 5.1, "5 E"
 
 
-async def test_MG_5_a_quiet_cluster_sends_pulses_and_nothing_else(
+async def test_MG_5_an_idle_cluster_sends_only_node_heartbeats(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=50) as cluster:
@@ -190,7 +190,7 @@ async def test_MG_5_a_quiet_cluster_sends_pulses_and_nothing_else(
 
 
 async def _change_members(cluster: Cluster, node: SimNode) -> object:
-    """Make a voter of a learner, or the other way round."""
+    """Promote a learner, or demote a voter."""
     status = node.group().status()
     voters = status.voters ^ {max({*cluster.node_ids} - {status.leader})}
     return await node.group().change_membership(
@@ -207,7 +207,7 @@ WORK: dict[str, Callable[[Cluster, SimNode], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("work", WORK)
-async def test_MG_3_a_quiet_group_serves_at_once(
+async def test_MG_3_an_idle_group_serves_requests_immediately(
     autojump_clock: trio.testing.MockClock, work: str
 ) -> None:
     async with running_cluster() as cluster:
@@ -262,15 +262,14 @@ async def test_MG_11_a_flood_for_unknown_groups_creates_nothing(
             assert set(node.up.groups) == {1}
 
 
-async def test_MG_2_only_the_stale_group_of_a_batch_is_answered_with_a_higher_term(
+async def test_MG_2_an_election_in_one_group_does_not_change_the_term_of_another(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=2) as cluster:
         with trio.fail_after(120):
             one, two = await cluster.leader(1), await cluster.leader(2)
             term_two = two.group(2).status().term
-            # Group 1 alone gets a new term: its leader's replica is cut off
-            # from the vote by a crash.
+            # Crash the leader of group 1, so that this group moves to a new term.
             await cluster.crash(one.node_id)
             await cluster.leader(1)
             await cluster.start(one.node_id)
@@ -292,7 +291,7 @@ async def test_CL_4_a_cancelled_proposal_leaves_no_waiter_and_may_commit(
             assert await cluster.settle() == ["cancelled", "next"]
 
 
-async def test_callers_on_both_sides_of_a_crash_get_an_answer(
+async def test_forwarded_proposals_have_an_unknown_outcome_after_a_leader_crash(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     """The outcome of a forward whose leader dies is unknown; no caller hangs."""
@@ -318,7 +317,7 @@ async def test_callers_on_both_sides_of_a_crash_get_an_answer(
             assert outcomes == ["OutcomeUnknownError"] * 10
 
 
-async def test_the_fate_of_an_unknown_outcome_can_be_asked(
+async def test_fate_resolves_an_unknown_outcome(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(sync_seconds=0.05) as cluster:
@@ -333,7 +332,7 @@ async def test_the_fate_of_an_unknown_outcome_can_be_asked(
             assert await group.fates.unknown("lost").fate() == "unknown"
 
 
-async def test_an_orderly_stop_lets_the_others_elect_without_waiting_for_silence(
+async def test_a_clean_shutdown_triggers_an_election_without_a_liveness_timeout(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -351,7 +350,9 @@ async def test_an_orderly_stop_lets_the_others_elect_without_waiting_for_silence
             )
 
 
-async def test_a_stopped_node_answers_every_caller(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_stopped_node_fails_all_pending_calls(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     errors: list[Exception] = []
 
     async def call(group: trioraft.RaftGroup) -> None:
@@ -386,7 +387,7 @@ async def test_a_stopped_node_answers_every_caller(autojump_clock: trio.testing.
                 await group.wait_leader()
 
 
-async def test_a_wiped_disk_under_an_old_node_id_is_refused_on_both_sides(
+async def test_a_wiped_disk_under_an_old_node_id_is_rejected_on_both_sides(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     from trioraft.storage import SimulatedDisk
@@ -411,7 +412,7 @@ async def test_a_wiped_disk_under_an_old_node_id_is_refused_on_both_sides(
             assert victim.node_id not in {p for p, s in leader.up.status().peers.items() if s.live}
 
 
-async def test_add_group_refuses_what_contradicts_the_disk(
+async def test_add_group_rejects_duplicates_and_invalid_arguments(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -450,7 +451,9 @@ async def test_a_removed_group_stays_removed_until_a_higher_incarnation(
             assert await leader.group().propose("new life") == 1
 
 
-async def test_the_body_s_exception_leaves_as_it_is(autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_exception_in_the_manager_block_propagates_unwrapped(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     from trioraft import MemoryNetwork, MemoryStorage, MemoryTransport, open_manager
 
     class Mine(Exception):
@@ -473,7 +476,7 @@ async def test_a_one_node_group_works_alone(autojump_clock: trio.testing.MockClo
             assert await leader.group().propose("x") == 1
 
 
-async def test_too_large_a_command_is_refused_before_the_log(
+async def test_an_oversized_command_is_rejected_before_it_is_logged(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(group_config=GroupConfig(entry_bytes_max=100)) as cluster:
@@ -485,14 +488,14 @@ async def test_too_large_a_command_is_refused_before_the_log(
             assert leader.group().status().last_index == last
 
 
-async def test_an_election_timeout_below_five_heartbeats_is_refused(
+async def test_an_election_timeout_below_five_heartbeats_is_rejected(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     with pytest.raises(trioraft.ConfigError, match="at least 5 times"):
         MultiRaftConfig(heartbeat_interval=0.3, election_timeout=1.0)
 
 
-async def test_events_tell_of_roles_and_liveness(autojump_clock: trio.testing.MockClock) -> None:
+async def test_events_report_roles_and_liveness(autojump_clock: trio.testing.MockClock) -> None:
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -504,14 +507,14 @@ async def test_events_tell_of_roles_and_liveness(autojump_clock: trio.testing.Mo
 
 
 class Generous(Journal):
-    """Answers with more than any frame holds."""
+    """Returns a result that is too large for any frame."""
 
     def apply(self, command: Any, context: trioraft.ApplyContext) -> Any:
         super().apply(command, context)
         return b"x" * (65 << 20) if command == "much" else len(self.commands)
 
 
-async def test_a_result_too_large_to_travel_is_unknown_at_once_and_fine_at_home(
+async def test_an_oversized_result_fails_when_forwarded_but_works_on_the_leader(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Generous) as cluster:
@@ -524,7 +527,7 @@ async def test_a_result_too_large_to_travel_is_unknown_at_once_and_fine_at_home(
             assert len(await leader.group().propose("much")) == 65 << 20
 
 
-async def test_an_entry_limit_beyond_the_transport_is_refused(
+async def test_an_entry_limit_above_the_frame_limit_is_rejected(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     from trioraft import MemoryStorage, TcpTransport, open_manager
@@ -539,7 +542,7 @@ async def test_an_entry_limit_beyond_the_transport_is_refused(
                 )
 
 
-async def test_a_loss_on_the_other_lane_ends_no_request(
+async def test_losing_the_other_connection_fails_no_request(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     routers: dict[int, Router] = {}
@@ -568,10 +571,10 @@ async def test_a_loss_on_the_other_lane_ends_no_request(
     assert answers == [1]
 
 
-async def test_a_node_that_has_just_started_gets_the_answers_to_its_first_requests(
+async def test_a_restarted_node_gets_responses_to_its_first_requests(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The leader may have opened only one of its two lanes to that node by then."""
+    """The leader may have opened only one of its two connections to that node so far."""
     async with running_cluster() as cluster:
         for count in range(1, 31):
             leader = await cluster.leader()

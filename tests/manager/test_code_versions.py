@@ -26,7 +26,7 @@ from .cluster import eventually, running_cluster, slow
 
 
 def shop(version, name="Shop"):
-    """Return the class as a release of that version has it."""
+    """Return the `Shop` class as it is in the release with this version."""
 
     class Shop(Replicated):
         def __init__(self):
@@ -99,7 +99,7 @@ async def test_a_member_that_is_down_counts_as_it_was_last_seen_and_force_overri
             assert await new.upgrade(force=True) == 2
 
 
-async def test_a_member_whose_code_is_unknown_does_not_stand_in_the_way(thread_clock):
+async def test_a_member_with_an_unknown_version_does_not_block_an_upgrade(thread_clock):
     classes = {1: shop(2), 2: shop(2), 3: shop(2)}
     with trio.fail_after(60):
         async with releases(classes) as cluster:

@@ -47,7 +47,7 @@ def test_a_value_out_of_range_is_named_with_its_range(settings: dict[str, Any], 
         ({"addresses": ["127.0.0.1:5001"]}, "`addresses` must be a Mapping"),
     ],
 )
-async def test_an_argument_of_another_kind_is_named(argument: dict[str, Any], text: str) -> None:
+async def test_an_argument_of_the_wrong_type_is_named(argument: dict[str, Any], text: str) -> None:
     right: dict[str, Any] = {
         "node_id": 1,
         "cluster_id": "demo",
@@ -67,7 +67,7 @@ async def test_an_argument_of_another_kind_is_named(argument: dict[str, Any], te
         (partial(trioraft.MemoryTransport, trioraft.MemoryNetwork()), "TcpTransportConfig"),
     ],
 )
-def test_a_part_that_gets_no_config_of_its_own_says_which_one_it_takes(
+def test_a_config_of_the_wrong_type_names_the_expected_class(
     part: Callable[[Any], object], kind: str
 ) -> None:
     with pytest.raises(trioraft.ConfigError, match=f"`config` must be a {kind}, not 'data'"):
@@ -75,7 +75,7 @@ def test_a_part_that_gets_no_config_of_its_own_says_which_one_it_takes(
 
 
 @pytest.mark.parametrize("interval", [0.05, 0.2])
-async def test_heartbeat_interval_is_the_pace_of_the_pulse(
+async def test_heartbeat_interval_sets_the_node_heartbeat_rate(
     autojump_clock: trio.testing.MockClock, interval: float
 ) -> None:
     async with running_cluster(config=MultiRaftConfig(heartbeat_interval=interval)) as cluster:
@@ -87,7 +87,7 @@ async def test_heartbeat_interval_is_the_pace_of_the_pulse(
 
 
 @pytest.mark.parametrize("timeout", [1.0, 5.0])
-async def test_election_timeout_is_how_long_a_silent_leader_is_waited_for(
+async def test_election_timeout_sets_the_failover_time(
     autojump_clock: trio.testing.MockClock, timeout: float
 ) -> None:
     async with running_cluster(config=MultiRaftConfig(election_timeout=timeout)) as cluster:
@@ -100,10 +100,10 @@ async def test_election_timeout_is_how_long_a_silent_leader_is_waited_for(
             assert 0.8 * timeout <= trio.current_time() - start <= 3 * timeout
 
 
-async def test_forward_timeout_bounds_the_wait_for_a_leader_that_does_not_answer(
+async def test_forward_timeout_bounds_the_wait_for_an_unresponsive_leader(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Its disk hangs for less than E: it is live, and nothing is lost but time."""
+    """The disks stall for less than an election timeout, so the leader stays live."""
     config = MultiRaftConfig(election_timeout=20.0, forward_timeout=0.5)
     async with running_cluster(config=config) as cluster:
         with trio.fail_after(300):
@@ -135,7 +135,7 @@ async def test_forwards_max_bounds_the_proposals_that_wait_for_another_node(
 
 
 class Meeting(Journal):
-    """Counts how many machines are in a thread at once."""
+    """Counts how many state machines run in threads concurrently."""
 
     blocking = True
     lock = threading.Lock()
@@ -153,8 +153,8 @@ class Meeting(Journal):
 
 
 @pytest.mark.parametrize("threads", [1, 4])
-async def test_apply_threads_is_how_many_blocking_machines_run_at_once(threads: int) -> None:
-    """On the real clock: a mock clock does not see threads."""
+async def test_apply_threads_limits_concurrent_blocking_state_machines(threads: int) -> None:
+    """Uses the real clock, because a mock clock does not wait for threads."""
     Meeting.most = 0
     config = MultiRaftConfig(heartbeat_interval=0.04, election_timeout=0.2, apply_threads=threads)
     async with running_cluster(nodes=1, groups=4, machine=Meeting, config=config) as cluster:
@@ -177,9 +177,9 @@ async def test_shutdown_timeout_bounds_the_wait_for_peers_that_do_not_acknowledg
         with trio.fail_after(200):
             leader = await cluster.leader()
             await trio.sleep(1)
-            # live for E, as far as anybody can tell, and nothing arrives
+            # Drop all messages; the peers still count as live for one election timeout.
             cluster.network.set_loss(1.0)
             start = trio.current_time()
             await cluster.quit(leader.node_id)
-            # Once for its leaders to be taken over, once for the peers to hear that it is gone.
+            # One timeout for the leadership transfers, and one for announcing the shutdown.
             assert trio.current_time() - start == pytest.approx(0.4, abs=0.01)

@@ -17,11 +17,11 @@ from .cluster import Journal, SimNode, eventually, propose_until_done, running_c
 
 
 def fill(node: SimNode) -> None:
-    """Let the node's disk have no space beyond what it uses now."""
+    """Leave no free space on the node's disk."""
     node.disk.capacity = 0
 
 
-async def test_ST_6_a_full_disk_hands_leadership_over_and_takes_part_again_when_there_is_space(
+async def test_ST_6_a_node_with_a_full_disk_yields_leadership_and_resumes_with_space(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=3) as cluster:
@@ -68,7 +68,7 @@ async def test_ST_6_acknowledged_writes_survive_a_restart_after_a_full_disk(
             assert (await cluster.settle())[0] == "x"
 
 
-async def test_ST_5_a_failed_sync_stops_every_group_of_the_node_and_its_pulse_says_so(
+async def test_ST_5_a_failed_sync_stops_all_groups_of_the_node_and_peers_see_it(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=3) as cluster:
@@ -98,7 +98,7 @@ async def test_ST_5_a_failed_sync_stops_every_group_of_the_node_and_its_pulse_sa
             assert (await cluster.settle())[0] == "before"
 
 
-async def test_a_hung_disk_loses_leadership_though_the_node_talks_on(
+async def test_a_leader_with_a_hung_disk_is_replaced_despite_its_heartbeats(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -129,9 +129,7 @@ async def test_a_hung_disk_loses_leadership_though_the_node_talks_on(
 async def test_MG_12_a_slow_machine_in_a_thread_does_not_delay_other_groups(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Inline machines share the loop; this one is `blocking`, and its thread is only
-    waited for by its own group.
-    """
+    """Inline state machines share the event loop. A `blocking` one delays only its own group."""
     import threading
 
     from .cluster import Journal
@@ -146,8 +144,7 @@ async def test_MG_12_a_slow_machine_in_a_thread_does_not_delay_other_groups(
             return super().apply(command, context)
 
     async with running_cluster(nodes=1) as cluster:
-        # NB: the mock clock does not see threads, so this test waits for no
-        # virtual time while one runs.
+        # The mock clock does not wait for threads, so run it at the rate of real time.
         autojump_clock.autojump_threshold = float("inf")
         autojump_clock.rate = 1.0
         try:
@@ -167,11 +164,11 @@ async def test_MG_12_a_slow_machine_in_a_thread_does_not_delay_other_groups(
             gate.set()
 
 
-async def test_removing_a_group_of_which_damage_hides_who_it_was(
+async def test_removing_a_group_with_corrupt_metadata_requires_its_incarnation(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Its incarnation must be named: a guess would let the same replica come
-    again, without its vote.
+    """The caller must name the incarnation. A wrong guess would let the same replica return without
+    its vote.
     """
     disk = SimulatedDisk(random.Random(1))
 
@@ -210,7 +207,7 @@ async def test_removing_a_group_of_which_damage_hides_who_it_was(
             await manager.remove_group(8, force=True, incarnation=3)
 
 
-async def test_a_removal_that_was_given_up_is_taken_up_again(
+async def test_a_cancelled_removal_can_be_resumed(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     disk = SimulatedDisk(random.Random(1))

@@ -17,7 +17,7 @@ G1, G2 = GroupKey(1), GroupKey(2)
 
 
 class Heard:
-    """The transport and the peers of a node."""
+    """Records calls, as a stub for both the transport and the node's peers."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[Any, ...]] = []
@@ -38,7 +38,7 @@ class Heard:
         self.calls.append(("end", at_once))
 
 
-def test_the_messages_of_a_round_leave_together_in_order_and_before_its_end() -> None:
+def test_messages_of_a_batch_are_sent_together_in_order_before_it_ends() -> None:
     heard: Any = Heard()
     dispatcher = Dispatcher(heard, heard, counters := Counters(), LoadGauge())
     first, second, third = (AppendEntries(ME, to, 1, NOTHING, 0) for to in (TWO, THREE, TWO))
@@ -57,7 +57,7 @@ def test_the_messages_of_a_round_leave_together_in_order_and_before_its_end() ->
     assert counters.messages_out == 5
 
 
-def test_outside_of_a_round_a_message_leaves_at_once_and_only_once() -> None:
+def test_outside_a_batch_a_message_is_sent_immediately_and_once() -> None:
     heard: Any = Heard()
     dispatcher, heartbeat = (
         Dispatcher(heard, heard, Counters(), LoadGauge()),

@@ -27,7 +27,7 @@ from .cluster import Cluster, eventually, propose_until_done, running_cluster
 
 
 class Account(Replicated):
-    """What all replicas should agree on, with methods that break that."""
+    """An account with a nondeterministic command and a query that modifies the state."""
 
     def __init__(self) -> None:
         self.value = 0
@@ -58,7 +58,7 @@ def account_of(cluster: Cluster, node_id: int) -> Any:
 
 
 def told(cluster: Cluster, kind: type) -> dict[int, list[Any]]:
-    """The events of a kind, by node."""
+    """Return the events of one type, by node id."""
     return {
         node_id: node.events.of(kind)
         for node_id, node in cluster.nodes.items()
@@ -67,7 +67,7 @@ def told(cluster: Cluster, kind: type) -> dict[int, list[Any]]:
 
 
 async def settle(cluster: Cluster, value: int) -> None:
-    """Wait until all replicas have the same value, this one."""
+    """Wait until all running replicas have this value."""
     await eventually(
         lambda: {account_of(cluster, node.node_id).value for node in cluster.running()} == {value}
     )
@@ -81,7 +81,7 @@ async def add(cluster: Cluster, count: int = 5) -> None:
 @pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("machine", [Account, BlockingAccount])
 @pytest.mark.parametrize("is_leader", [False, True])
-async def test_an_attribute_that_is_set_on_one_node_is_noticed_and_healed(
+async def test_an_attribute_set_on_one_node_is_detected_and_repaired(
     thread_clock: trio.testing.MockClock, nodes: int, machine: Callable[[], Any], is_leader: bool
 ) -> None:
     async with running_cluster(machine=machine, nodes=nodes) as cluster:
@@ -103,7 +103,7 @@ async def test_an_attribute_that_is_set_on_one_node_is_noticed_and_healed(
             await eventually(lambda: node_id in told(cluster, ReplicaHealed))
             await add(cluster)
             await settle(cluster, 15)
-            # It is a replica like any other: compared again, and found to agree.
+            # The repaired replica is compared again, and now matches.
             await eventually(
                 lambda: not any(node.group().status().astray for node in cluster.running())
             )
@@ -113,7 +113,7 @@ async def test_an_attribute_that_is_set_on_one_node_is_noticed_and_healed(
 @pytest.mark.parametrize(
     "machine", [Account, pytest.param(BlockingAccount, marks=pytest.mark.slow)]
 )
-async def test_a_machine_that_is_not_deterministic_is_told_once_a_minute(
+async def test_a_nondeterministic_state_machine_is_reported_once_a_minute(
     thread_clock: trio.testing.MockClock, machine: Any
 ) -> None:
     async with running_cluster(machine=machine) as cluster:
@@ -127,11 +127,11 @@ async def test_a_machine_that_is_not_deterministic_is_told_once_a_minute(
             assert [event.attributes for event in events] == [("notes",)] * 2
             assert leader.group().status().disagreement is not None
             assert not told(cluster, ReplicaDiffers)
-            # Nothing is stopped.
+            # The group keeps running.
             assert await account_of(cluster, 3).get() == 0
 
 
-async def test_a_query_that_writes_is_noticed_though_no_command_follows(
+async def test_a_mutating_query_is_detected_without_a_later_command(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Account) as cluster:
@@ -163,7 +163,7 @@ async def test_an_idle_group_compares_nothing(thread_clock: trio.testing.MockClo
 
 
 async def test_replicas_are_compared_under_load(thread_clock: trio.testing.MockClock) -> None:
-    """A replica must stop at the very index that was named, while commands go on."""
+    """Each replica must compute its digest at exactly the requested index, under load."""
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -188,7 +188,7 @@ async def test_replicas_are_compared_under_load(thread_clock: trio.testing.MockC
 
 
 class UpgradedAccount(Account):
-    """What the next version of the program has."""
+    """The next release of `Account`, with additional attributes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -197,11 +197,11 @@ class UpgradedAccount(Account):
 
 
 @pytest.mark.parametrize("upgraded", [1, 2])
-async def test_an_attribute_that_only_upgraded_replicas_have_is_no_difference(
+async def test_an_attribute_only_on_upgraded_replicas_is_not_divergence(
     thread_clock: trio.testing.MockClock, upgraded: int
 ) -> None:
     kinds = iter([UpgradedAccount] * upgraded + [Account] * 3)
-    async with running_cluster(machine=lambda: next(kinds)()) as cluster:  # type: ignore[arg-type]  # noqa: PLW0108  # another one each time
+    async with running_cluster(machine=lambda: next(kinds)()) as cluster:  # type: ignore[arg-type]  # noqa: PLW0108  # a new class per call
         with trio.fail_after(60):
             await add(cluster)
             await trio.sleep(5)
@@ -212,11 +212,11 @@ async def test_an_attribute_that_only_upgraded_replicas_have_is_no_difference(
             await eventually(lambda: 1 in told(cluster, ReplicaDiffers))
 
 
-async def test_an_upgrade_node_by_node_is_no_difference(
+async def test_a_rolling_upgrade_is_not_divergence(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     kind: type[Account] = Account
-    async with running_cluster(machine=lambda: kind()) as cluster:  # type: ignore[arg-type]  # noqa: PLW0108  # the one of that time
+    async with running_cluster(machine=lambda: kind()) as cluster:  # type: ignore[arg-type]  # noqa: PLW0108  # late binding
         with trio.fail_after(120):
             await add(cluster)
             kind = UpgradedAccount
@@ -231,14 +231,14 @@ async def test_an_upgrade_node_by_node_is_no_difference(
                 await trio.sleep(4)
                 assert not told(cluster, ReplicaDiffers)
                 assert not told(cluster, ReplicasDisagree)
-            # They are compared all the same, by what is new, too.
+            # Replicas are still compared, including the new attributes.
             account_of(cluster, 2).limit = 7
             await add(cluster)
             await eventually(lambda: 2 in told(cluster, ReplicaHealed))
             assert told(cluster, ReplicaDiffers)[2][0].attributes == ("limit",)
 
 
-async def test_a_learner_that_differs_is_healed(thread_clock: trio.testing.MockClock) -> None:
+async def test_a_diverged_learner_is_repaired(thread_clock: trio.testing.MockClock) -> None:
     async with running_cluster(machine=Account, nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -253,7 +253,7 @@ async def test_a_learner_that_differs_is_healed(thread_clock: trio.testing.MockC
 
 
 class Tables(StateMachine):
-    """A machine of one's own, that says by itself what it is compared by."""
+    """A custom state machine that defines its own digest."""
 
     def __init__(self) -> None:
         self.tables: dict[str, int] = {"a": 0, "b": 0}
@@ -286,7 +286,7 @@ class NoDigest(Tables):
 @pytest.mark.parametrize(
     "machine, attributes", [(Tables, ("b",)), (OneDigest, ("state",)), (NoDigest, None)]
 )
-async def test_a_machine_that_defines_a_digest_is_compared(
+async def test_a_state_machine_that_defines_a_digest_is_compared(
     thread_clock: trio.testing.MockClock, machine: Any, attributes: Any
 ) -> None:
     async with running_cluster(machine=machine) as cluster:
@@ -316,7 +316,7 @@ async def test_a_digest_that_raises_is_reported_and_stops_nothing(
             (failure,) = told(cluster, DigestFailed)[2]
             assert str(failure.error) == "no digest today"
             assert told(cluster, DigestFailed).keys() == {2}
-            # The others are compared all the same.
+            # Comparison still works afterwards.
             account_of(cluster, 2).trouble = None
             account_of(cluster, 3).tables["a"] = 0
             await propose_until_done(lambda: leader.group().propose("b"))
@@ -327,7 +327,7 @@ async def test_a_digest_that_raises_is_reported_and_stops_nothing(
 
 
 @pytest.mark.parametrize("machine", [Account, BlockingAccount])
-async def test_a_replica_is_healed_under_load_and_applies_each_command_once(
+async def test_a_replica_is_repaired_under_load_and_applies_each_command_once(
     thread_clock: trio.testing.MockClock, machine: Any
 ) -> None:
     async with running_cluster(machine=machine) as cluster:
@@ -351,10 +351,10 @@ async def test_a_replica_is_healed_under_load_and_applies_each_command_once(
             await settle(cluster, done)
 
 
-async def test_a_healed_replica_starts_again_from_the_state_that_it_took(
+async def test_a_repaired_replica_restarts_from_the_repaired_state(
     thread_clock: trio.testing.MockClock,
 ) -> None:
-    """Its own snapshot, and the log before it, would make it what it was."""
+    """Restoring its own earlier snapshot and log would bring the divergence back."""
     async with running_cluster(machine=Account) as cluster:
         with trio.fail_after(60):
             leader = await cluster.leader()
@@ -369,7 +369,7 @@ async def test_a_healed_replica_starts_again_from_the_state_that_it_took(
             assert account_of(cluster, other).value == 5
 
 
-async def test_a_replica_that_starts_again_astray_is_found_again(
+async def test_divergence_is_detected_again_after_a_restart(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Account) as cluster:
@@ -388,7 +388,7 @@ async def test_a_replica_that_starts_again_astray_is_found_again(
             await eventually(lambda: not leader.group().status().astray)
 
 
-async def test_who_leads_and_differs_hands_over_to_a_replica_that_agrees(
+async def test_a_diverged_leader_transfers_leadership_to_a_healthy_replica(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Account, nodes=5) as cluster:
@@ -403,7 +403,7 @@ async def test_who_leads_and_differs_hands_over_to_a_replica_that_agrees(
             await settle(cluster, 10)
 
 
-async def test_a_replica_that_cannot_be_healed_answers_nothing_and_does_not_lead(
+async def test_an_unrepairable_replica_serves_no_local_reads_and_does_not_lead(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Tables) as cluster:  # which has no restore()
@@ -415,7 +415,7 @@ async def test_a_replica_that_cannot_be_healed_answers_nothing_and_does_not_lead
             await group.propose("b")
             await eventually(lambda: leader in told(cluster, ReplicaDiffers))
             await eventually(lambda: not group.is_leader and group.leader is not None)
-            # What others can answer is answered, here as well.
+            # Requests that other replicas can serve still succeed on this node.
             assert await group.propose("a") == 2
             assert await group.read("a") == 2
             assert await group.read("a", level="follower") == 2
@@ -426,7 +426,7 @@ async def test_a_replica_that_cannot_be_healed_answers_nothing_and_does_not_lead
             with pytest.raises(trio.TooSlowError), trio.fail_after(5):
                 await group.read_barrier()
             assert group.status().astray[leader].attributes == ("a",)
-            # It stores the log, so that the group goes on without another node.
+            # It still stores the log, so the group survives the loss of another node.
             await cluster.crash(
                 next(
                     node_id for node_id in cluster.node_ids if node_id not in {leader, group.leader}
@@ -436,7 +436,7 @@ async def test_a_replica_that_cannot_be_healed_answers_nothing_and_does_not_lead
             assert not group.is_leader
 
 
-async def test_a_replica_that_differs_leads_for_as_long_as_only_it_has_all_of_the_log(
+async def test_a_diverged_replica_leads_only_while_no_other_has_the_full_log(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Tables) as cluster:
@@ -446,12 +446,12 @@ async def test_a_replica_that_differs_leads_for_as_long_as_only_it_has_all_of_th
             account_of(cluster, astray).tables["a"] = 50
             await cluster.nodes[leader].group().propose("a")
             await eventually(lambda: astray in told(cluster, ReplicaDiffers))
-            # It cannot be healed, and is looked at less and less often.
+            # It cannot be repaired, so the checks back off.
             before = sum(node.up.counters.messages_out for node in cluster.running())
             await trio.sleep(20)
             assert sum(node.up.counters.messages_out for node in cluster.running()) < before + 40
             await cluster.crash(behind)
-            # on the disks of the leader and of the replica that differs
+            # Only the leader and the diverged replica store this entry.
             await cluster.nodes[leader].group().propose("a")
             await cluster.crash(leader)
             await cluster.start(behind)

@@ -58,7 +58,7 @@ def test_an_event_is_a_sentence(event: trioraft.Event, text: str) -> None:
     assert str(event) == text
 
 
-def test_an_instrument_that_fails_costs_nothing_but_a_line_in_the_log(
+def test_a_failing_instrument_is_logged_and_affects_no_other(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Broken(Instrument):
@@ -89,7 +89,7 @@ def test_an_instrument_that_fails_costs_nothing_but_a_line_in_the_log(
         (RoleChanged(7, Role.LEADER, 3, 1), "INFO"),
     ],
 )
-def test_what_an_operator_must_act_on_is_a_warning_or_an_error(
+def test_actionable_events_are_logged_as_warnings_or_errors(
     event: trioraft.Event, level: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "trioraft")
@@ -97,7 +97,7 @@ def test_what_an_operator_must_act_on_is_a_warning_or_an_error(
     assert [record.levelname for record in caplog.records] == [level]
 
 
-async def test_the_log_hears_of_restless_peers_twice_a_minute_and_of_how_they_ended(
+async def test_a_flapping_peer_is_logged_twice_a_minute_and_with_its_final_state(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "trioraft")
@@ -118,7 +118,7 @@ async def test_the_log_hears_of_restless_peers_twice_a_minute_and_of_how_they_en
     assert sum(counts) + len(said) == 301, "each change is counted"
 
 
-async def test_a_log_of_warnings_does_not_end_with_one_that_is_past(
+async def test_a_flapping_peer_that_recovers_leaves_no_stale_final_warning(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "trioraft")
@@ -133,7 +133,7 @@ async def test_a_log_of_warnings_does_not_end_with_one_that_is_past(
     assert caplog.messages == ["node 2 is no longer live"]
 
 
-async def test_what_is_announced_rarely_is_announced_as_long_as_it_happens(
+async def test_a_rate_limited_event_repeats_while_its_cause_persists(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     seen = list[float]()
@@ -153,7 +153,7 @@ async def test_what_is_announced_rarely_is_announced_as_long_as_it_happens(
     assert seen == pytest.approx([0, 60, 120, 180])
 
 
-def test_a_change_in_thousands_of_groups_hides_nothing_else(
+def test_a_flood_of_group_events_does_not_suppress_other_events(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     announcer = Announcer(Counters())
@@ -171,7 +171,7 @@ def test_each_counter_is_counted() -> None:
     assert [name for name in names if not re.search(rf"counters\.{name} \+= ", code)] == []
 
 
-async def test_PV_10_a_slow_round_trip_is_named_in_the_log_instead_of_flapping_in_silence(
+async def test_PV_10_a_slow_round_trip_is_logged_and_leadership_is_stable(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "trioraft")
@@ -190,7 +190,7 @@ async def test_PV_10_a_slow_round_trip_is_named_in_the_log_instead_of_flapping_i
 
 
 class Slow(Journal):
-    """Takes as many seconds as a command says."""
+    """Advances the clock by the number of seconds in the command."""
 
     clock: trio.testing.MockClock
 
@@ -199,7 +199,7 @@ class Slow(Journal):
         return super().apply(command, context)
 
 
-async def test_a_machine_that_holds_up_the_event_loop_is_named_and_not_the_timeout(
+async def test_a_state_machine_that_blocks_the_event_loop_is_named_as_the_cause(
     autojump_clock: trio.testing.MockClock,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -222,14 +222,14 @@ async def test_a_machine_that_holds_up_the_event_loop_is_named_and_not_the_timeo
             assert not [event for event in events if isinstance(event, SlowRoundTrip)]
 
 
-async def test_what_else_holds_up_the_event_loop_is_told_as_that(
+async def test_other_code_that_blocks_the_event_loop_is_reported_without_a_group(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running_cluster(nodes=1) as cluster:
         with trio.fail_after(300):
             node = await cluster.leader()
             for _ in range(5):
-                autojump_clock.jump(0.6)  # as a computation does that is no task of the node's
+                autojump_clock.jump(0.6)  # simulate unrelated code that blocks the loop
                 await trio.sleep(5)
             (event,) = node.events.of(EventLoopBlocked)
             assert (event.code, event.group_id) == (None, None)
@@ -237,7 +237,7 @@ async def test_what_else_holds_up_the_event_loop_is_told_as_that(
             assert "the event loop was blocked for 0." in caplog.text
 
 
-async def test_a_pulse_with_a_peer_whose_loop_stood_still_says_nothing_of_the_way(
+async def test_a_stalled_event_loop_is_not_reported_as_a_slow_round_trip(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     watches: list[LoopWatch] = []

@@ -56,7 +56,7 @@ class Full(Exception):
 
 
 class Shelf(Replicated):
-    """Node 3 has a trouble of its own in the first command."""
+    """Suffers a process-local failure in `put` on node 3."""
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (Full, RuntimeError, OSError)
     trouble: ClassVar[Callable[[], None] | None]
@@ -93,7 +93,7 @@ class BlockingJobs(Jobs):
 
 
 def make(machine: type[Jobs]) -> Callable[[], Journal]:
-    """A machine of another kind than the kit's, for which the kit does no more than to make it."""
+    """Cast a class for the harness, which only instantiates it and so needs no `Journal`."""
     return cast("Callable[[], Journal]", machine)
 
 
@@ -102,7 +102,7 @@ def jobs(cluster: Cluster, node_id: int) -> Jobs:
 
 
 @pytest.mark.parametrize("machine", [Jobs, BlockingJobs])
-async def test_a_command_that_raises_is_answered_everywhere_and_the_group_goes_on(
+async def test_a_command_error_reaches_callers_on_all_nodes_and_the_group_continues(
     thread_clock: trio.testing.MockClock, machine: type[Jobs]
 ) -> None:
     async with running_cluster(machine=make(machine)) as cluster:
@@ -139,7 +139,7 @@ async def test_a_command_that_raises_is_answered_everywhere_and_the_group_goes_o
                 await cluster.start()
 
 
-async def test_a_query_that_raises_is_answered_alike_on_all_nodes(
+async def test_a_query_error_is_identical_on_all_nodes(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running_cluster(machine=make(Jobs)) as cluster:
@@ -181,7 +181,7 @@ async def test_the_traceback_is_in_the_log_of_the_leader_once_a_minute(
 
 
 @pytest.mark.parametrize("trouble", [out_of_memory, out_of_stack, out_of_space])
-async def test_trouble_of_one_process_is_no_result_even_if_its_class_is_declared(
+async def test_a_process_local_error_stops_the_replica_even_if_declared(
     autojump_clock: trio.testing.MockClock,
     monkeypatch: pytest.MonkeyPatch,
     trouble: Callable[[], None],
@@ -200,7 +200,7 @@ async def test_trouble_of_one_process_is_no_result_even_if_its_class_is_declared
             assert cluster.nodes[1].group().failure is cluster.nodes[2].group().failure is None
 
 
-async def test_what_tells_of_the_process_stops_it_and_the_same_command_runs_again_with_mended_code(
+async def test_a_memory_error_stops_the_replica_and_fixed_code_replays_the_command(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Mended(Jobs):
@@ -221,7 +221,7 @@ async def test_what_tells_of_the_process_stops_it_and_the_same_command_runs_agai
             )
             assert reason in str(caught.value)
             assert str(group.failure) == reason
-            # The third is alone then, and no node tells it that the command is committed.
+            # The third replica is then alone, and never learns that the command is committed.
             await eventually(
                 lambda: (
                     sum(node.group().failure is not None for node in cluster.nodes.values()) == 2
@@ -241,7 +241,7 @@ async def test_what_tells_of_the_process_stops_it_and_the_same_command_runs_agai
 
 
 class Careless(Journal):
-    """Fails on one node only, with the error that it was made with."""
+    """Raises an undeclared error on the node in `failing` only."""
 
     failing: int = 0
 
@@ -251,7 +251,7 @@ class Careless(Journal):
         return super().apply(command, context)
 
 
-async def test_callers_of_a_plain_machine_hear_why_it_failed(
+async def test_callers_get_the_cause_of_a_plain_state_machine_failure(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Careless) as cluster:

@@ -95,7 +95,7 @@ async def test_an_idle_group_rises_with_its_last_node_and_replays_as_before(thre
             assert node.group().machine.seen == [0, 0, FEATURE_LEVEL]
 
 
-async def test_a_member_that_was_never_met_holds_the_level_back(thread_clock):
+async def test_a_member_that_never_connected_holds_the_level_back(thread_clock):
     async with nodes(new=[1, 2]) as cluster:
         assert await machine(cluster, 1).note() == 0
 

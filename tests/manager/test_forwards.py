@@ -41,7 +41,7 @@ class Caller:
 def asked(
     forwards: Forwards, caller: Caller, now: int = 0, kind: RequestKind = RequestKind.COMMAND
 ) -> Forward:
-    request = forwards.add(2, FakeGroup(), kind, b"x", caller, now)  # type: ignore[arg-type]  # a group as far as forwards look at one
+    request = forwards.add(2, FakeGroup(), kind, b"x", caller, now)  # type: ignore[arg-type]  # a stub
     assert request is not None
     return request
 
@@ -50,7 +50,7 @@ def make(**limits: int) -> Forwards:
     return Forwards(3, pending_max=limits.get("pending_max", 10), timeout=1000)
 
 
-def test_the_answer_reaches_the_caller() -> None:
+def test_the_result_reaches_the_caller() -> None:
     forwards, caller = make(), Caller()
     request = asked(forwards, caller)
     replies: list[ForwardReply] = []
@@ -84,7 +84,7 @@ def test_the_answer_reaches_the_caller() -> None:
         (KeyError("k"), KeyError),
     ],
 )
-def test_errors_arrive_as_what_they_are(error: Exception, expected: type[Exception]) -> None:
+def test_forwarded_errors_keep_their_type(error: Exception, expected: type[Exception]) -> None:
     forwards, caller = make(), Caller()
     request = asked(forwards, caller)
     replies: list[ForwardReply] = []
@@ -92,12 +92,12 @@ def test_errors_arrive_as_what_they_are(error: Exception, expected: type[Excepti
     forwards.answer(2, replies[0])
     assert type(caller.error) is expected
     if isinstance(error, trioraft.NotLeaderError):
-        assert caller.error.leader == error.leader  # type: ignore[union-attr]  # of that kind
+        assert caller.error.leader == error.leader  # type: ignore[union-attr]  # checked above
         assert str(caller.error) == str(error)
     if isinstance(error, trioraft.OutcomeUnknownError):
-        assert (caller.error.index, caller.error.term) == (5, 2)  # type: ignore[union-attr]  # of that kind
+        assert (caller.error.index, caller.error.term) == (5, 2)  # type: ignore[union-attr]  # checked above
     if isinstance(error, trioraft.ChangeRefusedError | trioraft.TransferRefusedError):
-        assert caller.error.kind == error.kind  # type: ignore[union-attr]  # of that kind
+        assert caller.error.kind == error.kind  # type: ignore[union-attr]  # checked above
     if isinstance(error, trioraft.SessionExpiredError):
         assert (caller.error.session_id, caller.error.sequence) == (
             error.session_id,
@@ -121,7 +121,7 @@ def answer_to(kind: RequestKind, error: Exception) -> Exception | None:
 
 
 @pytest.mark.parametrize("kind", RequestKind)
-def test_only_a_machine_answers_with_declared_errors(kind: RequestKind) -> None:
+def test_only_state_machine_requests_relay_declared_errors(kind: RequestKind) -> None:
     asks_the_machine = kind in (RequestKind.COMMAND, RequestKind.SESSION, RequestKind.QUERY)
     assert type(answer_to(kind, ValueError("no"))) is (
         ValueError if asks_the_machine else trioraft.OutcomeUnknownError
@@ -132,7 +132,7 @@ def test_only_a_machine_answers_with_declared_errors(kind: RequestKind) -> None:
 @pytest.mark.parametrize(
     "error", [trioraft.GroupStoppedError(7), trioraft.GroupNotFoundError("none")]
 )
-def test_a_node_that_does_not_run_the_group_does_not_lead_it(
+def test_a_stopped_or_missing_group_is_relayed_as_not_leader(
     kind: RequestKind, error: Exception
 ) -> None:
     heard = answer_to(kind, error)
@@ -140,7 +140,7 @@ def test_a_node_that_does_not_run_the_group_does_not_lead_it(
 
 
 @pytest.mark.parametrize("kind", RequestKind)
-def test_a_lost_answer_says_why_and_what_to_do(kind: RequestKind) -> None:
+def test_an_unknown_outcome_includes_the_cause_and_advice(kind: RequestKind) -> None:
     error = answer_to(
         kind, trioraft.OutcomeUnknownError("not committed within 9 s: nodes 2 and 3 are silent")
     )
@@ -151,7 +151,7 @@ def test_a_lost_answer_says_why_and_what_to_do(kind: RequestKind) -> None:
 
 
 @pytest.mark.parametrize("text", ["x" * (TEXT_MAX + 1), "a lone \ud800"])
-def test_a_refusal_stays_one_whatever_its_text(text: str) -> None:
+def test_a_rejection_keeps_its_type_with_oversized_or_invalid_text(text: str) -> None:
     for error in (
         trioraft.BusyError(text),
         trioraft.ChangeRefusedError("stale_expect", text),
@@ -162,7 +162,7 @@ def test_a_refusal_stays_one_whatever_its_text(text: str) -> None:
         assert len(str(heard)) <= TEXT_MAX
 
 
-def test_a_result_that_cannot_travel_is_never_called_dropped() -> None:
+def test_an_unserializable_result_is_an_unknown_outcome() -> None:
     forwards, caller = make(), Caller()
     request = asked(forwards, caller)
     replies: list[ForwardReply] = []
@@ -183,14 +183,14 @@ def test_a_result_that_cannot_travel_is_never_called_dropped() -> None:
         ForwardReply(3, 1, 99, b"\xf6"),
     ],
 )
-def test_an_answer_that_makes_no_sense_leaves_the_outcome_unknown(reply: ForwardReply) -> None:
+def test_a_malformed_response_is_an_unknown_outcome(reply: ForwardReply) -> None:
     forwards, caller = make(), Caller()
     asked(forwards, caller)
     forwards.answer(2, reply)
     assert isinstance(caller.error, trioraft.OutcomeUnknownError)
 
 
-def test_answers_to_another_process_or_twice_are_ignored() -> None:
+def test_duplicate_responses_and_those_for_another_incarnation_are_ignored() -> None:
     forwards, caller = make(), Caller()
     request = asked(forwards, caller)
     forwards.answer(2, ForwardReply(2, request.number, ForwardOutcome.RESULT, b"\x01"))
@@ -207,7 +207,7 @@ def test_a_lost_connection_leaves_outcomes_unknown() -> None:
     assert isinstance(caller.error, trioraft.OutcomeUnknownError)
 
 
-def test_what_waits_too_long_expires_oldest_first() -> None:
+def test_pending_requests_expire_oldest_first() -> None:
     forwards, first, second = make(), Caller(), Caller()
     asked(forwards, first, now=0)
     asked(forwards, second, now=500)
@@ -216,14 +216,14 @@ def test_what_waits_too_long_expires_oldest_first() -> None:
     assert second.error is None
 
 
-def test_too_many_waiting_are_refused_as_busy() -> None:
+def test_requests_beyond_the_pending_limit_are_rejected_as_busy() -> None:
     forwards, caller = make(pending_max=1), Caller()
     asked(forwards, Caller())
-    assert forwards.add(2, FakeGroup(), RequestKind.COMMAND, b"x", caller, 0) is None  # type: ignore[arg-type]  # as above
+    assert forwards.add(2, FakeGroup(), RequestKind.COMMAND, b"x", caller, 0) is None  # type: ignore[arg-type]  # a stub
     assert isinstance(caller.error, trioraft.BusyError)
 
 
-def test_CL_6_a_request_that_arrives_twice_is_taken_once() -> None:
+def test_CL_6_a_duplicate_request_is_accepted_once() -> None:
     seen = SeenRequests(1)
     assert [seen.is_news(number) for number in (1, 2, 2, 5, 3, 5, 3, 4, 1)] == [
         True,
@@ -238,7 +238,7 @@ def test_CL_6_a_request_that_arrives_twice_is_taken_once() -> None:
     ]
 
 
-def test_a_request_too_old_to_tell_counts_as_seen() -> None:
+def test_a_request_older_than_the_window_counts_as_seen() -> None:
     seen = SeenRequests(1)
     assert seen.is_news(1)
     assert seen.is_news(10 * WINDOW)

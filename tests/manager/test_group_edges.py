@@ -28,7 +28,7 @@ class BlockingExiting(Exiting):
 
 
 @pytest.mark.parametrize("machine", [Exiting, BlockingExiting])
-async def test_a_machine_that_exits_stops_its_group_and_not_its_node(
+async def test_system_exit_in_a_state_machine_stops_only_its_group(
     thread_clock: trio.testing.MockClock, machine: type[Journal]
 ) -> None:
     async with running_cluster(machine=machine, groups=2) as cluster:
@@ -41,7 +41,7 @@ async def test_a_machine_that_exits_stops_its_group_and_not_its_node(
             assert await other.group(2).propose("x") == 1
 
 
-async def test_callers_behind_a_snapshot_that_came_instead_hear_that_they_lost(
+async def test_proposals_overtaken_by_a_snapshot_fail_as_dropped_or_unknown(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(
@@ -70,7 +70,7 @@ async def test_callers_behind_a_snapshot_that_came_instead_hear_that_they_lost(
             assert kinds == {ProposalDroppedError, OutcomeUnknownError}
 
 
-async def test_a_change_that_another_leader_ends_is_not_said_to_be_in_no_log(
+async def test_a_change_completed_by_another_leader_has_an_unknown_outcome(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=5, members=(1, 2, 3)) as cluster:
@@ -78,7 +78,7 @@ async def test_a_change_that_another_leader_ends_is_not_said_to_be_in_no_log(
             await cluster.join(4, 5)
             leader = await cluster.leader()
             group, target = leader.group(), {leader.node_id, 4, 5}
-            await group.propose("x")  # before that, a new leader changes no members
+            await group.propose("x")  # a new leader must commit an entry first
             await group.change_membership(voters={1, 2, 3}, learners={4, 5})
             await trio.sleep(1)
             others = [node for node in cluster.running() if node is not leader]
@@ -94,7 +94,8 @@ async def test_a_change_that_another_leader_ends_is_not_said_to_be_in_no_log(
                     for node in others
                 ):
                     await trio.sleep(0.0001)
-                # The others have the joint configuration, and will not hear that it is to be left.
+                # The followers have the joint configuration, but never get the entry that leaves
+                # it.
                 for node in others:
                     cluster.network.cut_one_way(leader.node_id, node.node_id)
                 await trio.sleep(8)

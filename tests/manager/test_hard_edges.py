@@ -39,7 +39,7 @@ class Caller:
 
 
 def break_invariant(group: RaftGroup) -> None:
-    """Let a second leader of the leader's own term speak: safety forbids to go on."""
+    """Inject a message from a second leader of the same term, which must stop the group."""
     core = group.driver.core
     other = core.other_members()[0]
     group.inbox.put_message(AppendEntries(other, core.me, core.term, EntryId(0, 0), 0, ()))
@@ -52,7 +52,7 @@ async def leader_and_other(cluster: Cluster) -> tuple[SimNode, SimNode]:
     return leader, other
 
 
-async def test_callers_of_a_turn_that_fails_half_way_are_answered(
+async def test_callers_get_an_error_when_a_step_fails_midway(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -69,7 +69,7 @@ async def test_callers_of_a_turn_that_fails_half_way_are_answered(
                 assert isinstance(answer, trioraft.OutcomeUnknownError)
 
 
-async def test_callers_of_a_turn_whose_write_fails_are_answered_once_with_their_entry(
+async def test_a_failed_write_fails_its_callers_once_with_the_entry_index(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -134,7 +134,7 @@ class Particular(Journal):
         return super().apply(command, context)
 
 
-async def test_declared_errors_of_any_make_come_back_from_another_node(
+async def test_unusual_declared_errors_are_relayed_from_another_node(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Particular) as cluster:
@@ -146,7 +146,7 @@ async def test_declared_errors_of_any_make_come_back_from_another_node(
                 with pytest.raises(LookupError):
                     await node.group().propose("missing")
             with pytest.raises(ValueError, match=str(2**70)):
-                await other.group().propose("huge")  # its argument travels as text
+                await other.group().propose("huge")  # its argument is sent as text
             assert await other.group().propose("fine") == 1
             assert leader.group().failure is None
 
@@ -164,10 +164,8 @@ class Stuck(Journal):
         return super().apply(command, context)
 
 
-async def test_MG_12_a_group_that_fails_while_its_machine_is_in_a_thread_is_replaced_at_once() -> (
-    None
-):
-    """On the real clock: a mock clock does not see the thread."""
+async def test_MG_12_a_leader_that_fails_during_a_blocking_apply_is_replaced() -> None:
+    """Uses the real clock, because a mock clock does not wait for the thread."""
     config = MultiRaftConfig(heartbeat_interval=0.04, election_timeout=0.2, shutdown_timeout=0.1)
     Stuck.gate.clear()
     try:
@@ -192,7 +190,7 @@ async def test_MG_12_a_group_that_fails_while_its_machine_is_in_a_thread_is_repl
         Stuck.gate.set()
 
 
-async def test_a_stop_gives_up_a_machine_that_hangs_in_its_thread() -> None:
+async def test_shutdown_abandons_a_hung_state_machine_thread() -> None:
     Stuck.gate.clear()
     try:
         config = MultiRaftConfig(
@@ -235,7 +233,7 @@ async def test_MG_12_a_group_that_gets_no_thread_stops_alone(
             assert await other.propose("goes on") == 1
 
 
-async def test_a_store_id_that_cannot_be_written_at_first_is_remembered_later(
+async def test_a_failed_store_id_write_is_retried(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     failures = 0
@@ -277,11 +275,11 @@ async def test_a_full_disk_at_first_contact_only_delays_it(
 
 
 @pytest.mark.parametrize("seeds", [range(2), *slow(range(2, 8))], ids=str)
-async def test_a_follower_that_was_called_back_counts_for_its_leader(
+async def test_a_reattached_follower_counts_toward_the_quorum(
     autojump_clock: trio.testing.MockClock,
     seeds: range,
 ) -> None:
-    """Its detach was still waiting for the next pulse when the leader's attach reached it."""
+    """Its detach was still queued for the next node heartbeat when the leader's attach arrived."""
     for seed in seeds:
         async with running_cluster(seed=seed) as cluster:
             with trio.fail_after(100):
@@ -306,8 +304,8 @@ async def test_a_follower_that_was_called_back_counts_for_its_leader(
 async def test_a_leader_that_stood_still_for_too_long_steps_down_aloud(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The first that its process hears is an answer from before. Members that are not told would
-    rely on its pulse, and elect no other leader.
+    """After the pause, the leader first receives a stale response. Unless it notifies its
+    followers, they keep relying on its node heartbeat and never elect a new leader.
     """
     async with running_cluster() as cluster:
         with trio.fail_after(20):
@@ -332,7 +330,7 @@ class ProviderError(Exception):
 
 
 @pytest.mark.parametrize("tasks", [0, 2])
-async def test_the_error_of_the_node_reaches_the_user_bare(
+async def test_a_node_error_reaches_the_user_unwrapped(
     autojump_clock: trio.testing.MockClock, tasks: int
 ) -> None:
     def fail(*_: Any) -> None:
@@ -352,7 +350,7 @@ async def test_the_error_of_the_node_reaches_the_user_bare(
                 await trio.sleep_forever()
 
 
-async def test_a_group_added_while_the_node_ends_is_refused(
+async def test_add_group_during_shutdown_is_rejected(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     errors: list[Exception] = []
@@ -366,7 +364,7 @@ async def test_a_group_added_while_the_node_ends_is_refused(
     async with running_cluster(sync_seconds=0.2) as cluster, trio.open_nursery() as nursery:
         with trio.fail_after(60):
             leader = await cluster.leader()
-            node_id = leader.node_id % 3 + 1  # a leader ends later: it hands over first
+            node_id = leader.node_id % 3 + 1  # a leader would stop later, after its transfer
             nursery.start_soon(add, cluster.nodes[node_id].up)
             await trio.sleep(0.05)
             await cluster.quit(node_id)
@@ -397,10 +395,10 @@ def test_MG_11_lines_of_unknown_groups_are_not_remembered(count: int) -> None:
     assert here._received == {}
 
 
-async def test_a_seeded_cluster_of_hard_edges_ends_in_order(
+async def test_no_caller_hangs_under_random_stops_and_crashes(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Groups are removed, nodes stopped and started while callers propose: no caller hangs."""
+    """Nodes stop, crash and restart while callers propose, and no caller hangs."""
     rng = random.Random(3)
     pending = 0
 
@@ -428,7 +426,7 @@ async def test_a_seeded_cluster_of_hard_edges_ends_in_order(
             await eventually(lambda: pending == 0)
 
 
-async def test_a_storage_or_transport_in_use_is_refused_and_its_node_goes_on(
+async def test_a_storage_in_use_is_rejected_and_its_node_continues(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     storage, network = MemoryStorage(), MemoryNetwork()
@@ -447,7 +445,7 @@ async def test_a_storage_or_transport_in_use_is_refused_and_its_node_goes_on(
 
 
 @pytest.mark.parametrize("cluster_id", ["", "x" * 200, "é" * 100, "a\nb", 5, None])
-async def test_a_cluster_id_that_cannot_travel_is_refused(cluster_id: Any) -> None:
+async def test_an_invalid_cluster_id_is_rejected(cluster_id: Any) -> None:
     with trio.fail_after(30), pytest.raises(trioraft.ConfigError, match="cluster id"):
         async with open_manager(
             node_id=1,
@@ -476,7 +474,7 @@ async def test_a_cluster_id_that_cannot_travel_is_refused(cluster_id: Any) -> No
         ({"group_id": 1 << 63}, "group id"),
     ],
 )
-async def test_what_cannot_work_is_refused_before_anything_is_written(
+async def test_invalid_add_group_arguments_are_rejected_before_any_write(
     arguments: dict[str, Any], text: str
 ) -> None:
     storage = MemoryStorage()
@@ -506,7 +504,7 @@ class SloppyJournal(Journal):
     codec = Sloppy()
 
 
-async def test_a_refusal_stays_a_refusal_whatever_the_machine_declares(
+async def test_a_rejection_is_not_mistaken_for_a_declared_error(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Carefree) as cluster:
@@ -518,7 +516,7 @@ async def test_a_refusal_stays_a_refusal_whatever_the_machine_declares(
 
 
 @pytest.mark.parametrize("command", ["text", bytearray(b"x"), None])
-async def test_a_codec_that_makes_no_bytes_is_told_so_and_stops_nobody(
+async def test_a_codec_that_returns_no_bytes_fails_only_that_proposal(
     autojump_clock: trio.testing.MockClock, command: Any
 ) -> None:
     async with running_cluster(machine=SloppyJournal) as cluster:

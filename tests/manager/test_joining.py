@@ -20,7 +20,7 @@ async def restart(cluster: Cluster, node: SimNode) -> None:
     await cluster.start(node.node_id)
 
 
-async def test_a_node_joins_by_a_change_that_a_follower_was_asked_for(
+async def test_a_node_joins_through_a_change_requested_on_a_follower(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
@@ -30,19 +30,19 @@ async def test_a_node_joins_by_a_change_that_a_follower_was_asked_for(
                 await leader.group().propose(n)
             await cluster.join(4)
             joined = cluster.nodes[4]
-            # It may take a while to be heard of.
+            # The leader may need a moment to reach the new replica, so `change` retries.
             index = await change(follower.group(), {1, 2, 3, 4})
             for node in cluster.running():
                 await node.group().wait_applied(index)
                 assert node.group().configuration_index == index
                 assert node.group().status().voters == {1, 2, 3, 4}
             await applied(joined, list(range(10)))
-            # Three of four must agree, so without another one its vote is needed.
+            # The quorum is three of four, so with one node down the new voter is needed.
             await cluster.crash(follower.node_id)
             assert await propose_until_done(lambda: joined.group().propose("with its vote")) == 11
 
 
-async def test_a_node_joins_goes_and_joins_again_with_restarts_in_between(
+async def test_a_node_joins_leaves_and_rejoins_across_restarts(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
@@ -51,7 +51,7 @@ async def test_a_node_joins_goes_and_joins_again_with_restarts_in_between(
             for round_ in range(3):
                 await leader.group().propose(round_)
                 await cluster.join(4)
-                await restart(cluster, joined)  # it has joined, and no other node knows yet
+                await restart(cluster, joined)  # joined, but not yet added to the group
                 await change(leader.group(), {1, 2, 3, 4})
                 await applied(joined, list(range(round_ + 1)))
                 await restart(cluster, joined)
@@ -70,7 +70,7 @@ async def test_a_node_joins_goes_and_joins_again_with_restarts_in_between(
             assert 4 not in leader.group().status().replicas
 
 
-async def test_a_group_is_begun_with_members_or_joined(
+async def test_add_group_requires_either_members_or_join(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
@@ -87,7 +87,7 @@ async def test_a_group_is_begun_with_members_or_joined(
             assert manager.group_ids == []
 
 
-async def test_a_joined_group_is_never_taken_for_one_that_was_begun_here(
+async def test_a_joined_group_cannot_be_reopened_as_bootstrapped(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
@@ -100,12 +100,12 @@ async def test_a_joined_group_is_never_taken_for_one_that_was_begun_here(
                     await joined.up.add_group(1, members={1, 2, 3, 4})
                 assert await joined.up.add_group(1, join=True) is group
                 await restart(cluster, joined)
-            # The other way round it is what is on the disk.
+            # Conversely, join=True on a bootstrapped group opens the replica on disk.
             await cluster.nodes[1].up.add_group(1, join=True)
             assert cluster.nodes[1].group().status().voters == {1, 2, 3}
 
 
-async def test_a_joined_group_that_was_never_added_waits_and_disturbs_nobody(
+async def test_a_joined_replica_that_is_never_added_stays_passive(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}, machine=Shelf) as cluster:
@@ -135,21 +135,21 @@ async def test_a_joined_group_that_was_never_added_waits_and_disturbs_nobody(
                 await restart(cluster, joined)
             assert leader.group().is_leader
             assert leader.group().status().term == term
-            # No member counts on it, so it may be removed without force.
+            # It is not a member, so it can be removed without force.
             await joined.up.remove_group(1)
             assert joined.up.group_ids == []
             assert others(cluster, leader, joined)
 
 
 def damage(node: SimNode, command: bytes) -> None:
-    """Change a bit of a command in the log of a node that does not run."""
+    """Flip one bit of a command in the log of a stopped node."""
     path = "/data/wal/00000001.wal"
     data = bytearray(node.disk.contents(path))
     data[data.rindex(command)] ^= 1
     node.disk.overwrite(path, bytes(data))
 
 
-async def test_a_damaged_group_is_repaired_by_another_replica_on_the_same_node(
+async def test_a_corrupt_replica_is_replaced_by_a_new_one_on_the_same_node(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=2, lazy=True) as cluster:
@@ -181,7 +181,7 @@ async def test_a_damaged_group_is_repaired_by_another_replica_on_the_same_node(
             )
 
 
-async def test_a_damaged_group_that_was_removed_without_its_number_never_comes_back(
+async def test_a_corrupt_replica_removed_without_its_number_cannot_rejoin(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(lazy=True) as cluster:

@@ -35,7 +35,7 @@ ALLOWANCE = 12 * MIB
 
 
 class Generated(StateMachine):
-    """A large state that takes no memory; restoring it checks it."""
+    """A large state that is generated on the fly; `restore` only hashes it."""
 
     def __init__(self) -> None:
         self.applied = 0
@@ -56,7 +56,7 @@ class Generated(StateMachine):
 
 
 class Liveness(trioraft.Instrument):
-    """How often a node was taken for dead."""
+    """Counts how often a peer was considered dead."""
 
     def __init__(self) -> None:
         self.lost = 0
@@ -66,7 +66,7 @@ class Liveness(trioraft.Instrument):
             self.lost += 1
 
 
-async def test_SN_13_a_state_larger_than_frames_and_memory_is_streamed_and_pulses_are_on_time(
+async def test_SN_13_a_large_snapshot_streams_in_bounded_memory_without_late_heartbeats(
     tmp_path: Path, seed: int
 ) -> None:
     network, machines = MemoryNetwork(random.Random(seed)), {n: Generated() for n in (1, 2, 3)}

@@ -44,7 +44,7 @@ async def write_groups(disk: SimulatedDisk, *group_ids: int) -> None:
             await group.propose(f"of {group_id}")
 
 
-async def test_a_start_builds_no_machine_and_runs_no_group(
+async def test_startup_creates_no_state_machine_and_opens_no_group(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
     disk, built = SimulatedDisk(random.Random(seed)), []
@@ -68,9 +68,7 @@ async def test_a_start_builds_no_machine_and_runs_no_group(
             assert list(manager.groups) == [8]
 
 
-async def test_a_message_brings_up_the_group_that_it_is_for(
-    autojump_clock: trio.testing.MockClock, seed: int
-) -> None:
+async def test_a_message_opens_its_group(autojump_clock: trio.testing.MockClock, seed: int) -> None:
     with trio.fail_after(120):
         async with running_cluster(seed=seed, groups=3, lazy=True) as cluster:
             for group_id in cluster.group_ids:
@@ -80,15 +78,15 @@ async def test_a_message_brings_up_the_group_that_it_is_for(
                 await cluster.stop(node_id)
             await cluster.start()
             assert all(not node.up.groups for node in cluster.running())
-            # One node's caller is enough: it campaigns, and its questions wake the others'
-            # replicas, of this group only.
+            # A caller on one node is enough: that replica campaigns, and its vote requests open
+            # this group, and no other, on the peers.
             first = cluster.nodes[1].group(2)
             await first.wait_leader()
             assert await propose_until_done(lambda: first.propose("after")) == 2
             assert [sorted(node.up.groups) for node in cluster.running()] == [[2], [2], [2]]
 
 
-async def test_a_restarted_follower_comes_up_when_its_leader_has_something_for_it(
+async def test_a_restarted_follower_opens_its_group_when_the_leader_has_entries(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
     with trio.fail_after(120):
@@ -105,7 +103,7 @@ async def test_a_restarted_follower_comes_up_when_its_leader_has_something_for_i
             )
 
 
-async def test_many_groups_that_a_pulse_names_are_started_a_few_at_a_time(
+async def test_groups_named_in_a_node_heartbeat_are_opened_in_small_batches(
     autojump_clock: trio.testing.MockClock, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("trioraft.manager._hosting.PORTION_SECONDS", 0.0)
@@ -155,7 +153,7 @@ async def test_a_stopping_node_starts_no_group(
                 assert sorted(node.machines) == [1]
 
 
-async def test_without_a_factory_a_group_waits_for_add_group_and_says_so(
+async def test_without_a_factory_a_group_requires_add_group(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
     disk = SimulatedDisk(random.Random(seed))
@@ -172,7 +170,7 @@ async def test_without_a_factory_a_group_waits_for_add_group_and_says_so(
             await manager.add_group(8, Journal(), members={1})
 
 
-async def test_a_factory_that_raises_costs_its_group_only(
+async def test_a_failing_factory_affects_only_its_group(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
     disk = SimulatedDisk(random.Random(seed))
@@ -193,7 +191,7 @@ async def test_a_factory_that_raises_costs_its_group_only(
                 manager.get_group(8)
 
 
-async def test_a_group_that_no_message_can_open_is_not_tried_again_and_again(
+async def test_a_group_that_fails_to_open_is_not_retried_on_each_message(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
     with trio.fail_after(120):
@@ -217,7 +215,7 @@ async def test_a_group_that_no_message_can_open_is_not_tried_again_and_again(
                 other.up.get_group(1)
 
 
-async def test_add_group_without_a_machine_returns_what_runs_already(
+async def test_add_group_without_a_state_machine_returns_the_open_group(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
     disk = SimulatedDisk(random.Random(seed))
@@ -239,7 +237,7 @@ async def test_add_group_without_a_machine_returns_what_runs_already(
                 await group.propose("x" * 101)
 
 
-async def test_an_untouched_group_can_be_removed_and_stays_away(
+async def test_an_unopened_group_can_be_removed_permanently(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
     disk = SimulatedDisk(random.Random(seed))

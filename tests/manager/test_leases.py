@@ -26,14 +26,14 @@ async def leader_and_other(cluster: Cluster) -> tuple[SimNode, SimNode]:
     return leader, other
 
 
-async def test_a_lease_saves_the_round_trip_until_it_is_over(
+async def test_a_lease_saves_the_round_trip_until_it_expires(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
             group = leader.group()
-            assert await group.read("count", level="lease") == 1  # the round that gives the lease
+            assert await group.read("count", level="lease") == 1  # acquires the lease
             start = trio.current_time()
             for _ in range(100):
                 assert await group.read("count", level="lease") == 1
@@ -63,7 +63,7 @@ async def test_lease_drift_percent_is_how_much_earlier_a_lease_ends(
 
 
 class Stopping(Shelf):
-    """The whole process is stopped while it looks."""
+    """Simulates a pause of the whole process during a query."""
 
     clock: trio.testing.MockClock | None = None
 
@@ -75,7 +75,7 @@ class Stopping(Shelf):
         return answer
 
 
-async def test_a_process_that_was_stopped_notices_before_it_answers(
+async def test_a_lease_that_expires_during_a_process_pause_is_not_used(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Stopping, group_config=LEASES) as cluster:
@@ -114,9 +114,7 @@ async def test_a_lease_ends_with_a_transfer(autojump_clock: trio.testing.MockClo
 async def test_no_lease_answers_with_what_is_past(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
-    """Nodes are cut off and come back. A read shows at least the writes that were acknowledged when
-    it was asked.
-    """
+    """Under repeated partitions, a read sees every write that was acknowledged before it began."""
     rng = random.Random(seed)
     async with running_cluster(machine=Shelf, group_config=LEASES, seed=seed) as cluster:
         acknowledged, reads = 0, 0

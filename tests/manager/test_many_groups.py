@@ -35,9 +35,7 @@ def terms_of(node: SimNode) -> dict[int, int]:
 
 
 def is_led(cluster: Cluster, group_id: int) -> bool:
-    """Whether a majority knows the same leader in the same term: one that only
-    believes to lead does not count.
-    """
+    """Whether a majority agrees on leader and term. A leader's own belief is not enough."""
     known = Counter(
         (s.leader, s.term)
         for s in (node.group(group_id).status() for node in cluster.running())
@@ -53,7 +51,7 @@ def is_spread(cluster: Cluster) -> bool:
 
 
 def traffic_of(node: SimNode) -> tuple[int, int, int]:
-    """Messages and frames that a node has sent, and syncs of its log."""
+    """Return a node's counts of messages sent, frames sent and log syncs."""
     transport = node.group(1).driver.host._transport  # type: ignore[attr-defined]  # the real one
     peers = transport.statistics().peers.values()
     return (
@@ -72,9 +70,7 @@ async def wait_for_all_leaders(cluster: Cluster) -> None:
 async def test_MG_14_a_dead_node_wakes_all_its_groups_without_a_cascade(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The groups that were led by the dead node all wake on the same two
-    others, in the same moment.
-    """
+    """All groups that the dead node led wake up simultaneously on the two surviving nodes."""
     held: set[int] = set()
     put = Elections.put
 
@@ -115,14 +111,14 @@ async def test_MG_14_a_dead_node_wakes_all_its_groups_without_a_cascade(
                 ]
                 assert max(rises) <= 4, "elections end; they do not call forth more of them"
                 assert sum(rises) <= 2 * len(orphans)
-                # A pulse that was late by more than E/2 would be missing here; by more than E, the
-                # other node would count as dead.
+                # A node heartbeat delayed by more than E/2 would lower this count. A delay of more
+                # than E would make the other node count as dead.
                 sent = node.up.counters.pulses_out - pulses[node.node_id]
                 assert sent >= 10 * 10 - 5, "the pulse goes on while hundreds of groups elect"
                 assert {
                     event.node_id for event in node.events.of(PeerLiveness) if not event.live
                 } == {victim.node_id}
-            # Then all is quiet again.
+            # Afterwards the groups are idle again.
             turns = [node.up.counters.turns for node in survivors]
             await trio.sleep(10)
             assert [node.up.counters.turns for node in survivors] == turns
@@ -131,7 +127,7 @@ async def test_MG_14_a_dead_node_wakes_all_its_groups_without_a_cascade(
 async def test_votes_of_many_groups_share_frames_and_syncs(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # On a machine that is busy otherwise, a round would end after a few turns.
+    # On a loaded host, the time limit would end a batch after a few steps.
     monkeypatch.setattr(_turn, "ROUND_SECONDS", math.inf)
     async with running_cluster(groups=150) as cluster:
         with trio.fail_after(600):
@@ -153,7 +149,7 @@ async def test_votes_of_many_groups_share_frames_and_syncs(
                 assert syncs <= 3
 
 
-async def test_MG_2_in_one_batch_the_stale_group_alone_is_answered_with_a_higher_term(
+async def test_MG_2_only_the_stale_group_in_a_batch_gets_a_higher_term_in_response(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: list[tuple[NodeId, Envelope]] = []
@@ -165,8 +161,7 @@ async def test_MG_2_in_one_batch_the_stale_group_alone_is_answered_with_a_higher
 
     async with running_cluster(groups=2) as cluster:
         with trio.fail_after(120):
-            # Group 2 comes to a higher term; its old leader knows nothing of that in the batch
-            # that it is about to send.
+            # Move group 2 to a higher term, so that the batch below can carry a stale one.
             deposed = await cluster.leader(2)
             await cluster.settle(2)
             stale_term = deposed.group(2).status().term
@@ -205,9 +200,7 @@ async def test_MG_2_in_one_batch_the_stale_group_alone_is_answered_with_a_higher
 async def test_P5_after_faults_every_group_has_a_leader_within_ten_timeouts(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
-    """Cuts in one direction or both, crashes and losses, for a while; then a
-    majority can talk both ways.
-    """
+    """Inject one- and two-way partitions, crashes and packet loss, then reconnect a majority."""
     rng = random.Random(seed)
     async with running_cluster(seed=seed, nodes=5, groups=10) as cluster:
         with trio.fail_after(600):
@@ -229,7 +222,7 @@ async def test_P5_after_faults_every_group_has_a_leader_within_ten_timeouts(
                     case _:
                         cluster.network.heal_all()
                 await trio.sleep(rng.uniform(0, 2 * E))
-            # At least three of five are up, and nothing stands between these from now on.
+            # At least three of five nodes are up, and fully connected from now on.
             cluster.network.heal_all()
             cluster.network.set_loss(0.0)
             start = trio.current_time()
@@ -242,7 +235,7 @@ async def test_P5_after_faults_every_group_has_a_leader_within_ten_timeouts(
 
 
 class Loop(trio.abc.Instrument):
-    """Counts what grows with the work of an event loop, on any machine."""
+    """Measures event loop work by counts, which do not depend on the host's speed."""
 
     def __init__(self) -> None:
         self.passes = self.tasks_of_groups = 0
@@ -258,7 +251,7 @@ class Loop(trio.abc.Instrument):
 async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, in_order: bool
 ) -> None:
-    """While thousands of groups elect their leaders, each pass takes milliseconds."""
+    """Passes matter because each takes milliseconds while thousands of groups hold elections."""
     loop, count = Loop(), 640
     read, durable = Counter[GroupId](), GroupMetadata.durable
 
@@ -283,7 +276,8 @@ async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
         with trio.fail_after(600):
             trio.lowlevel.add_instrument(loop)
             node = cluster.nodes[1]
-            # A new group waits for the disk, so in order each takes some passes.
+            # A new group waits for the disk, so sequential creation would need several passes per
+            # group.
             passes = await open_all(node.up, in_order=False)
             assert count / Openings.AT_ONCE <= passes < count / 4
             await eventually(lambda: node.up.status().leading == count)
@@ -296,28 +290,29 @@ async def test_many_groups_are_opened_in_few_passes_of_the_event_loop(
             await eventually(
                 lambda: all(group.progress()[2] == 2 for group in node.up.groups.values())
             )
-            # Each group has read an entry back. Only the first ones have waited for the file.
+            # Each group has read one entry back, but only the first groups had to wait for the
+            # file.
             assert node.up.counters.entries_loaded == count
             assert loop.tasks_of_groups - before < count / 2
             assert read == dict.fromkeys(range(1, count + 1), 1)
             trio.lowlevel.remove_instrument(loop)
 
 
-async def test_groups_at_rest_have_no_tasks(autojump_clock: trio.testing.MockClock) -> None:
+async def test_idle_groups_have_no_tasks(autojump_clock: trio.testing.MockClock) -> None:
     async with running_cluster(groups=100) as cluster:
         with trio.fail_after(600):
             await wait_for_all_leaders(cluster)
             for group_id in cluster.group_ids:
                 node = await cluster.leader(group_id)
                 await propose_until_done(lambda n=node, g=group_id: n.group(g).propose("x"))  # type: ignore[misc]  # bound now
-                await node.group(group_id).snapshot()  # in a thread, and so in a task
+                await node.group(group_id).snapshot()  # uses a thread, and so a task
             await trio.sleep(3 * KEPT_SECONDS)
             assert trio.lowlevel.current_statistics().tasks_living < 120  # for 300 replicas
 
 
 @pytest.mark.slow
-async def test_a_group_at_rest_is_a_few_objects(autojump_clock: trio.testing.MockClock) -> None:
-    """The event loop stands still while the garbage collector looks at each of them."""
+async def test_an_idle_group_holds_few_objects(autojump_clock: trio.testing.MockClock) -> None:
+    """The garbage collector blocks the event loop while it traverses these objects."""
 
     async def count(groups: int) -> int:
         async with running_cluster(groups=groups) as cluster:
@@ -332,10 +327,10 @@ async def test_a_group_at_rest_is_a_few_objects(autojump_clock: trio.testing.Moc
     assert await count(120) - few < 75 * 100 * 3
 
 
-async def test_a_new_group_leaves_no_mark_to_the_garbage_collector(
+async def test_a_new_group_leaves_no_sync_point_as_cyclic_garbage(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The guide advises `gc.freeze`, which would keep all of them for ever."""
+    """The guide recommends `gc.freeze`, which would retain uncollected sync points forever."""
 
     def count() -> int:
         return sum(type(each) is SyncPoint for each in gc.get_objects())
@@ -350,16 +345,16 @@ async def test_a_new_group_leaves_no_mark_to_the_garbage_collector(
         gc.enable()
 
 
-async def test_a_leader_steps_down_at_once_when_its_silent_members_campaign(
+async def test_a_leader_steps_down_immediately_when_unresponsive_members_campaign(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The short way is open before and after that turn, and yet a deadline has come."""
+    """The group is on the fast path before and after that step, but a deadline has passed."""
     async with running_cluster(groups=1) as cluster:
         with trio.fail_after(60):
             await wait_for_all_leaders(cluster)
             await trio.sleep(5 * E)
             [group] = [g for n in cluster.running() for g in n.up.groups.values() if g.is_leader]
-            monkeypatch.setattr(Driver, "send", lambda *_: None)  # only the pulse goes on
+            monkeypatch.setattr(Driver, "send", lambda *_: None)  # only node heartbeats are sent
             with trio.move_on_after(1.25 * E):
                 await group.propose("x")
             core = group.driver.core

@@ -17,7 +17,7 @@ from .cluster import Cluster, SimNode, eventually, propose_until_done, running_c
 async def change(
     group: RaftGroup, voters: set[int], learners: set[int] = frozenset(), **options: Any
 ) -> int:  # type: ignore[assignment]
-    """Change members, again after each refusal that says to."""
+    """Change the membership, retrying after transient rejections."""
     with trio.fail_after(60):
         while True:
             try:
@@ -44,7 +44,7 @@ async def applied(node: SimNode, commands: list[Any]) -> None:
     await eventually(lambda: 1 in node.machines and node.machines[1].commands == commands)
 
 
-async def test_a_new_node_learns_everything_then_votes(
+async def test_a_new_node_catches_up_and_then_votes(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
@@ -69,7 +69,7 @@ async def test_a_new_node_learns_everything_then_votes(
             )
 
 
-async def test_a_learner_gets_the_log_and_asks_through_the_leader(
+async def test_a_learner_gets_the_log_and_forwards_requests(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
@@ -81,7 +81,7 @@ async def test_a_learner_gets_the_log_and_asks_through_the_leader(
             assert await learner.wait_leader() == leader.node_id
             assert await learner.propose("from a learner") == 1
             await applied(cluster.nodes[4], ["from a learner"])
-            # Forwarded, and it is about the one who asks.
+            # The change is forwarded to the leader, and promotes the node that requested it.
             index = await change(learner, {1, 2, 3, 4}, expect=learner.configuration_index)
             await learner.wait_applied(index)
             assert learner.status().voters == {1, 2, 3, 4}
@@ -99,7 +99,7 @@ async def test_a_dead_node_is_replaced(autojump_clock: trio.testing.MockClock) -
             living = {1, 2, 3, 4} - {dead.node_id}
             await change(leader.group(), living)
             await applied(cluster.nodes[4], ["before"])
-            # One of the three that are left may go now.
+            # The group now tolerates the loss of one of its three voters.
             await cluster.crash(
                 next(node.node_id for node in others(cluster, leader, cluster.nodes[4]))
             )
@@ -107,10 +107,10 @@ async def test_a_dead_node_is_replaced(autojump_clock: trio.testing.MockClock) -
             await applied(leader, ["before", "after"])
 
 
-async def test_MB_11_a_node_that_is_not_there_stays_a_learner(
+async def test_MB_11_an_unreachable_node_stays_a_learner(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Nothing waits for its vote, so the group goes on with the votes that it has."""
+    """Its vote is never required, so the group continues with the existing voters."""
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -127,7 +127,7 @@ async def test_MB_11_a_node_that_is_not_there_stays_a_learner(
             assert caught.value.kind == "learner_silent"
 
 
-async def test_who_asks_elsewhere_hears_which_node_a_change_waits_for(
+async def test_a_forwarded_change_reports_the_node_that_it_waits_for(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
@@ -149,7 +149,7 @@ async def test_promotion_lag_max_is_how_far_behind_a_learner_may_vote(
             await change(leader.group(), {1, 2, 3}, {4})
             learner = cluster.nodes[4]
             await applied(learner, [])
-            learner.disk.sync_seconds = 0.9  # there, and slow
+            learner.disk.sync_seconds = 0.9  # live, but slow
             async with trio.open_nursery() as nursery:
                 for n in range(6):
                     nursery.start_soon(leader.group().propose, n)
@@ -172,7 +172,7 @@ async def test_a_removed_node_goes_quiet_and_may_be_added_again(
             await leader.group().propose("without it")
             await trio.sleep(30)
             assert gone.machines[1].commands == []
-            # Again, by what it has on its disk, and under another number.
+            # Add it again: it keeps the log on its disk, and gets a new replica number.
             await change(leader.group(), {1, 2, 3})
             await applied(gone, ["without it"])
             assert gone.group().status().replica.index > 0
@@ -181,7 +181,7 @@ async def test_a_removed_node_goes_quiet_and_may_be_added_again(
             await propose_until_done(lambda: gone.group().propose("with its vote"))
 
 
-async def test_a_removed_group_is_joined_again_from_nothing(
+async def test_a_removed_replica_rejoins_empty(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -197,7 +197,7 @@ async def test_a_removed_group_is_joined_again_from_nothing(
             await applied(gone, ["x"])
             number = gone.group().status().replica
             assert number == leader.group().status().replicas[gone.node_id]
-            # And once more, now under a number that must rise again.
+            # Repeat; the replica number must increase again.
             await change(leader.group(), {leader.node_id, stays.node_id})
             await eventually(lambda: gone.group().status().is_removed)
             await gone.up.remove_group(1)
@@ -228,12 +228,10 @@ async def test_MB_4_a_leader_that_removes_itself_hands_over_without_a_timeout(
                 await leader.group().propose("z")
 
 
-async def test_nobody_waits_for_ever_at_a_leader_that_removes_itself(
+async def test_no_caller_hangs_on_a_leader_that_removes_itself(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """What it has in its log behind the change may be committed by others, and it
-    will never hear of that.
-    """
+    """Others may commit its entries that follow the change, but it never learns their outcome."""
     async with running_cluster() as cluster:
         with trio.fail_after(120):
             leader = await cluster.leader()
@@ -260,7 +258,7 @@ async def test_nobody_waits_for_ever_at_a_leader_that_removes_itself(
             assert trioraft.OutcomeUnknownError in ends
 
 
-async def test_nobody_waits_for_ever_at_a_replica_that_is_long_removed(
+async def test_no_caller_hangs_on_a_removed_replica(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -274,7 +272,7 @@ async def test_nobody_waits_for_ever_at_a_replica_that_is_long_removed(
                 await gone.group().wait_applied(10**6)
 
 
-async def test_MB_8_a_node_that_missed_its_removal_is_told_and_disturbs_nobody(
+async def test_MB_8_a_node_that_missed_its_removal_is_notified_and_causes_no_election(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -330,13 +328,13 @@ async def test_a_joint_configuration_is_left_by_the_next_leader(
                         errors.append(error)
 
                 nursery.start_soon(ask)
-                # In the log of the others, and not left yet.
+                # Wait until a follower has the joint configuration in its log.
                 while not any(node.group().status().outgoing for node in others(cluster, leader)):
                     await trio.sleep(0.0003)
                 await cluster.crash(leader.node_id)
             assert [type(error) for error in errors] in ([trioraft.OutcomeUnknownError], [])
             await cluster.start(leader.node_id)
-            # Who goes may never hear how it ended.
+            # Removed members may never see the final configuration.
             statuses = [node.group().status for node in cluster.running()]
             await eventually(
                 lambda: all(status().is_removed or not status().outgoing for status in statuses)
@@ -347,7 +345,7 @@ async def test_a_joint_configuration_is_left_by_the_next_leader(
 
 
 class TestRefusals:
-    async def test_MB_12_and_MB_3_nothing_changes_and_nothing_is_in_the_log(
+    async def test_MB_12_and_MB_3_a_rejected_change_has_no_effect(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_cluster() as cluster:
@@ -384,7 +382,7 @@ class TestRefusals:
                     before.term,
                 )
 
-    async def test_what_is_in_force_already_is_no_change(
+    async def test_requesting_the_current_configuration_is_a_no_op(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_cluster() as cluster:
@@ -394,7 +392,7 @@ class TestRefusals:
                 assert await change(leader.group(), {1, 2, 3}, expect=last[0]) == last[0] == 0
                 assert leader.group().status().last_index == last[1]
 
-    async def test_MB_3_of_two_at_once_one_is_refused(
+    async def test_MB_3_one_of_two_concurrent_changes_is_rejected(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_cluster() as cluster:

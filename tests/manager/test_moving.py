@@ -34,12 +34,12 @@ from trioraft.transport import Address, RpcServer, _peer
 
 
 def at(*hosts: int) -> dict[int, str]:
-    """Return the addresses of nodes 1, 2, 3 ... on these hosts; 0: there is no such node."""
+    """Return addresses for nodes 1, 2, 3 ... on these hosts. Host 0 skips a node."""
     return {node_id: f"127.0.0.{host}:5001" for node_id, host in enumerate(hosts, 1) if host}
 
 
 class Town:
-    """Nodes that listen at addresses and are dialled there."""
+    """In-memory nodes whose connections are routed by address."""
 
     def __init__(self, nursery: trio.Nursery, members: Iterable[int]) -> None:
         self.up: dict[int, MultiRaftManager] = {}
@@ -53,7 +53,7 @@ class Town:
         self._ends: dict[int, tuple[trio.Event, trio.Event]] = {}
 
     async def start(self, *node_ids: int, addresses: dict[int, str]) -> None:
-        """Start nodes. Each listens where `addresses` has it."""
+        """Start nodes, each listening on its own entry in `addresses`."""
         for node_id in node_ids:
             await self._nursery.start(self._serve, node_id, addresses)
 
@@ -112,7 +112,7 @@ class Town:
         return self.up[node_id].get_group(1)
 
     async def propose(self, command: str) -> None:
-        """Ask one node after the other, as a client does that a node refuses."""
+        """Try each node in turn, as a client does after a rejection."""
         with trio.fail_after(20):
             for node_id in itertools.cycle(range(1, 6)):
                 try:
@@ -143,7 +143,7 @@ class Town:
 
 @asynccontextmanager
 async def town_of(*members: int, addresses: dict[int, str] | None = None) -> AsyncIterator[Town]:
-    """A town for some minutes of the test's clock. With `addresses`, the nodes there run."""
+    """Yield a `Town` for ten virtual minutes, with the nodes in `addresses` already started."""
     with trio.fail_after(600):
         async with trio.open_nursery() as nursery:
             town = Town(nursery, members)
@@ -159,7 +159,7 @@ async def town_of(*members: int, addresses: dict[int, str] | None = None) -> Asy
 async def test_five_nodes_move_under_load_with_one_rolling_restart_two_of_them_swapped(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The recipe of the guide: only `addresses` is changed, and no node is told anything."""
+    """Follows the guide: only `addresses` changes, and `set_address` is never called."""
     old, new = at(1, 2, 3, 4, 5), at(11, 3, 2, 14, 15)
     async with town_of(*old, addresses=old) as town:
         acknowledged, has_moved = list[str](), trio.Event()
@@ -193,7 +193,7 @@ async def test_five_nodes_move_under_load_with_one_rolling_restart_two_of_them_s
 async def test_nodes_that_all_moved_while_they_were_down_find_each_other(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Each address that was remembered is that of another node by now."""
+    """Every persisted address now belongs to another node."""
     old, new = at(1, 2, 3), at(2, 3, 1)
     async with town_of(*old, addresses=old) as town:
         await town.all_know(old)
@@ -209,7 +209,7 @@ async def test_nodes_that_all_moved_while_they_were_down_find_each_other(
 async def test_two_nodes_swap_their_addresses_by_calls(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """With time between the two halves."""
+    """Time passes between the two `set_address` calls."""
     old, new = at(1, 2, 3), at(1, 3, 2)
     async with town_of(addresses=old) as town:
         await town.all_hear_each_other()
@@ -224,7 +224,7 @@ async def test_two_nodes_swap_their_addresses_by_calls(
 
 
 async def test_two_nodes_swap_their_addresses_on_real_sockets(tmp_path: Path) -> None:
-    """Only the configuration changes. No other program takes the address of a socket file."""
+    """Only the configuration changes. Unix sockets keep other programs from taking an address."""
     a, b, c = (f"unix:{tmp_path}/{name}.sock" for name in "abc")
     old, new = {1: a, 2: b, 3: c}, {1: a, 2: c, 3: b}
 
@@ -254,10 +254,10 @@ async def test_two_nodes_swap_their_addresses_on_real_sockets(tmp_path: Path) ->
             stays.cancel_scope.cancel()
 
 
-async def test_what_was_told_wins_over_a_configuration_that_has_not_changed(
+async def test_set_address_overrides_an_unchanged_configuration(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A wrong address is a warning, and does not keep the nodes apart."""
+    """A wrong address causes a warning, but the nodes still connect."""
     old, wrong = at(1, 2, 3), "127.0.0.99:5001"
     async with town_of(*old, addresses=old) as town:
         await town.all_hear_each_other()
@@ -272,7 +272,7 @@ async def test_what_was_told_wins_over_a_configuration_that_has_not_changed(
         await town.all_know(old)
 
 
-async def test_a_node_that_has_moved_wins_over_what_was_told_while_it_was_away(
+async def test_a_moved_node_overrides_addresses_set_while_it_was_down(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     old, new = at(1, 2, 3), at(1, 2, 4)
@@ -286,7 +286,7 @@ async def test_a_node_that_has_moved_wins_over_what_was_told_while_it_was_away(
         await town.all_hear_each_other()
 
 
-async def test_an_address_that_only_its_own_machine_can_dial_is_not_told(
+async def test_a_loopback_address_is_not_announced_to_remote_peers(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     addresses = {1: "127.0.0.1:5001", 2: "10.0.0.2:5001"}
@@ -303,7 +303,7 @@ async def test_an_address_that_only_its_own_machine_can_dial_is_not_told(
 async def test_a_member_that_is_lost_is_replaced_at_its_address(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The address of the new member comes with the change."""
+    """The membership change carries the new member's address."""
     old, new = at(1, 2, 3), at(1, 2, 0, 3)
     async with town_of(*old, addresses=old) as town:
         await town.propose("kept")
@@ -319,10 +319,10 @@ async def test_a_member_that_is_lost_is_replaced_at_its_address(
         assert await town.dialled_within(60) == set()
 
 
-async def test_a_new_member_whose_address_is_on_its_way_is_no_stranger(
+async def test_a_new_member_is_accepted_while_its_address_is_still_propagating(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """It is told at one node, which asks for the change at once, and another one leads."""
+    """A follower sets the address and requests the change at once, before the leader has it."""
     old, new = at(1, 2, 3), at(1, 2, 3, 4)
     async with town_of(*old, addresses=old) as town:
         await town.propose("kept")
@@ -334,10 +334,10 @@ async def test_a_new_member_whose_address_is_on_its_way_is_no_stranger(
         await eventually(lambda: town.machines[4].commands == ["kept"])
 
 
-async def test_a_leader_that_never_heard_of_a_member_lets_it_say_where_it_is(
+async def test_a_leader_accepts_the_announcement_of_a_member_with_no_known_address(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The former leader died before it could tell the address of the member that it added."""
+    """The former leader died before it could announce the address of the member that it added."""
     everywhere = at(1, 2, 3, 4)
     async with town_of(1, 2, 3, addresses=at(1, 2, 3)) as town:
         await town.propose("by the first leader")
@@ -358,7 +358,7 @@ async def test_a_leader_that_never_heard_of_a_member_lets_it_say_where_it_is(
 # --- nodes that are gone --------------------------------------------------------------------------
 
 
-async def test_a_node_that_is_gone_and_in_no_group_is_dialled_seldom(
+async def test_a_dead_node_in_no_group_is_rarely_dialled(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     old = at(1, 2, 3)
@@ -380,7 +380,7 @@ async def test_a_node_that_is_gone_and_in_no_group_is_dialled_seldom(
 async def test_a_group_dials_a_new_member_at_once(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has been away for long, and could not tell the others that it is back."""
+    """The node was down for a long time, and cannot dial its peers to announce its return."""
     monkeypatch.setattr(_peer, "_UNNEEDED_PEER_SECONDS", math.inf)
     old, new = at(1, 2, 3), at(1, 2, 3, 4)
     async with town_of(*old, addresses=old) as town:
@@ -426,7 +426,7 @@ async def test_a_forgotten_node_is_dialled_no_more_by_any_node(
         await propose_until_done(lambda: town.group(1).change_membership(voters={1, 2}))
         await town.up[1].forget_node(3)
         await town.all_know(rest)
-        await town.up[2].forget_node(3)  # as a program does that tells each node
+        await town.up[2].forget_node(3)  # repeating the call on another node is harmless
         assert await town.dialled_within(60) == set()
         assert all(3 not in manager.status().peers for manager in town.up.values())
 
@@ -455,7 +455,7 @@ async def test_a_forgotten_node_that_comes_back_is_known_again(
         await town.all_know(old)
 
 
-async def test_pulses_keep_to_the_interval_of_a_forgotten_node_that_comes_back(
+async def test_heartbeats_adopt_the_interval_of_a_forgotten_node_that_returns(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     old = at(1, 2, 3)
@@ -476,7 +476,7 @@ async def test_pulses_keep_to_the_interval_of_a_forgotten_node_that_comes_back(
 async def test_a_member_that_is_forgotten_elsewhere_by_mistake_stays(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Node 4 is in no group, and cannot know that node 3 is."""
+    """Node 4 hosts no group, so it cannot know that node 3 is a member of one."""
     everywhere = at(1, 2, 3, 4)
     async with town_of(1, 2, 3, addresses=everywhere) as town:
         await town.all_hear_each_other()
@@ -527,7 +527,7 @@ async def test_only_a_peer_can_be_forgotten(
         ({2: "nowhere"}, "node 2: 'nowhere' is not an address"),
     ],
 )
-async def test_a_configuration_that_cannot_be_right_is_refused(
+async def test_invalid_addresses_are_rejected_at_startup(
     addresses: dict[int, str], text: str
 ) -> None:
     with trio.fail_after(10), pytest.raises(trioraft.ConfigError, match=text):
@@ -541,7 +541,7 @@ async def test_a_configuration_that_cannot_be_right_is_refused(
             pytest.fail("the node has started")
 
 
-async def test_an_address_of_a_node_that_shall_be_no_member_is_refused(
+async def test_change_membership_rejects_an_address_for_a_non_member(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:

@@ -28,7 +28,7 @@ def committed(group: int, index: int) -> PulseLine:
 
 
 class Pair:
-    """Two links and a clock; pulses cross at once unless the test keeps them."""
+    """Two links and a clock. Heartbeats arrive instantly unless the test drops them."""
 
     def __init__(self) -> None:
         self.a, self.b = HeartbeatLink(1, TIMING), HeartbeatLink(1, TIMING)
@@ -37,7 +37,7 @@ class Pair:
     def beat(
         self, *, a_to_b: bool = True, b_to_a: bool = True
     ) -> tuple[list[PulseLine], list[PulseLine]]:
-        """One interval; return the lines that arrived at a and at b."""
+        """Advance one interval, and return the lines that arrived at a and at b."""
         self.now += 100
         from_a, from_b = self.a.next_pulse(self.now, 0), self.b.next_pulse(self.now, 0)
         at_b = self.b.receive(from_a, self.now) if a_to_b else []
@@ -45,7 +45,7 @@ class Pair:
         return at_a, at_b
 
 
-def test_a_commit_index_is_repeated_until_it_is_heard() -> None:
+def test_a_commit_index_is_repeated_until_acknowledged() -> None:
     pair = Pair()
     pair.a.put(committed(7, 5))
     pair.beat(a_to_b=False)
@@ -55,14 +55,14 @@ def test_a_commit_index_is_repeated_until_it_is_heard() -> None:
     assert [pair.beat()[1] for _ in range(3)][1:] == [[], []]
 
 
-def test_an_attachment_that_ends_takes_the_commit_index_with_it() -> None:
+def test_a_detach_discards_the_pending_commit_index() -> None:
     pair = Pair()
     pair.a.put(committed(7, 5))
     pair.a.put(detach(7))
     assert pair.beat()[1] == [detach(7)]
 
 
-def test_a_commit_index_without_room_on_the_pulse_is_not_taken_for_heard() -> None:
+def test_a_commit_index_that_does_not_fit_is_not_treated_as_acknowledged() -> None:
     pair = Pair()
     for _ in range(2):
         pair.beat()
@@ -83,7 +83,7 @@ def test_a_peer_is_live_once_it_echoes_us() -> None:
     assert pair.b.is_live(pair.now)
 
 
-def test_liveness_counts_from_when_the_echoed_pulse_was_sent() -> None:
+def test_liveness_counts_from_when_the_echoed_heartbeat_was_sent() -> None:
     pair = Pair()
     for _ in range(3):
         pair.beat()
@@ -101,18 +101,18 @@ def test_PV_3_a_peer_that_does_not_hear_us_is_not_live() -> None:
     assert not pair.b.is_live(pair.now), "b hears nothing"
 
 
-def test_a_pulse_that_lay_in_a_buffer_proves_nothing() -> None:
+def test_a_stale_buffered_heartbeat_does_not_prove_liveness() -> None:
     pair = Pair()
     for _ in range(3):
         pair.beat()
     kept = pair.b.next_pulse(pair.now, 0)
-    late = pair.now + 5000  # this process was stopped; then the buffer is read
+    late = pair.now + 5000  # the process resumes from a pause and reads its buffer
     pair.a.receive(kept, late)
     assert not pair.a.is_live(late)
 
 
 @pytest.mark.parametrize("sync_age", [1000, 5000, -1])
-def test_a_peer_whose_disk_does_not_move_is_not_live(sync_age: int) -> None:
+def test_a_peer_with_a_stalled_disk_is_not_live(sync_age: int) -> None:
     pair = Pair()
     for _ in range(3):
         pair.beat()
@@ -135,7 +135,7 @@ def test_a_line_arrives_once_and_is_repeated_only_until_acknowledged() -> None:
     assert not pair.a.has_news
 
 
-def test_a_line_survives_lost_pulses() -> None:
+def test_a_line_survives_lost_heartbeats() -> None:
     pair = Pair()
     pair.beat()
     pair.a.put(attach(7))
@@ -166,7 +166,7 @@ def test_a_new_process_of_the_sender_detaches_what_the_old_one_led() -> None:
     assert not pair.b.is_live(pair.now), "the new process has not heard us"
 
 
-def test_a_new_process_of_the_receiver_is_told_everything_again() -> None:
+def test_a_restarted_receiver_gets_all_lines_again() -> None:
     pair = Pair()
     pair.beat()
     pair.a.put(attach(7))
@@ -179,7 +179,7 @@ def test_a_new_process_of_the_receiver_is_told_everything_again() -> None:
     assert arrived == [attach(7), attach(8)]
 
 
-def test_TP_10_a_dead_process_is_not_listened_to() -> None:
+def test_TP_10_heartbeats_of_an_old_incarnation_are_ignored() -> None:
     pair = Pair()
     old = HeartbeatLink(1, TIMING)
     old.put(attach(9))
@@ -189,7 +189,7 @@ def test_TP_10_a_dead_process_is_not_listened_to() -> None:
     assert pair.b.receive(yesterday, pair.now) == []
 
 
-def test_a_receiver_that_missed_something_asks_for_all_of_it() -> None:
+def test_a_receiver_that_detects_a_gap_requests_all_lines() -> None:
     pair = Pair()
     pair.a.put(attach(7))
     for _ in range(4):
@@ -199,7 +199,7 @@ def test_a_receiver_that_missed_something_asks_for_all_of_it() -> None:
     assert pair.b.next_pulse(pair.now, 0).heard == 0
 
 
-def test_leaving_an_attachment_makes_the_next_attach_news() -> None:
+def test_an_attach_is_delivered_again_after_a_detach() -> None:
     pair = Pair()
     pair.a.put(attach(7))
     for _ in range(3):
@@ -210,9 +210,9 @@ def test_leaving_an_attachment_makes_the_next_attach_news() -> None:
     assert attach(7) in [line for _ in range(2) for line in pair.beat()[1]]
 
 
-def test_whoever_takes_back_an_earlier_leadership_stays_attached_to_the_later_leader() -> None:
-    """Its own detach comes after the attach that it follows from. Only the pulse could tell it that
-    this leader is gone.
+def test_a_former_leader_stays_attached_to_its_successor_after_its_own_detach() -> None:
+    """The old leader's detach is sent after the new leader's attach that caused it. It must stay
+    attached, because only the node heartbeat can report that the new leader is gone.
     """
     pair = Pair()
     pair.b.put(attach(7, 5))
@@ -233,12 +233,12 @@ def test_a_group_that_is_gone_detaches_both_ways() -> None:
         pair.beat()
     pair.a.leave(GroupKey(7))  # led here
     pair.a.leave(GroupKey(8))  # followed here
-    pair.a.leave(GroupKey(9))  # never heard of
+    pair.a.leave(GroupKey(9))  # unknown
     _, at_b = pair.beat()
     assert at_b == [detach(7, 3), detach(8, 4)]
 
 
-def test_an_attach_to_an_unknown_group_is_refused_with_both_replica_numbers_turned() -> None:
+def test_an_attach_to_an_unknown_group_is_rejected_with_swapped_replica_numbers() -> None:
     pair = Pair()
     line = PulseLine(PulseKind.ATTACH, GroupKey(7), 5, EntryId(2, 9), EntryId(3, 11))
     pair.a.put(line)
@@ -248,7 +248,7 @@ def test_an_attach_to_an_unknown_group_is_refused_with_both_replica_numbers_turn
     assert at_a == [PulseLine(PulseKind.DETACH, GroupKey(7), 5, EntryId(3, 11), EntryId(2, 9))]
 
 
-def test_MG_11_refusals_are_bounded() -> None:
+def test_MG_11_rejections_are_bounded() -> None:
     link = HeartbeatLink(1, TIMING)
     for group in range(REFUSALS_MAX + 1000):
         link.refuse(attach(group))
@@ -256,7 +256,7 @@ def test_MG_11_refusals_are_bounded() -> None:
     assert len(link.next_pulse(0, 0).lines) == PULSE_LINES_MAX
 
 
-def test_more_lines_than_fit_arrive_in_turns() -> None:
+def test_excess_lines_are_spread_over_several_heartbeats() -> None:
     pair = Pair()
     total = 2 * PULSE_LINES_MAX + 10
     for group in range(total):
@@ -274,9 +274,7 @@ def test_an_incarnation_counts_from_one() -> None:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_after_any_losses_both_ends_agree(seed: int) -> None:
-    """Lines put at random, pulses lost at random, processes restarted at random: when it calms
-    down, b holds what a says.
-    """
+    """After random lines, lost heartbeats and restarts, b converges to the attachments of a."""
     rng = random.Random(seed)
     pair = Pair()
     truth: dict[int, PulseLine] = {}

@@ -18,7 +18,7 @@ from trioraft.manager import open_manager
 from .cluster import Journal, running_cluster
 
 FOR_THE_LIBRARY = {"receive_snapshot", "insist"}
-"""Coroutines of a group that its node and its replicated object call."""
+"""Group coroutines that only the node and the replicated object call."""
 
 
 class Counter(Replicated):
@@ -36,8 +36,8 @@ class Counter(Replicated):
 
 
 def doors(owner: Any) -> dict[str, Callable[[], Coroutine[Any, Any, Any]]]:
-    """The public coroutines of an object, to be called with anything: they
-    look at the caller first.
+    """Return calls of an object's public coroutines. Dummy arguments suffice, because each
+    coroutine checks its calling context first.
     """
     found = {}
     for name, function in vars(type(owner)).items():
@@ -62,7 +62,7 @@ def doors(owner: Any) -> dict[str, Callable[[], Coroutine[Any, Any, Any]]]:
 
 
 def step(call: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-    """As code does that has no event loop at all."""
+    """Run the coroutine without any event loop."""
     coroutine = call()
     try:
         coroutine.send(None)
@@ -79,7 +79,7 @@ def in_another_trio(call: Callable[[], Coroutine[Any, Any, Any]]) -> None:
 
 
 @pytest.mark.parametrize("way", [step, in_asyncio, in_another_trio])
-async def test_every_public_coroutine_says_how_to_get_in(
+async def test_every_public_coroutine_rejects_foreign_callers_with_advice(
     way: Callable[[Callable[[], Coroutine[Any, Any, Any]]], None],
 ) -> None:
     async with running_cluster(nodes=1, machine=cast("Callable[[], Journal]", Counter)) as cluster:
@@ -113,7 +113,7 @@ async def test_every_public_coroutine_says_how_to_get_in(
             assert await group.read_barrier() == index, "nothing of it came to the log"
 
 
-async def test_the_way_in_works() -> None:
+async def test_the_advised_from_thread_call_works() -> None:
     async with running_cluster(nodes=1, machine=cast("Callable[[], Journal]", Counter)) as cluster:
         with trio.fail_after(60):
             node = await cluster.leader()
@@ -130,7 +130,7 @@ async def test_the_way_in_works() -> None:
             assert await made_before == 11
 
 
-def test_a_node_is_opened_in_trio() -> None:
+def test_open_manager_requires_trio() -> None:
     async def main() -> None:
         network = trioraft.MemoryNetwork()
         async with open_manager(

@@ -95,12 +95,10 @@ async def test_ST_20_acknowledged_writes_survive_power_cuts(
     assert await run_power_cuts(seed) > 0
 
 
-async def test_the_committer_completing_before_its_sync_is_found(
+async def test_acknowledging_before_the_sync_is_detected(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Broken on purpose: completions are told when a write is handed over.
-    The test above must notice.
-    """
+    """Inject a bug that reports writes as durable on submission. The test above must detect it."""
     plant_early_completion(monkeypatch)
     with pytest.RaisesGroup(LostWriteError, flatten_subgroups=True, allow_unwrapped=True):
         for seed in range(SEEDS):

@@ -18,7 +18,7 @@ LEVELS: Final[tuple[ReadLevel, ...]] = ("linearizable", "follower")
 
 
 class Shelf(Journal):
-    """A journal that answers how many commands it has, or which one is in a place."""
+    """A journal with queries that return its contents or raise errors."""
 
     declared_errors = (ValueError, LookupError)
 
@@ -66,7 +66,9 @@ async def test_a_read_anywhere_sees_what_was_acknowledged_before(
                     assert await node.group().read("count", level=level) == n
 
 
-async def test_a_stale_read_says_as_of_when(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_stale_read_returns_its_applied_index(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
             leader, other = await leader_and_other(cluster)
@@ -82,7 +84,7 @@ async def test_a_stale_read_says_as_of_when(autojump_clock: trio.testing.MockClo
             assert trio.current_time() == start, "at once"
 
 
-async def test_RD_1_a_leader_that_is_cut_off_answers_nothing(
+async def test_RD_1_an_isolated_leader_serves_no_reads(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
@@ -120,7 +122,7 @@ async def test_many_readers_share_a_round(autojump_clock: trio.testing.MockClock
             assert leader.up.counters.messages_out - before <= 10
 
 
-async def test_answers_and_errors_of_a_query_come_back_from_another_node(
+async def test_query_results_and_errors_are_relayed_from_another_node(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
@@ -145,7 +147,9 @@ async def test_answers_and_errors_of_a_query_come_back_from_another_node(
             assert await leader.group().propose("still there") == 1
 
 
-async def test_what_is_no_level_is_refused(autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_unknown_or_disabled_read_level_is_rejected(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with running_cluster(nodes=1, machine=Shelf) as cluster:
         with trio.fail_after(60):
             group = (await cluster.leader()).group()
@@ -155,7 +159,7 @@ async def test_what_is_no_level_is_refused(autojump_clock: trio.testing.MockCloc
                 await group.read("count", level="lease")
 
 
-async def test_read_barrier_is_for_those_who_look_themselves(
+async def test_read_barrier_makes_direct_reads_current(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -170,7 +174,7 @@ async def test_read_barrier_is_for_those_who_look_themselves(
 
 
 class Held(Shelf):
-    """Does not come out of its thread before it is let go."""
+    """Blocks in `apply` until `holds` is set."""
 
     blocking = True
     holds: trio.Event | None = None
@@ -182,7 +186,7 @@ class Held(Shelf):
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-async def test_RD_5_a_read_waits_for_the_machine(
+async def test_RD_5_a_read_waits_for_the_state_machine(
     thread_clock: trio.testing.MockClock, at: str
 ) -> None:
     async with running_cluster(machine=Held) as cluster:
@@ -220,8 +224,8 @@ async def test_RD_5_a_read_waits_for_the_machine(
 async def test_RD_5_a_read_waits_on_a_follower_whose_disk_is_behind(
     autojump_clock: trio.testing.MockClock, is_barrier: bool
 ) -> None:
-    """It knows that entries are committed long before it has them on its disk,
-    and applies them only then.
+    """The follower learns the commit index long before the entries are durable locally, and applies
+    them only then.
     """
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(60):
@@ -250,7 +254,7 @@ async def test_RD_5_a_read_waits_on_a_follower_whose_disk_is_behind(
             assert behind, "this must happen here, or nothing is shown"
 
 
-async def test_reads_during_a_transfer_are_answered_or_refused(
+async def test_reads_during_a_transfer_succeed_or_can_be_retried(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
@@ -289,13 +293,13 @@ async def test_cancelled_reads_and_waits_leave_nothing_behind(
                     with (
                         contextlib.suppress(BusyError),
                         trio.move_on_after(0.01),
-                    ):  # the way to the leader may be known to be shut
+                    ):  # the leader may already be known to be unreachable
                         await group.read("count", level=level)
                 assert group._applier.waiting == 0
                 assert group.status().waiting == 0
 
 
-async def test_reads_on_a_group_that_stops_are_answered(
+async def test_pending_reads_fail_when_the_group_stops(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:

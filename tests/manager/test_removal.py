@@ -19,7 +19,7 @@ from .test_lazy_start import node
 
 
 class Held(Journal):
-    """Stays in its thread until it is let go."""
+    """Blocks in `apply` until `may_go` is set."""
 
     blocking = True
 
@@ -35,7 +35,7 @@ class Held(Journal):
         return super().apply(command, context)
 
 
-async def test_nobody_opens_a_group_that_hangs_while_its_removal_stops_it(
+async def test_a_group_cannot_be_opened_while_its_removal_waits_for_a_hung_apply(
     thread_clock: trio.testing.MockClock, seed: int
 ) -> None:
     disk, machine = SimulatedDisk(random.Random(seed)), Held()
@@ -82,7 +82,7 @@ async def test_nobody_opens_a_group_that_hangs_while_its_removal_stops_it(
             assert await manager.add_group(7, members={1}, incarnation=2) is manager.get_group(7)
 
 
-async def test_a_removal_whose_caller_left_is_finished_by_the_next_one(
+async def test_a_cancelled_removal_is_finished_by_the_next_call(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async def write_slowly(call: DiskCall) -> None:
@@ -109,7 +109,7 @@ async def test_a_removal_whose_caller_left_is_finished_by_the_next_one(
 
 
 @pytest.mark.parametrize("pause", [0, 1])
-async def test_a_group_that_a_cancelled_removal_has_stopped_is_not_given_out_as_running(
+async def test_a_group_stopped_by_a_cancelled_removal_is_not_returned_as_running(
     autojump_clock: trio.testing.MockClock, pause: float
 ) -> None:
     async with node(
@@ -129,11 +129,11 @@ async def test_a_group_that_a_cancelled_removal_has_stopped_is_not_given_out_as_
             assert manager.group_ids == []
 
 
-async def test_a_number_is_named_of_a_damaged_replica_only(
+async def test_remove_group_accepts_a_replica_number_only_for_a_corrupt_replica(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Any other one knows its own, and a caller who names one has
-    mistaken the node or the group.
+    """An intact replica knows its own number, so a caller who passes one has the wrong node or
+    group.
     """
     async with node(
         SimulatedDisk(random.Random(1)), machine_factory=lambda group_id: Journal()

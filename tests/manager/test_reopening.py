@@ -50,7 +50,7 @@ async def write_one(disk: SimulatedDisk) -> None:
         ({"members": {1}, "incarnation": 2}, "exists here in incarnation 1, not 2"),
     ],
 )
-async def test_other_members_or_another_incarnation_of_a_group_are_refused_and_lose_nothing(
+async def test_other_members_or_another_incarnation_are_rejected_without_data_loss(
     autojump_clock: trio.testing.MockClock, seed: int, arguments: dict[str, Any], text: str
 ) -> None:
     disk = SimulatedDisk(random.Random(seed))
@@ -67,7 +67,7 @@ async def test_other_members_or_another_incarnation_of_a_group_are_refused_and_l
 
 
 @pytest.mark.parametrize("other", [{"node_id": 2}, {"cluster_id": "another"}])
-async def test_the_directory_of_another_node_or_cluster_is_refused_and_untouched(
+async def test_the_directory_of_another_node_or_cluster_is_rejected_and_untouched(
     autojump_clock: trio.testing.MockClock, other: dict[str, Any]
 ) -> None:
     disk = SimulatedDisk(random.Random(1))

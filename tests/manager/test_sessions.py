@@ -19,7 +19,7 @@ from .test_reads import leader_and_other
 
 
 async def logged(node: SimNode) -> list[Any]:
-    """All commands in the log, as often as they are in there."""
+    """Return all commands in the log, including duplicates."""
     group = node.group()
     last, commands = await propose_until_done(group.read_barrier), list[Any]()
     async for entry in group.tail(1):
@@ -32,7 +32,7 @@ async def logged(node: SimNode) -> list[Any]:
 
 
 async def open_session(node: SimNode) -> trioraft.Session:
-    return await propose_until_done(node.group().open_session)  # type: ignore[no-any-return]  # it is what it says
+    return await propose_until_done(node.group().open_session)  # type: ignore[no-any-return]  # the helper returns Any
 
 
 @pytest.mark.parametrize("command", ["x", "declared"])
@@ -54,7 +54,7 @@ async def test_CL_1_a_retry_after_a_lost_reply_is_answered_from_the_cache(
                     answers.append(error.args)
 
             async with trio.open_nursery() as nursery:
-                # The request arrives, the answer does not; and the third node helps to commit it.
+                # The request arrives and commits with the third node, but the response is lost.
                 cluster.network.cut_one_way(leader.node_id, other.node_id)
                 nursery.start_soon(ask)
                 await eventually(lambda: third.group().status().applied_index > session.id)
@@ -68,7 +68,7 @@ async def test_CL_1_a_retry_after_a_lost_reply_is_answered_from_the_cache(
             assert (await logged(other)).count(command) >= 2, "asked for once only"
 
 
-async def test_CL_6_what_a_follower_forwards_again_is_in_effect_once(
+async def test_CL_6_a_command_forwarded_again_is_applied_once(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(config=MultiRaftConfig(forward_timeout=0.2)) as cluster:
@@ -113,7 +113,7 @@ async def test_CL_6_what_a_follower_forwards_again_is_in_effect_once(
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-async def test_a_cancelled_command_leaves_nothing_behind_and_is_asked_for_again(
+async def test_a_cancelled_command_leaves_no_waiter_and_can_be_retried(
     autojump_clock: trio.testing.MockClock, at: str
 ) -> None:
     async with running_cluster() as cluster:
@@ -128,14 +128,14 @@ async def test_a_cancelled_command_leaves_nothing_behind_and_is_asked_for_again(
             assert scope.cancelled_caught
             assert session.next_sequence == sequence + 1
             cluster.network.heal_all()
-            # Its answer is kept while the session goes on, since no caller has got it.
+            # Its result stays cached while the session continues, since no caller has received it.
             places = {"next": await session.propose("next")}
             places["given up"] = await session.propose("given up", sequence=sequence)
             assert await session.propose("given up", sequence=sequence) == places["given up"]
             commands = await cluster.settle()
             assert {command: commands.index(command) + 1 for command in commands} == places
             assert len(commands) == 2
-            # Now that it has been answered, the next command says that it is done with.
+            # Now that the result was delivered, the next command acknowledges it.
             await session.propose("last")
             with pytest.raises(trioraft.SessionExpiredError):
                 await session.propose("given up", sequence=sequence)
@@ -144,7 +144,7 @@ async def test_a_cancelled_command_leaves_nothing_behind_and_is_asked_for_again(
 
 
 @pytest.mark.parametrize("at", ["leader", "follower"])
-async def test_a_session_that_others_have_pushed_out_has_expired(
+async def test_an_evicted_session_has_expired(
     autojump_clock: trio.testing.MockClock, at: str
 ) -> None:
     async with running_cluster(group_config=GroupConfig(sessions_max=1)) as cluster:
@@ -201,7 +201,7 @@ async def test_sessions_survive_a_snapshot_and_a_restart_of_all(
                 with pytest.raises(ValueError, match="no") as caught:
                     await node.group().resume_session(failing.id, 2).propose("declared", sequence=1)
                 assert caught.value.args == ("no", 5)
-            # A client that goes on acknowledges by that the answers that it no longer needs.
+            # A client's next command acknowledges the earlier results, which are then discarded.
             resumed = other.group().resume_session(session.id, session.next_sequence)
             assert resumed.next_sequence == 2
             assert await resumed.propose("more") == 62
@@ -211,7 +211,7 @@ async def test_sessions_survive_a_snapshot_and_a_restart_of_all(
             assert await cluster.settle() == ["once", *range(60), "more"]
 
 
-async def test_a_declared_error_comes_back_twice_alike(
+async def test_a_retry_returns_the_same_declared_error(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -230,7 +230,7 @@ class Storing(Journal):
         return 0
 
 
-async def test_a_machine_that_stores_by_itself_has_no_sessions(
+async def test_a_durable_state_machine_without_session_storage_rejects_sessions(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=1, machine=Storing) as cluster:
@@ -243,7 +243,7 @@ async def test_a_machine_that_stores_by_itself_has_no_sessions(
 
 
 class Ledger(Journal):
-    """Stores its state, and the sessions, on a disk of its own."""
+    """Persists its state and the sessions in its own storage."""
 
     blocking = True
 
@@ -268,7 +268,7 @@ class Ledger(Journal):
         return list(self.disk.get("sessions", []))
 
 
-async def test_a_machine_that_stores_its_sessions_has_some(
+async def test_a_durable_state_machine_with_session_storage_supports_sessions(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     disks: dict[int, dict[str, Any]] = {1: {}, 2: {}, 3: {}}
@@ -293,7 +293,7 @@ async def test_a_machine_that_stores_its_sessions_has_some(
             assert await cluster.settle() == ["once", "more"]
 
 
-async def test_a_session_at_a_group_that_stops_ends_with_what_can_be_known(
+async def test_a_command_pending_when_the_group_stops_can_be_resumed_on_another_node(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -320,7 +320,7 @@ async def test_a_session_at_a_group_that_stops_ends_with_what_can_be_known(
                 await session.propose("y")
             with pytest.raises(trioraft.GroupStoppedError):
                 await group.open_session()
-            # Elsewhere it goes on.
+            # The session can be resumed on another node.
             await cluster.leader(among=set(cluster.node_ids) - {leader.node_id})
             resumed = other.group().resume_session(*error.request_id)
             assert await resumed.propose("x", sequence=1) == 1

@@ -22,7 +22,7 @@ MIB = 1 << 20
 
 
 async def restart(cluster: Cluster, *node_ids: int, **changes: Any) -> None:
-    """Stop nodes in order, and start them with other settings."""
+    """Restart nodes cleanly, one at a time, with changed settings."""
     for kind in ("config", "group_config", "transport_config"):
         old = getattr(cluster, kind) or TcpTransportConfig()
         names = changes.keys() & {field.name for field in attrs.fields(type(old))}
@@ -33,7 +33,7 @@ async def restart(cluster: Cluster, *node_ids: int, **changes: Any) -> None:
 
 
 class Clients:
-    """Write and read at some nodes. No call may fail, and no read may show the past."""
+    """Writes and reads on some nodes. No call may fail, and no read may be stale."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -90,7 +90,7 @@ async def test_a_rolling_restart_changes_a_setting_up_and_down_under_load(
             assert [node.up.status().differences for node in cluster.running()] == [()] * 3
 
 
-async def test_a_difference_is_one_warning_and_a_row_until_it_is_gone(
+async def test_a_differing_setting_is_logged_once_and_in_the_status_until_resolved(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running_cluster() as cluster:
@@ -109,8 +109,8 @@ async def test_a_difference_is_one_warning_and_a_row_until_it_is_gone(
 
 
 async def stale_reads(cluster: Cluster, leader: int) -> int:
-    """Cut the leader off, write at the others, and read by the leader's lease all the while. Return
-    how many reads showed the past.
+    """Isolate the leader, and keep doing lease reads on it while another node writes. Return the
+    number of stale reads.
     """
     old = cluster.nodes[leader].group()
     await propose_until_done(lambda: old.propose("x"))
@@ -156,7 +156,7 @@ async def test_a_lease_is_as_long_as_a_majority_has_promised(
 
 
 @pytest.mark.parametrize("changes", [{"election_timeout": 0.5}, {"lease_reads": False}], ids=str)
-async def test_a_node_that_starts_keeps_what_it_promised_with_its_earlier_settings(
+async def test_a_restarted_node_honors_leases_granted_under_its_old_settings(
     autojump_clock: trio.testing.MockClock, changes: dict[str, Any]
 ) -> None:
     config = MultiRaftConfig(election_timeout=5, heartbeat_interval=0.1)
@@ -177,7 +177,7 @@ async def test_a_node_that_starts_keeps_what_it_promised_with_its_earlier_settin
             await cluster.start(2, 3)
             await propose_until_done(lambda: cluster.nodes[2].group().propose("y"))
             assert trio.current_time() - start > lease / 1000
-            # The next start waits for as long as the new settings say.
+            # The next start waits only as long as the new settings require.
             await trio.sleep(5)
             await cluster.crash(2, 3)
             start = trio.current_time()
@@ -186,7 +186,7 @@ async def test_a_node_that_starts_keeps_what_it_promised_with_its_earlier_settin
             assert trio.current_time() - start < 4
 
 
-async def test_a_command_that_a_member_does_not_allow_is_refused_by_name(
+async def test_a_command_above_the_limit_of_a_member_is_rejected_naming_that_member(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(group_config=GroupConfig(entry_bytes_max=MIB)) as cluster:
@@ -195,7 +195,7 @@ async def test_a_command_that_a_member_does_not_allow_is_refused_by_name(
             await trio.sleep(3)
             text = rf"node 2 \({MIB}\); the leader, node 1, allows {4 * MIB}"
             await lead(cluster, 1)
-            await trio.sleep(0.5)  # node 2 tells the new leader what it allows
+            await trio.sleep(0.5)  # node 2 reports its limit to the new leader
             for node_id in (1, 3):
                 with pytest.raises(trioraft.EntryTooLargeError, match=text):
                     await cluster.nodes[node_id].group().propose(b"x" * (2 * MIB))
@@ -209,11 +209,11 @@ async def test_a_command_that_a_member_does_not_allow_is_refused_by_name(
             assert len(await cluster.settle()) == 2
 
 
-async def test_members_with_lower_limits_carry_the_entries_that_are_in_the_log(
+async def test_members_with_lower_limits_still_replicate_existing_entries(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The command is in the log before node 4 joins, whose limits are lower. It passes the entry on
-    to node 5, whose limits are lower, too.
+    """A large entry is in the log before node 4 joins with lower limits. Node 4 then replicates it
+    to node 5, whose limits are also lower.
     """
     high = GroupConfig(entry_bytes_max=4 * MIB)
     async with running_cluster(nodes=5, members={1, 2, 3}, group_config=high) as cluster:
@@ -231,13 +231,13 @@ async def test_members_with_lower_limits_carry_the_entries_that_are_in_the_log(
             await group.change_membership(voters={1, 2, 3, 4, 5})
             assert cluster.nodes[4].group().is_leader
             assert await cluster.settle() == [large, "small"]
-            # Nothing was lowered here, so the node starts again.
+            # This node's limit was never lowered below its log, so it can restart.
             await restart(cluster, 4)
             assert await cluster.settle() == [large, "small"]
 
 
 @pytest.mark.parametrize("lazy", [False, True])
-async def test_a_limit_that_the_log_forbids_is_refused_at_the_start(
+async def test_a_limit_below_an_existing_entry_is_rejected_at_startup(
     autojump_clock: trio.testing.MockClock, lazy: bool
 ) -> None:
     async with running_cluster(nodes=1, lazy=lazy) as cluster:

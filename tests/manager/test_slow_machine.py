@@ -31,7 +31,7 @@ class Database(Journal):
 
 @contextmanager
 def down(*machines: Any) -> Iterator[None]:
-    """Let machines hang; no thread is left behind, however the test ends."""
+    """Make state machines hang, and release their threads however the test ends."""
     comes_up = trio.Event()
     for machine in machines:
         machine.comes_up = comes_up
@@ -43,7 +43,7 @@ def down(*machines: Any) -> Iterator[None]:
             machine.comes_up = None
 
 
-async def test_callers_who_ask_again_and_again_do_not_bury_a_group(
+async def test_retrying_callers_do_not_overload_a_hung_group(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=1, machine=Database) as cluster:
@@ -73,7 +73,7 @@ async def test_callers_who_ask_again_and_again_do_not_bury_a_group(
                     assert status.held > 60
                     assert status.delay > 15
                     nursery.cancel_scope.cancel()
-            # Those who are in the log, and those who never came there.
+            # Commands that reached the log, and commands that were rejected before that.
             assert outcomes == {
                 "committed, but not appli": 60,
                 "the state machine of gro": 60,
@@ -84,7 +84,7 @@ async def test_callers_who_ask_again_and_again_do_not_bury_a_group(
 
 
 async def gather(cluster: Cluster, node_id: int) -> None:
-    """Have a node lead all groups, each with a few commands."""
+    """Make one node lead all groups, and commit a few commands in each."""
     for group_id in cluster.group_ids:
         leader = await cluster.leader(group_id)
         if leader.node_id != node_id:
@@ -96,9 +96,7 @@ async def gather(cluster: Cluster, node_id: int) -> None:
 
 
 async def fall_behind(cluster: Cluster, leader: int, behind: int) -> None:
-    """Propose what the machines of a node do not apply, and wait until its
-    leader has heard of that.
-    """
+    """Propose commands that node `behind` cannot apply, and wait until the leader sees it lag."""
     for group_id in cluster.group_ids:
         group = cluster.nodes[leader].group(group_id)
         async with trio.open_nursery() as nursery:
@@ -110,7 +108,7 @@ async def fall_behind(cluster: Cluster, leader: int, behind: int) -> None:
 
 
 @pytest.mark.parametrize("behind", [2, 3])
-async def test_a_node_that_stops_hands_over_to_one_that_can_answer(
+async def test_a_stopping_node_transfers_leadership_to_a_replica_that_keeps_up(
     thread_clock: trio.testing.MockClock, behind: int
 ) -> None:
     async with running_cluster(machine=Database) as cluster:
@@ -125,7 +123,7 @@ async def test_a_node_that_stops_hands_over_to_one_that_can_answer(
                 )
 
 
-async def test_no_leader_is_moved_to_a_node_that_could_not_answer(
+async def test_leadership_is_not_moved_to_a_lagging_state_machine(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=2, machine=Database) as cluster:
@@ -146,7 +144,7 @@ async def test_no_leader_is_moved_to_a_node_that_could_not_answer(
 
 
 @pytest.mark.parametrize("asked", ["leader", "other"])
-async def test_a_leader_whose_machine_hangs_hands_over(
+async def test_a_leader_with_a_hung_state_machine_transfers_leadership(
     thread_clock: trio.testing.MockClock, asked: str
 ) -> None:
     async with running_cluster(machine=Database) as cluster:
@@ -164,14 +162,13 @@ async def test_a_leader_whose_machine_hangs_hands_over(
                 assert (event.group_id, event.successor) == (1, cluster.nodes[2].group().leader)
                 assert 1.0 <= event.seconds < 1.5
                 assert node.group().leader != 1
-            # The database is back: everything is where it is elsewhere, and
-            # its node may lead again.
+            # The database is back: the replica catches up, and its node may lead again.
             await cluster.settle()
             assert await cluster.nodes[2].group().transfer_leadership(1) == 1
             assert await propose_until_done(lambda: node.group().propose("last"))
 
 
-async def test_a_leader_goes_on_if_no_machine_is_ahead_of_its_own(
+async def test_a_leader_stays_if_no_other_state_machine_is_ahead(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Database) as cluster:

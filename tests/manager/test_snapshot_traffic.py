@@ -21,7 +21,7 @@ from trioraft.wire import SnapshotPiece, decode_piece, encode_piece
 
 
 class Wire:
-    """Takes pieces, and remembers when."""
+    """A stub transport that records each piece with its time."""
 
     def __init__(self, payload_bytes_max: int = 16 << 20) -> None:
         self.payload_bytes_max = payload_bytes_max
@@ -119,12 +119,12 @@ def test_a_peer_does_not_take_a_slow_stream_for_a_dead_connection() -> None:
     assert 2 * traffic.piece_bytes / (1 << 13) < RpcServerConfig().read_timeout / 2
 
 
-def test_answers_are_waited_for_in_election_timeouts() -> None:
+def test_the_reply_timeout_is_three_election_timeouts() -> None:
     assert make(election_timeout=2.0).reply_timeout == 6.0
 
 
 class Places:
-    """How many streams run at once, by peer."""
+    """Tracks the order and concurrency of outgoing streams."""
 
     def __init__(self, traffic: NodeSnapshotTraffic) -> None:
         self.traffic = traffic
@@ -142,7 +142,7 @@ class Places:
 
 
 class TestPlaces:
-    async def test_as_many_streams_go_out_as_the_node_may_have(
+    async def test_outgoing_streams_are_limited_per_node(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         places = Places(make(snapshot_streams_max=3, snapshot_streams_per_peer_max=1))
@@ -153,7 +153,7 @@ class TestPlaces:
         assert places.most == 3
         assert trio.current_time() - start == pytest.approx(4.0)
 
-    async def test_a_peer_gets_its_share_in_the_order_of_asking_and_holds_up_no_other(
+    async def test_streams_to_one_peer_run_in_order_without_blocking_other_peers(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         places = Places(make(snapshot_streams_max=4, snapshot_streams_per_peer_max=1))
@@ -167,7 +167,7 @@ class TestPlaces:
             assert places.now == [2, 3]
         assert places.order == [0, 9, 1, 2, 3, 4, 5]
 
-    async def test_a_stream_that_is_cancelled_gives_its_place_back(
+    async def test_a_cancelled_stream_releases_its_slot(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         places = Places(make(snapshot_streams_max=1, snapshot_streams_per_peer_max=1))
@@ -183,7 +183,7 @@ class TestPlaces:
     async def test_streams_to_a_busy_peer_share_one_pause(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
-        """Otherwise thousands of groups would ask it one by one, each on a new connection."""
+        """Otherwise thousands of groups would retry one by one, each on a new connection."""
         traffic, offers = make(), 0
 
         async def offer() -> None:
@@ -202,7 +202,7 @@ class TestPlaces:
                 assert trio.current_time() == now, "a stream to another peer waits too"
             nursery.cancel_scope.cancel()
 
-    def test_places_for_what_comes_in_are_counted_apart_and_never_waited_for(self) -> None:
+    def test_incoming_slots_are_counted_separately_and_never_block(self) -> None:
         traffic = make(snapshot_streams_max=2)
         first, second, third = traffic.incoming(), traffic.incoming(), traffic.incoming()
         with first as one, second as two, third as three:
@@ -212,7 +212,9 @@ class TestPlaces:
 
 
 class TestBandwidth:
-    async def test_it_is_kept_and_used(self, autojump_clock: trio.testing.MockClock) -> None:
+    async def test_the_bandwidth_is_fully_used_and_shared_fairly(
+        self, autojump_clock: trio.testing.MockClock
+    ) -> None:
         wire = Wire()
         traffic = make(wire, snapshot_bandwidth=1_000_000)
         start = trio.current_time()
@@ -232,10 +234,10 @@ class TestBandwidth:
         ]
         assert max(shares) - min(shares) <= 20_000
 
-    async def test_no_second_has_more_than_its_share(
+    async def test_the_limit_holds_in_every_one_second_window(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
-        """Not after a pause either: what was not used is lost, but for a moment's worth."""
+        """This also holds after a pause: unused bandwidth allows only a small burst."""
         wire = Wire()
         traffic = make(wire, snapshot_bandwidth=100_000)
         for _ in range(3):
@@ -249,7 +251,7 @@ class TestBandwidth:
                 <= 1.2 * 100_000 + 10_200
             )
 
-    async def test_several_senders_take_turns_in_the_order_of_asking(
+    async def test_senders_are_served_in_request_order(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         wire = Wire()
@@ -276,7 +278,7 @@ class TestBandwidth:
             assert trio.current_time() - start < 1
             nursery.cancel_scope.cancel()
 
-    async def test_what_left_is_counted_and_what_did_not_is_not(
+    async def test_only_bytes_actually_sent_are_counted(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         wire, counters = Wire(), Counters()
@@ -287,7 +289,7 @@ class TestBandwidth:
             await send(traffic, 2, piece(size=500))
         assert counters.snapshot_bytes_out == 500
 
-    async def test_it_never_blocks_the_loop_and_is_always_a_checkpoint(
+    async def test_sending_is_always_a_checkpoint(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         traffic = make(
@@ -299,7 +301,7 @@ class TestBandwidth:
 
 @asynccontextmanager
 async def _at_once(peer: int) -> AsyncIterator[SendPiece]:
-    """A transport that has room."""
+    """A transport that never blocks."""
 
     async def send_piece(data: bytes) -> None:
         pass

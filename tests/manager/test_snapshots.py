@@ -27,7 +27,7 @@ async def write(node: SimNode, count: int, name: str = "v", group_id: int = 1) -
         await propose_until_done(lambda n=n: node.group(group_id).propose(f"{name}{n}"))
 
 
-async def test_a_log_is_cut_behind_its_snapshots(
+async def test_the_log_is_compacted_after_snapshots(
     thread_clock: trio.testing.MockClock, seed: int
 ) -> None:
     with trio.fail_after(300):
@@ -60,14 +60,14 @@ async def test_SN_15_a_follower_that_was_away_too_long_gets_a_snapshot_and_agree
             assert len(commands) == 113
             assert away.up.counters.snapshots_received == 1
             assert away.machines[1].indexes == leader.machines[1].indexes
-            # It is a replica like any other: it goes on, and starts again from what it has.
+            # It is now an ordinary replica, which restarts from its own snapshot and log.
             await cluster.crash(away.node_id)
             await write(leader, 3, "d")
             await cluster.start(away.node_id)
             assert len(await cluster.settle()) == 116
 
 
-async def test_all_nodes_start_again_from_their_snapshots(
+async def test_all_nodes_restart_from_their_snapshots(
     thread_clock: trio.testing.MockClock, seed: int
 ) -> None:
     with trio.fail_after(300):
@@ -79,7 +79,7 @@ async def test_all_nodes_start_again_from_their_snapshots(
             for node_id in cluster.node_ids:
                 await cluster.stop(node_id)
             await cluster.start()
-            for node in cluster.running():  # the machines are still being restored
+            for node in cluster.running():  # the state machines are still being restored
                 applied = node.group().status().applied_index
                 assert applied <= max(node.machines[1].indexes, default=0)
             leader = await cluster.leader()
@@ -91,7 +91,7 @@ async def test_all_nodes_start_again_from_their_snapshots(
             )
 
 
-async def test_SN_5_a_leader_whose_log_is_gone_sends_its_snapshot_to_one_that_has_nothing(
+async def test_SN_5_a_leader_with_a_compacted_log_sends_its_snapshot_to_an_empty_follower(
     thread_clock: trio.testing.MockClock, seed: int
 ) -> None:
     with trio.fail_after(300):
@@ -109,7 +109,7 @@ async def test_SN_5_a_leader_whose_log_is_gone_sends_its_snapshot_to_one_that_ha
             await eventually(lambda: len(away.machines[1].commands) == 100, 60)
 
 
-async def test_a_snapshot_that_has_rotted_is_taken_again_when_a_follower_needs_it(
+async def test_a_corrupt_snapshot_is_retaken_when_a_follower_needs_it(
     thread_clock: trio.testing.MockClock, seed: int
 ) -> None:
     with trio.fail_after(600):
@@ -129,15 +129,15 @@ async def test_a_snapshot_that_has_rotted_is_taken_again_when_a_follower_needs_i
             assert leader.events.of(trioraft.SnapshotFailed)
 
 
-async def test_a_stream_to_a_group_that_is_removed_there_is_refused_at_once(
+async def test_a_stream_to_a_removed_replica_is_rejected_immediately(
     thread_clock: trio.testing.MockClock, seed: int
 ) -> None:
     with trio.fail_after(600):
         async with running_cluster(seed=seed, group_config=GroupConfig(keep_entries=0)) as cluster:
             leader = await cluster.leader()
             other = next(node for node in cluster.running() if node is not leader)
-            # Only a replica that has answered this leader is sent a snapshot: the leader knows
-            # by what number to call it.
+            # The leader sends a snapshot only to a replica that has responded, because it needs the
+            # replica number.
             await eventually(lambda: leader.group().status().match[other.node_id] > 0)
             await other.up.remove_group(1, force=True)
             await write(leader, 20)
@@ -171,7 +171,7 @@ async def test_a_dead_follower_does_not_let_the_log_grow(
 
 
 class Stubborn(Journal):
-    """Its snapshots fail as told."""
+    """A journal whose snapshots fail in the way that `trouble` selects."""
 
     trouble: str = "none"
     released = threading.Event()
@@ -239,7 +239,7 @@ async def test_SN_12_snapshot_code_that_hangs_stops_nothing_and_is_seen(
         Stubborn.released.set()
 
 
-async def test_snapshots_of_a_machine_without_any_are_refused_by_name(
+async def test_snapshot_fails_for_a_state_machine_without_snapshot_support(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
     class Plain(StateMachine):
@@ -250,7 +250,7 @@ async def test_snapshots_of_a_machine_without_any_are_refused_by_name(
             self.commands.append(command)
 
     with trio.fail_after(120):
-        async with running_cluster(seed=seed, group_config=SMALL, machine=Plain) as cluster:  # type: ignore[arg-type]  # of any type
+        async with running_cluster(seed=seed, group_config=SMALL, machine=Plain) as cluster:  # type: ignore[arg-type]  # not a Journal
             leader = await cluster.leader()
             await write(leader, 60)
             assert leader.group().status().first_index == 1
@@ -279,7 +279,7 @@ async def test_memory_for_logs_is_bounded_and_what_left_it_is_read_back(
             assert len(await cluster.settle()) == 300
 
 
-async def test_a_node_that_is_full_of_entries_trims_the_groups_that_rest(
+async def test_a_node_at_its_log_memory_limit_evicts_entries_of_idle_groups(
     thread_clock: trio.testing.MockClock, seed: int
 ) -> None:
     config = MultiRaftConfig(log_memory_bytes_max=65536)
@@ -304,7 +304,7 @@ async def test_a_node_that_is_full_of_entries_trims_the_groups_that_rest(
                 assert len(node.machines[group_id].commands) == 100
 
 
-async def test_entries_that_could_not_leave_memory_leave_it_when_they_can(
+async def test_pinned_entries_are_evicted_from_memory_once_released(
     autojump_clock: trio.testing.MockClock, seed: int
 ) -> None:
     config = MultiRaftConfig(log_memory_bytes_max=65536)

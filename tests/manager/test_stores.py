@@ -35,7 +35,7 @@ async def test_a_replaced_disk_is_let_in_once_the_old_one_is_forgotten(
         with trio.fail_after(200):
             await eventually(lambda: sees(cluster, 1, 2, 3))
             await cluster.stop(3)
-            await cluster.start(3)  # its second start: the new disk begins to count anew
+            await cluster.start(3)  # its second incarnation; a new disk restarts the count
             await eventually(
                 lambda: all(cluster.nodes[i].up.status().peers[3].incarnation == 2 for i in (1, 2))
             )
@@ -51,7 +51,7 @@ async def test_a_replaced_disk_is_let_in_once_the_old_one_is_forgotten(
                 lambda: sees(cluster, 1, 3) and sees(cluster, 2, 3) and sees(cluster, 3, 1, 2)
             )
 
-            # The new one is remembered as well as the old one was.
+            # The new store id is pinned in turn, so the old disk is now rejected.
             await cluster.crash(1, 3)
             cluster.nodes[3].disk = old_disk
             await cluster.start(1, 3)
@@ -64,10 +64,10 @@ async def test_a_replaced_disk_is_let_in_once_the_old_one_is_forgotten(
             )
 
 
-async def test_callers_at_a_node_with_another_disk_hear_that_it_is_refused(
+async def test_callers_on_a_node_with_a_new_disk_get_the_rejection_reason(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The others are up, so "silent" alone would send the operator to them."""
+    """The peers are up, so "unreachable" alone would point the operator at the wrong nodes."""
     async with running_cluster() as cluster:
         await eventually(lambda: sees(cluster, 1, 2, 3) and sees(cluster, 2, 3))
         await replace_disk(cluster, 3)
@@ -143,12 +143,10 @@ async def test_a_store_that_cannot_be_forgotten_stays_known(
             assert not sees(cluster, 1, 3)
 
 
-async def test_a_store_is_forgotten_while_it_waits_to_be_remembered(
+async def test_a_store_can_be_forgotten_before_its_id_is_persisted(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The disk was replaced before the first one was ever written down; what waited must not
-    be remembered after all.
-    """
+    """The disk is replaced before its store id was persisted. The pending write must be dropped."""
 
     async def fail(call: DiskCall) -> None:
         if "node.toml" in call.path:
@@ -191,11 +189,11 @@ async def test_requests_of_a_replaced_node_count_anew(
             assert manager.counters.messages_duplicate == 1
 
 
-async def test_what_the_former_process_asked_for_is_not_answered_to_the_next_one(
+async def test_a_response_for_the_old_store_is_not_sent_to_the_new_one(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its processes and requests are numbered from 1 again: the answer would be taken for
-    that to another request.
+    """A new disk numbers incarnations and requests from 1 again, so a late response would be
+    matched with the wrong request.
     """
     async with running_cluster(nodes=2, members={1}) as cluster:
         with trio.fail_after(100):
@@ -220,10 +218,10 @@ async def test_what_the_former_process_asked_for_is_not_answered_to_the_next_one
             assert manager.counters.messages_out == before + 1
 
 
-async def test_nothing_counts_between_the_old_store_and_the_next_one(
+async def test_messages_are_ignored_until_the_new_store_connects(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """A connection of the old one may still be open."""
+    """A connection from the old store may still be open."""
     async with running_cluster(groups=0) as cluster:
         with trio.fail_after(100):
             await eventually(lambda: sees(cluster, 1, 2, 3))
@@ -233,6 +231,6 @@ async def test_nothing_counts_between_the_old_store_and_the_next_one(
             before = manager.counters.messages_in
             manager.receiver.messages(3, [Envelope(GroupKey(5), Forward(7, 1, b""))])
             assert manager.counters.messages_in == before
-            # But for where nodes are, which no disk vouches for.
+            # Address announcements are the exception, since they do not depend on a store.
             manager.receiver.messages(3, [Envelope(NO_GROUP, NodeAddress(9, 1, "127.0.0.1:5009"))])
             await eventually(lambda: manager.addresses.get(9) == "127.0.0.1:5009")

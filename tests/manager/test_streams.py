@@ -22,9 +22,7 @@ SMALL = GroupConfig(snapshot_entries=20, keep_entries=5)
 
 @attrs.define
 class TailReader:
-    """Reads at one node, and after each restart of it goes on behind the
-    last index that it has seen.
-    """
+    """Tails the log on one node, and resumes after the last seen index when the node restarts."""
 
     node: SimNode
     last: int = 0
@@ -79,7 +77,7 @@ async def test_CL_8_a_tail_never_goes_back_over_restart_snapshot_and_partition(
 
                 await cluster.leader()
                 await write("a")
-                # A leader that is cut off has entries at its end that are none in the end.
+                # An isolated leader appends entries that are later overwritten.
                 leader = await cluster.leader()
                 cluster.network.isolate(leader.node_id)
                 for n in range(5):
@@ -95,7 +93,7 @@ async def test_CL_8_a_tail_never_goes_back_over_restart_snapshot_and_partition(
                 cluster.network.heal_all()
                 await caught_up()
                 assert readers[leader.node_id].resets >= 1, "what it missed is in a snapshot only"
-                # One by one through a crash, with news meanwhile; then all at once.
+                # Crash each node in turn while writes continue, and then all at once.
                 for node_id in cluster.node_ids:
                     await cluster.crash(node_id)
                     await write(f"c{node_id}-")
@@ -126,7 +124,7 @@ async def _propose_in_vain(node: SimNode, number: int) -> None:
         await node.group().propose(f"vain{number}")
 
 
-async def test_a_reader_that_comes_late_is_told_where_the_log_begins(
+async def test_a_late_reader_gets_a_reset_to_the_snapshot(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=1, group_config=SMALL) as cluster:
@@ -159,7 +157,7 @@ async def test_a_reader_that_comes_late_is_told_where_the_log_begins(
                     node.group().tail(index)  # type: ignore[arg-type]  # bad input, on purpose
 
 
-async def test_changes_are_numbered_without_holes_and_end_with_the_group(
+async def test_changes_are_numbered_without_gaps_and_end_with_the_group(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -210,7 +208,7 @@ async def test_changes_are_numbered_without_holes_and_end_with_the_group(
             assert rest == seen[leader.node_id][-1:], "how it was last, and the end"
 
 
-async def test_a_slow_reader_of_changes_misses_the_oldest_and_sees_it_by_the_numbers(
+async def test_a_slow_reader_misses_the_oldest_changes_and_sees_a_gap(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:

@@ -18,7 +18,7 @@ HOUR = 3600.0
 
 
 class Diary(Journal):
-    """Remembers when each command came."""
+    """Records each command with its timestamp."""
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
         return super().apply([command, context.time], context)
@@ -26,7 +26,7 @@ class Diary(Journal):
 
 @pytest.fixture
 def wrong(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """By how many seconds the clock of this machine is ahead."""
+    """Patch the wall clock. The list holds its offset in seconds."""
     ahead, right = [0.0], time.time
     monkeypatch.setattr(time, "time", lambda: right() + ahead[0])
     return ahead

@@ -30,7 +30,7 @@ ELECTION: Final = MultiRaftConfig().election_timeout
 
 
 async def fail(call: Callable[[], Awaitable[Any]], *, within: float = TIMEOUT) -> RaftError:
-    """Have a call fail in time; return how."""
+    """Check that a call fails within the time limit, and return its error."""
     start = trio.current_time()
     with pytest.raises(RaftError) as caught:
         await call()
@@ -39,14 +39,14 @@ async def fail(call: Callable[[], Awaitable[Any]], *, within: float = TIMEOUT) -
 
 
 def leave_alone(cluster: Cluster, *node_ids: int) -> None:
-    """Cut these nodes off from all others, and not from each other."""
+    """Partition these nodes from all others, but not from each other."""
     for node_id in node_ids:
         for other in set(cluster.node_ids) - {*node_ids}:
             cluster.network.cut(node_id, other)
 
 
 @pytest.mark.parametrize("at", ["leader", "other"])
-async def test_beside_a_leader_that_has_lost_its_majority(
+async def test_calls_time_out_when_the_leader_loses_its_majority(
     autojump_clock: trio.testing.MockClock, at: str
 ) -> None:
     async with running_cluster(nodes=5, machine=Shelf) as cluster:
@@ -85,7 +85,9 @@ async def test_beside_a_leader_that_has_lost_its_majority(
             assert [len(one.group().driver.proposals) for one in cluster.running()] == [0] * 5
 
 
-async def test_beside_a_leader_whose_disk_hangs(autojump_clock: trio.testing.MockClock) -> None:
+async def test_calls_time_out_when_the_leader_disk_hangs(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -117,7 +119,9 @@ async def test_beside_a_leader_whose_disk_hangs(autojump_clock: trio.testing.Moc
             assert sorted(await cluster.settle()) == sorted(errors), "once each"
 
 
-async def test_beside_a_leader_whose_disk_is_full(autojump_clock: trio.testing.MockClock) -> None:
+async def test_calls_report_a_full_disk_on_the_leader(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with running_cluster(machine=Shelf) as cluster:
         with trio.fail_after(100):
             leader, other = await leader_and_other(cluster)
@@ -138,7 +142,7 @@ async def test_beside_a_leader_whose_disk_is_full(autojump_clock: trio.testing.M
 
 
 class Stuck(Shelf):
-    """Hangs at one node in the middle of a command."""
+    """Hangs in `apply` on one node."""
 
     blocking = True
     node_id = 0
@@ -151,7 +155,7 @@ class Stuck(Shelf):
 
 
 @pytest.mark.parametrize("at", ["leader", "other"])
-async def test_beside_a_leader_whose_machine_is_stuck(
+async def test_calls_time_out_when_the_leader_state_machine_hangs(
     thread_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, at: str
 ) -> None:
     async with running_cluster(machine=Stuck) as cluster:
@@ -188,7 +192,7 @@ async def test_beside_a_leader_whose_machine_is_stuck(
             assert not leader.group()._applier.has_callers
 
 
-async def test_a_follower_whose_machine_is_stuck_says_so_to_its_readers(
+async def test_follower_reads_report_a_hung_state_machine(
     thread_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster(machine=Stuck) as cluster:
@@ -227,14 +231,14 @@ async def test_a_follower_that_is_cut_off_in_the_middle_of_a_read(
                 cluster.network.isolate(other.node_id)
                 return index
 
-            group._requests.ask = tell  # type: ignore[method-assign]  # the leader's answer is the last thing that is heard
+            group._requests.ask = tell  # type: ignore[method-assign]  # isolate the node after the response
             error = await fail(lambda: group.read("count", level="follower"))
             assert type(error) is BusyError
             assert "not committed within 9 s: nodes" in str(error)
 
 
 @pytest.mark.parametrize("call", ["propose", "read"])
-async def test_a_killed_leader_is_not_named_and_its_election_not_noticed(
+async def test_calls_wait_out_the_election_after_a_leader_crash(
     autojump_clock: trio.testing.MockClock, call: str
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
@@ -253,7 +257,7 @@ async def test_a_killed_leader_is_not_named_and_its_election_not_noticed(
 
 
 async def errors_in_a_loop(call: Callable[[], Awaitable[Any]]) -> list[RaftError]:
-    """What a program hears in ten election timeouts that asks again at once after each error."""
+    """Retry a call without delay for ten election timeouts, and return the errors."""
     errors = list[RaftError]()
     with trio.move_on_after(10 * ELECTION):
         while True:
@@ -264,7 +268,7 @@ async def errors_in_a_loop(call: Callable[[], Awaitable[Any]]) -> list[RaftError
     return errors
 
 
-async def test_who_asks_again_at_once_does_not_spin_without_a_leader(
+async def test_immediate_retries_do_not_spin_without_a_leader(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
@@ -282,7 +286,7 @@ async def test_who_asks_again_at_once_does_not_spin_without_a_leader(
                 assert "are unreachable, and there is no majority without them" in str(errors[-1])
 
 
-async def test_who_asks_again_at_once_does_not_spin_beside_a_full_queue(
+async def test_immediate_retries_do_not_spin_on_a_full_queue(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
@@ -336,7 +340,7 @@ async def test_a_node_without_a_connection_to_the_leader_waits_for_one(
             assert "they follow a leader that it cannot reach" in str(errors[-1])
 
 
-async def test_a_leader_whose_node_comes_back_without_the_group_is_not_asked_again_and_again(
+async def test_a_former_leader_without_the_group_is_not_retried_repeatedly(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:
@@ -348,7 +352,7 @@ async def test_a_leader_whose_node_comes_back_without_the_group_is_not_asked_aga
             assert other.up.counters.forwards - forwards <= 2
 
 
-async def test_beside_a_leader_whose_replica_is_removed_meanwhile(
+async def test_calls_during_and_after_the_removal_of_the_leader(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=4, machine=Shelf) as cluster:
@@ -391,7 +395,7 @@ async def test_beside_a_leader_whose_replica_is_removed_meanwhile(
                 )
 
 
-async def test_a_group_that_is_not_open_on_a_majority_says_so(
+async def test_errors_report_a_group_that_is_not_open_on_a_majority(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=3, members=(1,), groups=1, machine=Shelf) as cluster:
@@ -410,7 +414,7 @@ async def test_a_group_that_is_not_open_on_a_majority_says_so(
             )
 
 
-async def test_who_asks_again_at_once_does_not_spin_beside_a_replica_that_is_gone(
+async def test_immediate_retries_do_not_spin_on_a_removed_replica(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Shelf) as cluster:

@@ -55,11 +55,11 @@ class Ledger(Replicated):
 
 
 class Relay:
-    """Stands in front of one node, records what passes, and can cut all connections."""
+    """A TCP proxy for one node that records all traffic and can close all connections."""
 
     def __init__(self) -> None:
         self.port = 0
-        """Where the node listens. 0: it is away, and callers wait."""
+        """The node's port. While it is 0, the node is down and connections wait."""
         self.address = ""
         self.seen = bytearray()
         self._scopes: set[trio.CancelScope] = set()
@@ -176,7 +176,7 @@ async def three(directory: Path) -> AsyncIterator[Three]:
 
 
 class Load:
-    """Clients that call without a pause, each on the object of one node."""
+    """Clients that call continuously, each on one node's replica."""
 
     def __init__(self, cluster: Three) -> None:
         self._cluster = cluster
@@ -191,7 +191,7 @@ class Load:
             self.slowest = max(self.slowest, trio.current_time() - began)
 
     async def wait(self, more: int) -> None:
-        """Wait until so many more calls were answered."""
+        """Wait until `more` additional calls have completed."""
         wanted = self.done + more
         while self.done < wanted:
             await trio.sleep(0.005)
@@ -216,7 +216,7 @@ async def test_no_command_can_be_read_on_the_wire(tmp_path: Path) -> None:
 
 
 async def test_certificates_and_authority_are_replaced_under_load(tmp_path: Path) -> None:
-    """In three steps, as the manual says: both authorities, new certificates, the new authority."""
+    """The three documented steps: trust both CAs, replace the certificates, drop the old CA."""
     old, new = Mint(tmp_path, "old"), Mint(tmp_path, "new")
     async with three(tmp_path) as cluster:
         files = {number: old.make(number) for number in (1, 2, 3)}
@@ -241,7 +241,7 @@ async def test_certificates_and_authority_are_replaced_under_load(tmp_path: Path
         assert terms == {
             manager.get_group(1).status().term for manager in cluster.managers.values()
         }
-        # New connections use the new certificates: the old authority is known nowhere.
+        # New connections use the new certificates, and no node trusts the old CA.
         for relay in cluster.relays.values():
             relay.cut()
         while cluster.lanes("connects") != [count + 2 for count in before]:
@@ -277,14 +277,14 @@ async def test_a_cluster_goes_from_plain_text_to_tls(tmp_path: Path) -> None:
                         await cluster.wait_lanes()
                         await load.wait(10)
                         load.is_over = True
-                # What an operator looks for before the next step.
+                # An operator checks this before the next step.
                 await cluster.wait_lanes("encrypted_lanes")
             nursery.cancel_scope.cancel()
         assert load.slowest < 5
         assert max(len(ledger.notes) for ledger in cluster.ledgers.values()) == load.done
 
 
-# What is refused at the start.
+# Configurations that are rejected at startup.
 
 
 def opened(tls: TlsConfig | None, **options: Any) -> Any:
@@ -307,7 +307,7 @@ async def refused(text: str, tls: TlsConfig | None, **options: Any) -> None:
             pytest.fail("the node has started")
 
 
-async def test_SE_1_beyond_this_machine_a_node_needs_tls_or_a_word(tmp_path: Path) -> None:
+async def test_SE_1_non_loopback_addresses_require_tls_or_insecure(tmp_path: Path) -> None:
     both = r"pass tls=TlsConfig\(\.\.\.\), or set insecure=True in"
     server = RpcServerConfig(bind_addr="0.0.0.0:0")
     storage = WalStorage(StorageConfig(base_dir=tmp_path / "data"))
@@ -321,13 +321,13 @@ async def test_SE_1_beyond_this_machine_a_node_needs_tls_or_a_word(tmp_path: Pat
             assert manager.bound_addresses
 
 
-async def test_certificates_of_others(tmp_path: Path) -> None:
+async def test_foreign_or_invalid_certificates_are_rejected(tmp_path: Path) -> None:
     mint = Mint(tmp_path)
     await refused("belongs to node 2 of cluster 'test', but this is node 1", mint.make(2))
     await refused("cluster 'other', but this is .* 'test'", mint.make(1, cluster="other"))
     await refused("belongs to client ops", mint.make("ops"))
     await refused("has expired", mint.make(1, begin=-3, end=-1))
-    await refused("must be a TlsConfig", {"key": "x"})  # type: ignore[arg-type]  # that is the point
+    await refused("must be a TlsConfig", {"key": "x"})  # type: ignore[arg-type]  # bad input
 
 
 async def test_a_network_in_memory_has_no_tls(tmp_path: Path) -> None:
@@ -336,7 +336,7 @@ async def test_a_network_in_memory_has_no_tls(tmp_path: Path) -> None:
     await refused("MemoryTransport does not support `tls`", tls, transport=transport, server=None)
 
 
-async def test_reload_without_certificates_says_so() -> None:
+async def test_reload_certificates_fails_without_tls() -> None:
     with trio.fail_after(10):
         async with opened(None) as manager:
             with pytest.raises(ConfigError, match="pass `tls` to open_manager"):
@@ -346,7 +346,7 @@ async def test_reload_without_certificates_says_so() -> None:
 # While a node runs.
 
 
-async def test_changed_files_are_taken_without_a_call(
+async def test_changed_certificate_files_are_reloaded_automatically(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(_certificates, "POLL_SECONDS", 0.01)
@@ -371,10 +371,10 @@ async def test_changed_files_are_taken_without_a_call(
             assert "the certificate of node 1 of cluster 'test' is valid until 2" in caplog.text
 
 
-async def test_refused_files_are_tried_again(
+async def test_rejected_certificate_files_are_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A certificate may be valid a moment later, when nothing changes the files."""
+    """A certificate may become valid later without any change to the files."""
     monkeypatch.setattr(_certificates, "POLL_SECONDS", 0.01)
     mint, events = Mint(tmp_path), Events()
     tls = mint.make(1)
@@ -393,7 +393,7 @@ async def test_refused_files_are_tried_again(
             assert [event.reason for event in events.of(CertificatesRefused)] == ["not valid yet"]
 
 
-def test_the_end_of_a_certificate_is_announced(tmp_path: Path) -> None:
+def test_certificate_expiry_is_announced(tmp_path: Path) -> None:
     days = 86400.0
     clock = {"now": time.time()}
     credentials = Credentials(Mint(tmp_path, days=400).make(1, end=90))

@@ -20,7 +20,7 @@ from .cluster import Cluster, propose_until_done, running_cluster
 
 
 async def trace_one(cluster: Cluster, spans: InMemorySpanExporter, tracer: trace.Tracer) -> str:
-    """Propose a command at a node that does not lead, in a span of the application."""
+    """Propose a command on a follower within an application span, and return the trace id."""
     leader = await cluster.leader()
     other = next(node for node in cluster.running() if node is not leader)
     await propose_until_done(lambda: other.group().propose("first"))

@@ -42,7 +42,7 @@ async def test_a_transfer_takes_round_trips_and_no_timeout(
             assert await propose_until_done(lambda: leader.group().propose("second")) == 2
 
 
-async def test_somebody_leads_where_no_target_is_named(
+async def test_a_transfer_without_a_target_picks_a_follower(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -60,7 +60,7 @@ async def test_LT_1_a_target_that_lags_is_caught_up_first(
             await cluster.crash(target.node_id)
             for n in range(100):
                 await leader.group().propose(n)
-            await leader.group().snapshot()  # what it lacks is in a snapshot alone
+            await leader.group().snapshot()  # the missing entries are now only in a snapshot
             await cluster.start(target.node_id)
             with trio.fail_after(20):
                 while True:
@@ -74,7 +74,7 @@ async def test_LT_1_a_target_that_lags_is_caught_up_first(
             await eventually(lambda: len(target.machines[1].commands) == 101)
 
 
-async def test_LT_4_targets_that_cannot_lead_are_refused_and_nothing_changes(
+async def test_LT_4_invalid_targets_are_rejected_and_nothing_changes(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
@@ -141,7 +141,7 @@ async def test_LT_8_under_load_nothing_is_lost_and_nothing_applied_twice(
             assert set(acknowledged) <= set(commands) <= {*acknowledged, *unknown}
 
 
-async def test_a_node_that_stops_hands_over_before_it_goes(
+async def test_a_stopping_node_transfers_leadership_first(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(groups=20) as cluster:
@@ -158,10 +158,10 @@ async def test_a_node_that_stops_hands_over_before_it_goes(
             assert trio.current_time() - start < 1.0, "an election timeout has passed"
 
 
-async def test_what_another_node_leads_by_now_stays_there(
+async def test_hand_over_skips_groups_that_another_node_now_leads(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Between the decision to hand groups over and the turn of each, leaders change."""
+    """Leadership can change between planning the transfers and starting each one."""
     async with running_cluster() as cluster:
         with trio.fail_after(60):
             leader, (other, _) = await leader_and_others(cluster)
@@ -170,7 +170,7 @@ async def test_what_another_node_leads_by_now_stays_there(
             assert leader.group().is_leader
 
 
-async def test_nobody_counts_on_a_node_again_once_it_has_said_goodbye(
+async def test_a_node_stays_not_live_after_announcing_its_shutdown(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -185,7 +185,7 @@ async def test_nobody_counts_on_a_node_again_once_it_has_said_goodbye(
                 assert node.events.of(PeerLiveness) == [PeerLiveness(leader.node_id, False)]
 
 
-async def test_a_node_whose_peers_are_gone_stops_all_the_same(
+async def test_a_node_shuts_down_even_if_its_peers_are_dead(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -209,7 +209,7 @@ class TestBalance:
                 await eventually(lambda: leading(cluster) == [3, 3, 3])
                 assert await cluster.nodes[1].up.balance_leaders() == {}
 
-    async def test_groups_go_where_they_are_wanted(
+    async def test_leaders_move_to_their_preferred_nodes(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_cluster(groups=6) as cluster:
@@ -227,7 +227,7 @@ class TestBalance:
                 )
                 assert moved == dict.fromkeys(cluster.group_ids, 1), "the first that is there"
 
-    async def test_bad_preferences_are_refused(
+    async def test_bad_preferences_are_rejected(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_cluster(nodes=1) as cluster:
@@ -236,7 +236,7 @@ class TestBalance:
                     with pytest.raises(trioraft.ConfigError):
                         await cluster.nodes[1].up.balance_leaders(prefer)  # type: ignore[arg-type]  # bad input, on purpose
 
-    def test_the_plan(self) -> None:
+    def test_plan_balance(self) -> None:
         led = {1: [2, 3], 2: [2, 3], 3: [3], 4: list[int]()}
         assert plan_balance(led, {1: 4}, 1, {}) == {1: 2, 2: 3}
         assert plan_balance(led, {1: 4, 2: 4, 3: 3}, 1, {}) == {}

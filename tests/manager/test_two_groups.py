@@ -19,7 +19,7 @@ from .cluster import Cluster, eventually, running_cluster
 
 @asynccontextmanager
 async def begun_with(*members: set[int]) -> AsyncIterator[Cluster]:
-    """Nodes that each begin group 1 with members of their own; none: the node does not begin it."""
+    """Each node bootstraps group 1 with its own list of voters. An empty set skips that node."""
     with trio.fail_after(300):
         async with running_cluster(nodes=len(members), lazy=True, groups=0) as cluster:
             for node_id, voters in enumerate(members, 1):
@@ -32,7 +32,7 @@ def told(cluster: Cluster, node_id: int) -> list[str]:
     return [str(event) for event in cluster.nodes[node_id].events.of(ReplicaMismatch)]
 
 
-async def test_both_sides_say_how_each_was_begun(
+async def test_both_sides_report_their_initial_voters(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with begun_with({1}, {1, 2, 3}, {1, 2, 3}) as cluster:
@@ -48,7 +48,7 @@ async def test_both_sides_say_how_each_was_begun(
             assert "add_group with join=True" in text
         records = [record for record in caplog.records if "different group" in record.message]
         assert {record.levelno for record in records} == {logging.ERROR}
-        # Both go on, and neither takes anything from the other. Either may lead.
+        # Both groups continue without exchanging entries, whichever node leads.
         for _ in range(3):
             await two.transfer_leadership()
             await two.propose("more")
@@ -59,10 +59,10 @@ async def test_both_sides_say_how_each_was_begun(
         assert len(told(cluster, 1)) <= 2, "once a minute for each node"
 
 
-async def test_members_that_both_lists_name_do_not_mix_the_groups(
+async def test_overlapping_initial_voters_do_not_merge_the_groups(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Each group has a majority, and nodes 1 to 3 are founders of both."""
+    """Each group has a majority, and nodes 1 to 3 are initial voters of both."""
     five = {1, 2, 3, 4, 5}
     async with begun_with({1, 2, 3}, {1, 2, 3}, five, five, five) as cluster:
         small, large = (cluster.nodes[node_id].group() for node_id in (1, 3))
@@ -75,7 +75,7 @@ async def test_members_that_both_lists_name_do_not_mix_the_groups(
         assert machines[3] == machines[4] == machines[5] == ["large-0", "large-1", "large-2"]
 
 
-async def test_a_node_with_a_group_of_its_own_does_not_become_a_member(
+async def test_a_node_that_bootstrapped_its_own_group_cannot_be_added(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with begun_with({1}, {2}) as cluster:
@@ -88,17 +88,17 @@ async def test_a_node_with_a_group_of_its_own_does_not_become_a_member(
             await one.change_membership(voters={1, 2})
         assert caught.value.kind == "mismatch"
         assert trio.current_time() < begun + 2, "the cause is known at once"
-        # The text says what to do.
+        # Follow the advice in the message.
         await cluster.nodes[2].up.remove_group(1, force=True)
         await cluster.nodes[2].up.add_group(1, join=True)
         await one.change_membership(voters={1, 2})
         assert one.status().mismatches == {}
 
 
-async def test_a_founder_whose_group_is_given_up_joins_the_other(
+async def test_an_initial_voter_can_discard_its_group_and_join_the_other(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The other group has it as a member from the beginning, by a number that never comes again."""
+    """The other group lists it as an initial voter, whose replica number cannot be reused."""
     async with begun_with({1}, {1, 2, 3}, {1, 2, 3}) as cluster:
         two = cluster.nodes[2].group()
         await two.propose("kept")
@@ -108,22 +108,22 @@ async def test_a_founder_whose_group_is_given_up_joins_the_other(
         await eventually(
             lambda: any("is rejoining the group" in text for text in told(cluster, leader))
         )
-        # The text says what to do.
+        # Follow the advice in the message.
         await two.change_membership(voters={2, 3})
         await two.change_membership(voters={1, 2, 3})
         await eventually(lambda: cluster.nodes[1].machines[1].commands == ["kept"])
         assert cluster.nodes[leader].group().status().mismatches == {}
 
 
-async def test_callers_on_both_sides_hear_the_reason(
+async def test_callers_on_both_sides_get_the_reason(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """No list has a majority that began with it."""
+    """Neither list of voters was bootstrapped by a majority of its nodes."""
     async with begun_with({1, 2}, {1, 2, 3}, set()) as cluster:
         for node_id in (1, 2):
             with pytest.raises(trioraft.NotLeaderError, match="different group with the same id"):
                 await cluster.nodes[node_id].group().propose("lost?")
-        # Neither can take in the other's nodes, so the text has another way out.
+        # Neither group can add the other's nodes, so the message suggests another remedy.
         assert "remove both and bootstrap again" in told(cluster, 1)[0]
         for node_id in (1, 2):
             await cluster.nodes[node_id].up.remove_group(1, force=True)
@@ -136,7 +136,7 @@ async def test_callers_on_both_sides_hear_the_reason(
         assert await cluster.nodes[1].group().propose("begun anew") == 1
 
 
-async def test_a_group_does_not_take_a_replica_that_joined_the_other(
+async def test_a_group_cannot_add_a_replica_that_joined_the_other(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with begun_with({1}, {2}, set()) as cluster:
@@ -151,7 +151,7 @@ async def test_a_group_does_not_take_a_replica_that_joined_the_other(
         assert cluster.nodes[1].machines[1].commands == ["one", "more"]
 
 
-async def test_a_group_goes_on_without_a_replica_in_an_absurd_term(
+async def test_a_group_continues_without_a_replica_with_an_implausible_term(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     all_three = {1, 2, 3}

@@ -21,8 +21,8 @@ from trioraft.wire import Hello, decode_welcome, encode_hello
 from .cluster import Journal
 
 
-async def test_a_node_starts_again_while_a_forked_child_lives(tmp_path: Path) -> None:
-    """The child was forked while the node ran, and has neither its directory nor its port."""
+async def test_a_node_restarts_while_a_forked_child_is_alive(tmp_path: Path) -> None:
+    """A child forked while the node ran holds neither its data directory nor its port."""
 
     async def run(port: int) -> int:
         async with trioraft.open_manager(
@@ -82,7 +82,7 @@ trio.run(main)
 
 
 def flood(address: Address, count: int) -> None:
-    """Connect so many times and say nothing. The node closes the connections."""
+    """Open `count` connections and send nothing. The node closes them."""
     held = deque[socket.socket]()
     for _ in range(count):
         held.append(socket.create_connection((address.host, address.port)))
@@ -112,7 +112,7 @@ async def test_a_node_with_256_descriptors_outlives_3000_silent_strangers_and_a_
             log.extend(data)
 
     async def be_refused() -> None:
-        """Call as node 2, from one new disk after the other."""
+        """Connect repeatedly as node 2, with a new store id each time."""
         for store in range(1 << 30):
             caller = await Caller.dial(address)
             async with caller.stream:

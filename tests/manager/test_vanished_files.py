@@ -17,7 +17,7 @@ from .cluster import BASE, Cluster, slow
 
 
 async def shown(cluster: Cluster) -> list[object]:
-    """What nodes 1 and 3 show of the group; [] if they refuse to show anything."""
+    """Start nodes 1 and 3 and return the group's commands, or [] if it is unavailable."""
     try:
         await cluster.start(1, 3)
         with trio.move_on_after(10):

@@ -40,7 +40,7 @@ async def test_a_sole_voter_does_not_wait_for_its_learner(
 
 
 @pytest.mark.parametrize("delay", [0.001, 0.15])
-async def test_followers_of_a_group_that_becomes_idle_hear_of_its_last_entry_soon(
+async def test_followers_of_an_idle_group_soon_apply_its_last_entry(
     autojump_clock: trio.testing.MockClock, delay: float
 ) -> None:
     async with running_cluster() as cluster:
@@ -54,7 +54,7 @@ async def test_followers_of_a_group_that_becomes_idle_hear_of_its_last_entry_soo
             start = trio.current_time()
             await leader.group().propose("last")
             await follower.group().wait_applied(leader.group().status().applied_index)
-            # There, back, H, and there again; the rest is for the disks.
+            # A round trip, a heartbeat interval and one more hop, plus slack for the disks.
             assert trio.current_time() - start < 3 * delay + H + 0.02
 
 
@@ -80,10 +80,10 @@ async def test_a_busy_leader_compares_replicas_in_time(
             assert max(late) <= 10
 
 
-async def test_answers_that_came_in_time_count_before_the_patience_of_callers(
+async def test_timely_responses_are_processed_before_caller_timeouts(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The process stood still while an answer came."""
+    """The response arrives while the process is paused."""
     config = MultiRaftConfig(forward_timeout=0.5)
     async with running_cluster(config=config) as cluster:
         with trio.fail_after(60):
@@ -128,10 +128,10 @@ async def test_a_failure_at_a_deadline_stops_this_group_and_no_other(
             await leader.group(2).propose("y")
 
 
-async def test_the_end_of_a_write_that_decides_has_the_machine_go_on_at_once(
+async def test_a_write_that_commits_an_entry_triggers_apply_immediately(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """The own write of a sole voter is the last thing that an entry waits for."""
+    """For a sole voter, the local write is the last thing that an entry waits for."""
     async with running_cluster(nodes=1) as cluster:
         with trio.fail_after(60):
             group = (await cluster.leader()).group()

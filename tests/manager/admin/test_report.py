@@ -40,9 +40,7 @@ def report_of(node: SimNode) -> dict[str, Any]:
 
 
 async def is_named(node: SimNode, title: str, text: str = "") -> None:
-    """Wait until the node names a problem. The election timeout comes first: before that, it cannot
-    know.
-    """
+    """Wait until the node reports a problem, allowing one election timeout for detection."""
 
     def is_there() -> bool:
         problems = report_of(node)["problems"]
@@ -57,7 +55,9 @@ async def is_well(node: SimNode) -> None:
     await eventually(lambda: report_of(node)["is_well"])
 
 
-async def test_silent_nodes_and_a_lost_majority(autojump_clock: trio.testing.MockClock) -> None:
+async def test_unreachable_nodes_and_a_lost_majority_are_reported(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with running_cluster(groups=3) as cluster:
         first = cluster.nodes[1]
         await is_well(first)
@@ -91,7 +91,7 @@ async def test_a_full_disk(autojump_clock: trio.testing.MockClock) -> None:
         await is_well(leader)
 
 
-async def test_a_disk_that_hangs_is_named_by_the_other_nodes_too(
+async def test_a_stalled_disk_is_also_reported_by_peers(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -136,7 +136,7 @@ class Hanging(Journal):
         return super().apply(command, context)
 
 
-async def test_a_machine_that_hangs() -> None:
+async def test_a_hung_state_machine_is_reported() -> None:
     async with running_cluster(machine=Hanging) as cluster:
         with trio.fail_after(30):
             leader = await cluster.leader()
@@ -150,7 +150,7 @@ async def test_a_machine_that_hangs() -> None:
             await is_well(leader)
 
 
-async def test_a_member_that_takes_nothing(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_lagging_member_is_reported(autojump_clock: trio.testing.MockClock) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         (other, *_) = set(cluster.node_ids) - {leader.node_id}
@@ -167,7 +167,9 @@ async def test_a_member_that_takes_nothing(autojump_clock: trio.testing.MockCloc
         await is_named(leader, "Group 1 is degraded", text)
 
 
-async def test_a_change_that_waits(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_stalled_membership_change_is_reported(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         leader = await cluster.leader()
         await leader.group().propose("x")
@@ -183,7 +185,9 @@ async def test_a_change_that_waits(autojump_clock: trio.testing.MockClock) -> No
         await is_well(leader)
 
 
-async def test_replicas_that_are_no_members(autojump_clock: trio.testing.MockClock) -> None:
+async def test_non_member_replicas_explain_their_state(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with running_cluster(nodes=4, members={1, 2, 3}) as cluster:
         await cluster.leader()
         await cluster.join(4)
@@ -195,7 +199,9 @@ async def test_replicas_that_are_no_members(autojump_clock: trio.testing.MockClo
         assert "use another node" in str(removed.explain())
 
 
-async def test_a_group_that_was_begun_twice(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_group_bootstrapped_twice_is_reported(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with running_cluster(groups=0) as cluster:
         first, second, third = (cluster.nodes[node_id] for node_id in (1, 2, 3))
         await first.up.add_group(7, Journal(), members={1})
@@ -220,7 +226,7 @@ async def test_a_snapshot_that_fails(autojump_clock: trio.testing.MockClock) -> 
         )
 
 
-async def test_a_machine_that_is_too_slow(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_slow_state_machine_is_reported(autojump_clock: trio.testing.MockClock) -> None:
     async with running_cluster() as cluster:
         leader = await cluster.leader()
         applier = leader.group().driver.applier
@@ -246,7 +252,7 @@ async def test_a_group_that_cannot_be_opened(autojump_clock: trio.testing.MockCl
         cluster.machine = make
 
 
-async def test_who_leads_is_counted_without_a_look_at_the_groups(
+async def test_leaders_are_counted_without_scanning_groups(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster(groups=9) as cluster:
@@ -268,7 +274,7 @@ async def test_who_leads_is_counted_without_a_look_at_the_groups(
         assert sum(node["leads"] for node in report_of(first)["nodes"]) == 8
 
 
-async def test_writes_are_followed_by_sampling(autojump_clock: trio.testing.MockClock) -> None:
+async def test_write_latency_is_sampled(autojump_clock: trio.testing.MockClock) -> None:
     async with running_cluster(sync_seconds=0.02) as cluster:
         leader = await cluster.leader()
 
@@ -279,7 +285,7 @@ async def test_writes_are_followed_by_sampling(autojump_clock: trio.testing.Mock
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
-            # A look finds a write under way or not, as chance has it.
+            # Whether a sample catches a write in flight is a matter of chance.
             await eventually(lambda: report_of(leader)["latency"]["samples"] > 2, 300)
             latency = report_of(leader)["latency"]
             nursery.cancel_scope.cancel()
@@ -287,7 +293,7 @@ async def test_writes_are_followed_by_sampling(autojump_clock: trio.testing.Mock
         assert latency["majority"]["median"] >= latency["disk"]["median"]
 
 
-async def test_thousands_of_groups_in_doubt_have_their_turn_in_time(
+async def test_thousands_of_suspect_groups_are_polled_in_time(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     troubles: dict[int, Trouble | None] = dict.fromkeys(range(10_000), Trouble.NO_LEADER)
@@ -307,7 +313,7 @@ async def test_thousands_of_groups_in_doubt_have_their_turn_in_time(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_burst_of_events_is_shown_as_a_few_and_a_number(
+async def test_a_burst_of_events_is_summarized(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     chronicle = EventHistory()
@@ -324,7 +330,9 @@ async def test_a_burst_of_events_is_shown_as_a_few_and_a_number(
     assert chronicle.after(12) == []
 
 
-async def test_a_snapshot_on_its_way(autojump_clock: trio.testing.MockClock) -> None:
+async def test_snapshot_transfer_progress_is_reported(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     config = trioraft.MultiRaftConfig(snapshot_bandwidth=50_000, snapshot_piece_bytes=1024)
     group_config = trioraft.GroupConfig(snapshot_entries=20, keep_entries=0)
     async with running_cluster(config=config, group_config=group_config) as cluster:
@@ -349,7 +357,7 @@ async def test_a_snapshot_on_its_way(autojump_clock: trio.testing.MockClock) -> 
         await eventually(lambda: not report_of(leader)["snapshots"])
 
 
-async def test_nothing_happens_while_all_is_well_and_no_one_asks(
+async def test_the_health_monitor_sleeps_on_a_healthy_idle_node(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_cluster() as cluster:

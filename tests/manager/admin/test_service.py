@@ -51,12 +51,14 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Connect:
     return connect_to
 
 
-async def test_a_node_tells_how_it_is(autojump_clock: object, connect: Connect) -> None:
+async def test_a_node_reports_its_status_and_groups(
+    autojump_clock: object, connect: Connect
+) -> None:
     with trio.fail_after(60):
         async with running_cluster(groups=30) as cluster:
             for group_id in cluster.group_ids:
                 await cluster.leader(group_id)
-            await trio.sleep(1)  # all followers know them by then
+            await trio.sleep(1)  # let all followers learn their leaders
             async with connect(cluster, 2) as connection:
                 status = await connection.call("status")
                 assert (status["node"]["id"], status["is_well"]) == (2, True)
@@ -67,7 +69,7 @@ async def test_a_node_tells_how_it_is(autojump_clock: object, connect: Connect) 
                 assert [member["node"] for member in group["members"]] == [1, 2, 3]
 
 
-async def test_any_member_passes_on_what_its_leader_has_to_do(
+async def test_a_follower_forwards_admin_requests_to_the_leader(
     autojump_clock: object, connect: Connect
 ) -> None:
     with trio.fail_after(120):
@@ -100,7 +102,9 @@ async def test_any_member_passes_on_what_its_leader_has_to_do(
                 assert (await connection.call("snapshot", 1))[0] >= applied
 
 
-async def test_bad_requests_say_what_is_wrong(autojump_clock: object, connect: Connect) -> None:
+async def test_bad_requests_raise_descriptive_errors(
+    autojump_clock: object, connect: Connect
+) -> None:
     with trio.fail_after(60):
         async with running_cluster(groups=12) as cluster, connect(cluster, 1) as connection:
             for method in "group", "transfer":
@@ -132,7 +136,7 @@ async def test_bad_requests_say_what_is_wrong(autojump_clock: object, connect: C
 
 
 class Nothing:
-    """Stands for a manager whose methods are not reached."""
+    """A stub manager for tests that end before any of its methods runs."""
 
     node_id = 1
 
@@ -158,7 +162,7 @@ OPERATOR = {"ops": Rights({"read", "operate"}), "shop": Rights({"read"}, groups=
         ("gone", "group", 7, "right to read"),
     ],
 )
-async def test_a_client_does_what_it_has_the_right_to(
+async def test_a_client_without_the_right_is_rejected(
     name: str, method: str, group_id: Any, reason: str
 ) -> None:
     arguments = () if group_id is None else (group_id,)
@@ -169,12 +173,12 @@ async def test_a_client_does_what_it_has_the_right_to(
 @pytest.mark.parametrize(
     "name, method", [(None, "transfer"), ("ops", "transfer"), ("shop", "group"), ("new", "group")]
 )
-async def test_a_client_with_the_right_gets_through(name: str | None, method: str) -> None:
-    with pytest.raises(AttributeError):  # of the manager, which is none
+async def test_a_client_with_the_right_is_accepted(name: str | None, method: str) -> None:
+    with pytest.raises(AttributeError):  # the call reached the stub manager
         await ask(OPERATOR, name, method, 7)
 
 
-def test_each_method_needs_a_right_that_can_be_given() -> None:
+def test_each_method_requires_a_valid_right() -> None:
     for method in METHODS.values():
         Rights({method.right} if method.right else ())
 
@@ -182,6 +186,6 @@ def test_each_method_needs_a_right_that_can_be_given() -> None:
 @pytest.mark.parametrize(
     "arguments", [{"may": {"write"}}, {"may": 5}, {"groups": 7}, {"groups": {"7"}}], ids=repr
 )
-def test_rights_that_make_no_sense_are_refused(arguments: Any) -> None:
+def test_invalid_rights_are_rejected(arguments: Any) -> None:
     with pytest.raises(ConfigError):
         Rights(**arguments)

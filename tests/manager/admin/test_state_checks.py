@@ -22,7 +22,7 @@ from trioraft.manager.admin._monitor import HealthMonitor
 from trioraft.objects import Map
 
 SECONDS = 3
-"""Within which a small state is reported."""
+"""The time within which a problem in a small state is reported."""
 
 
 class Box(trioraft.Replicated):
@@ -106,7 +106,7 @@ async def test_a_state_that_cannot_be_serialized_is_reported_until_it_is_repaire
         await eventually(lambda: not any(map(problems_of, cluster.running())), 10)
 
 
-async def test_a_large_state_is_checked_too_and_holds_up_no_small_one(
+async def test_a_large_state_is_checked_without_delaying_small_ones(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=1, groups=2, machine=Box) as cluster:
@@ -120,11 +120,11 @@ async def test_a_large_state_is_checked_too_and_holds_up_no_small_one(
         await small.put("set")
         await trio.sleep(SECONDS)
         assert node.group(2).status().warnings
-        assert node.group().status().warnings  # its turn has not come
+        assert node.group().status().warnings  # not checked again yet
 
 
 @pytest.mark.parametrize(("kind", "nodes"), [(Box, 1), (BlockingBox, 1), (SavedBox, 1), (Box, 3)])
-async def test_one_query_that_changes_the_state_between_commands_is_named(
+async def test_a_single_mutating_query_is_reported_by_name(
     thread_clock: trio.testing.MockClock, kind: Any, nodes: int
 ) -> None:
     async with running_cluster(nodes=nodes, machine=kind) as cluster:
@@ -138,7 +138,7 @@ async def test_one_query_that_changes_the_state_between_commands_is_named(
         await box.size()
         await box.count()
         await box.put("good")
-        await trio.sleep(10)  # long enough for three replicas to heal the difference
+        await trio.sleep(10)  # long enough for three replicas to repair the divergence
         assert f"{kind.__name__}.count() changed the state" in problems_of(leader)
         await cluster.quit(leader.node_id)
         await cluster.start(leader.node_id)
@@ -157,7 +157,7 @@ async def test_a_rare_change_among_many_queries_is_found(
         assert "Box.get(), or other code outside of a command, changed" in problems_of(node)
 
 
-async def test_a_save_that_differs_each_time_is_not_blamed_on_a_query(
+async def test_a_nondeterministic_save_is_not_blamed_on_a_query(
     thread_clock: trio.testing.MockClock,
 ) -> None:
     numbers = itertools.count()
@@ -174,7 +174,7 @@ async def test_a_save_that_differs_each_time_is_not_blamed_on_a_query(
         assert problems_of(node) == ""
 
 
-async def test_a_save_that_hangs_holds_up_no_other_group(
+async def test_a_hung_save_does_not_delay_other_groups(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     released = threading.Event()

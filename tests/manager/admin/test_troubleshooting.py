@@ -60,10 +60,10 @@ class Counter(Replicated):
 async def cluster_of(
     machine: type[trioraft.StateMachine], **options: Any
 ) -> AsyncIterator[Cluster]:
-    """Three nodes whose group 7 has that machine, for five minutes of the test's clock."""
+    """Run three nodes with this state machine in group 7, for up to five virtual minutes."""
     with trio.fail_after(300):
         async with trio.open_nursery() as nursery:
-            # The kit does no more with a machine than to make it.
+            # The harness only instantiates the class, so it need not be a Journal.
             cluster = Cluster(nursery, machine=cast("Callable[[], Journal]", machine), **options)
             cluster.group_ids = range(7, 7 + len(cluster.group_ids))
             await cluster.start()
@@ -112,7 +112,7 @@ async def test_bound_the_wait(
         assert capsys.readouterr().out == "no result yet\n"
         assert "no leader of group 7 is reachable" in reasons[0]
         cluster.network.heal_all()
-        assert await counter.add(1) in (2, 3)  # what was given up may be applied, once
+        assert await counter.add(1) in (2, 3)  # the cancelled call may have been applied, once
 
 
 async def test_declare_errors(autojump_clock: trio.testing.MockClock) -> None:
@@ -126,7 +126,7 @@ async def test_declare_errors(autojump_clock: trio.testing.MockClock) -> None:
 
 
 async def test_settle_dead_letters(autojump_clock: trio.testing.MockClock) -> None:
-    async with cluster_of(partial(Queue, attempts=1)) as cluster:  # type: ignore[arg-type]  # makes one
+    async with cluster_of(partial(Queue, attempts=1)) as cluster:  # type: ignore[arg-type]  # a factory
         queue: Queue[str] = machine_of(cluster)
         for reason in ("no such address", "no connection"):
             await queue.put("a mail", id=reason)
@@ -193,7 +193,7 @@ class BrokenReports(Replicated):
 
     @command
     def add(self, line: str) -> int:
-        import fancy_reports  # type: ignore[import-not-found]  # it is installed nowhere: that is the situation
+        import fancy_reports  # type: ignore[import-not-found]  # deliberately missing
 
         self.lines.append(fancy_reports.adorn(line))
         return len(self.lines)
@@ -265,7 +265,7 @@ async def test_replace_a_corrupt_replica(autojump_clock: trio.testing.MockClock)
 
 
 async def test_replace_a_corrupt_placed_replica(autojump_clock: trio.testing.MockClock) -> None:
-    """That of a group, and that of the directory."""
+    """Replace a corrupt replica of a named group, and then one of the group directory."""
     settings = trioraft.PlacementConfig(objects=[Counter], directory=[1, 2, 3])
     async with cluster_of(Counter, lazy=True, groups=0, placement=lambda _: settings) as cluster:
         manager = cluster.nodes[1].up
@@ -328,7 +328,7 @@ async def test_replace_a_disk(autojump_clock: trio.testing.MockClock) -> None:
         await machine_of(cluster).add(5)
         await cluster.crash(3)
         cluster.nodes[3].disk = SimulatedDisk(cluster.rng)
-        cluster.group_ids = range(0)  # the new disk has no groups, and begins none
+        cluster.group_ids = range(0)  # bootstrap no group on the new disk
         await cluster.start(3)
         first, second, third = (cluster.nodes[node_id].up for node_id in (1, 2, 3))
         await run(

@@ -22,7 +22,7 @@ from trioraft.transport import Caller
 from trioraft.wire import Ask, RequestKind
 
 CALM = MultiRaftConfig(heartbeat_interval=0.5, election_timeout=2.5, forward_timeout=5)
-"""Hours of the test's clock must not take minutes."""
+"""Slow timers, so that long stretches of virtual time cost little real time."""
 
 
 class Jobs(Replicated):
@@ -45,7 +45,7 @@ def settings(
     replace_after: float | None = None,
     groups_max: int = 100,
 ) -> Callable[[int], PlacementConfig]:
-    """Nodes 1, 2 and 3 begin the directory."""
+    """Return a per-node configuration in which nodes 1, 2 and 3 bootstrap the directory."""
 
     def make(node_id: int) -> PlacementConfig:
         return PlacementConfig(
@@ -68,7 +68,7 @@ async def placing(
     placement: Callable[[int], PlacementConfig | None] | None = None,
     **options: Any,
 ) -> AsyncIterator[Cluster]:
-    """A cluster whose only groups are those that it places, for minutes of the test's clock."""
+    """Run a cluster that has only named groups, for up to `seconds` of virtual time."""
     with trio.fail_after(seconds):
         async with trio.open_nursery() as nursery:
             cluster = Cluster(
@@ -92,7 +92,7 @@ def directory_of(node: SimNode) -> Directory:
 
 
 def is_settled(cluster: Cluster) -> bool:
-    """Whether each running node knows of nothing that is left to do on a running node."""
+    """Whether all running nodes agree that no placement work is pending on any of them."""
     for node in cluster.running():
         if DIRECTORY not in node.up.groups:
             return False
@@ -108,15 +108,13 @@ def is_settled(cluster: Cluster) -> bool:
 async def settle(cluster: Cluster, seconds: float = 120) -> None:
     with trio.fail_after(seconds):
         calm = 0
-        while calm < 5:  # a node that has just started may have more to say
+        while calm < 5:  # a node that has just started may still report more work
             await trio.sleep(0.3)
             calm = calm + 1 if is_settled(cluster) else 0
 
 
 async def check(cluster: Cluster) -> None:
-    """The nodes have exactly the replicas that they should have, and each group answers on all of
-    its running members.
-    """
+    """Check that each node has exactly its assigned replicas, and that they serve calls."""
     await settle(cluster)
     directory = directory_of(cluster.running()[0])
     for node in cluster.running():
@@ -148,7 +146,7 @@ def up(cluster: Cluster, *but: int) -> SimNode:
 # --- creating and finding -------------------------------------------------------------------------
 
 
-async def test_a_group_is_created_from_any_node_and_answers_at_once(
+async def test_a_group_created_from_any_node_is_available_immediately(
     autojump_clock: MockClock,
 ) -> None:
     async with placing() as cluster:
@@ -167,7 +165,7 @@ async def test_a_group_is_created_from_any_node_and_answers_at_once(
         await check(cluster)
 
 
-async def test_two_callers_who_create_one_name_get_one_group(autojump_clock: MockClock) -> None:
+async def test_concurrent_creations_of_one_name_yield_one_group(autojump_clock: MockClock) -> None:
     async with placing() as cluster:
         found = list[PlacedGroup]()
 
@@ -214,8 +212,8 @@ async def test_a_node_gets_no_more_groups_than_it_allows(autojump_clock: MockClo
         await check(cluster)
 
 
-async def test_nodes_that_take_no_part_are_left_alone(autojump_clock: MockClock) -> None:
-    """As those of an earlier version, which know nothing of placement."""
+async def test_nodes_without_placement_get_no_groups(autojump_clock: MockClock) -> None:
+    """This also covers nodes of an earlier version, which lack placement."""
 
     def some(node_id: int) -> PlacementConfig | None:
         return None if node_id == 4 else settings()(node_id)
@@ -240,7 +238,7 @@ async def test_the_caller_waits_for_nodes_that_have_yet_to_start(autojump_clock:
         await check(cluster)
 
 
-async def test_ids_of_placed_groups_are_for_the_cluster(autojump_clock: MockClock) -> None:
+async def test_ids_of_named_groups_are_reserved(autojump_clock: MockClock) -> None:
     async with placing(3) as cluster:
         manager = cluster.nodes[1].up
         with pytest.raises(trioraft.ConfigError, match="choose another id, or call create_group"):
@@ -257,7 +255,7 @@ async def test_ids_of_placed_groups_are_for_the_cluster(autojump_clock: MockCloc
         (("a", 7), "7 is not in `objects`"),
     ],
 )
-async def test_an_impossible_wish_is_refused_at_once(
+async def test_invalid_create_group_arguments_are_rejected(
     autojump_clock: MockClock, arguments: Any, text: str
 ) -> None:
     async with placing(started=(1,)) as cluster:
@@ -268,7 +266,7 @@ async def test_an_impossible_wish_is_refused_at_once(
             )
 
 
-async def test_a_node_that_takes_no_part_says_so(autojump_clock: MockClock) -> None:
+async def test_create_group_fails_on_a_node_without_placement(autojump_clock: MockClock) -> None:
     with trio.fail_after(60):
         async with trio.open_nursery() as nursery:
             cluster = Cluster(nursery, nodes=1)
@@ -301,7 +299,7 @@ async def test_a_client_creates_a_group_and_uses_it(autojump_clock: MockClock) -
 
 
 async def test_only_operators_change_the_directory(autojump_clock: MockClock) -> None:
-    """The right to call commands of objects is not enough: the directory is one of them."""
+    """The directory is a replicated object, but the `command` right must not give access to it."""
     async with placing(3) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
         rights = {"shop": Rights({"query", "command"}), "ops": Rights({"operate"})}
@@ -319,7 +317,7 @@ async def test_only_operators_change_the_directory(autojump_clock: MockClock) ->
 
 
 async def test_a_node_opens_its_groups_without_the_directory(autojump_clock: MockClock) -> None:
-    """What the group is of stands on the node's own disk."""
+    """A group's class is recorded on the node's own disk."""
     async with placing() as cluster:
         await cluster.nodes[1].up.create_group("one", Jobs)
         group = await cluster.nodes[1].up.create_group("two", Jobs, replicas=2)
@@ -332,7 +330,7 @@ async def test_a_node_opens_its_groups_without_the_directory(autojump_clock: Moc
         await check(cluster)
 
 
-async def test_a_program_that_no_longer_has_the_class_is_told(autojump_clock: MockClock) -> None:
+async def test_opening_a_group_fails_if_its_class_is_missing(autojump_clock: MockClock) -> None:
     async with placing(3) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
         await cluster.stop(3)
@@ -389,7 +387,7 @@ async def test_a_plan_shows_what_is_moved_to_new_nodes(autojump_clock: MockClock
 
 
 async def test_a_cluster_grows_from_one_node(autojump_clock: MockClock) -> None:
-    """It survives the loss of that node, with the directory and what was created before."""
+    """The directory and the existing groups then survive the loss of the first node."""
 
     def first(_: int) -> PlacementConfig:
         return PlacementConfig(objects=[Jobs], directory=[1])
@@ -418,7 +416,7 @@ async def test_a_cluster_grows_from_one_node(autojump_clock: MockClock) -> None:
         assert (await two.create_group("notes", Jobs, replicas=2)).nodes == (2, 3)
 
 
-async def test_a_node_is_emptied_before_it_is_taken_away(autojump_clock: MockClock) -> None:
+async def test_a_node_is_drained_before_its_removal(autojump_clock: MockClock) -> None:
     async with placing(4) as cluster:
         for number in range(4):
             await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
@@ -456,7 +454,7 @@ async def test_a_lost_disk_is_replaced_though_there_is_no_other_node(
         assert await finish(cluster.nodes[3], group.id) > 1
 
 
-async def test_a_dead_member_is_replaced_after_the_stated_time(autojump_clock: MockClock) -> None:
+async def test_a_dead_member_is_replaced_after_replace_after(autojump_clock: MockClock) -> None:
     async with placing(replace_after=20) as cluster:
         group = await cluster.nodes[1].up.create_group("jobs", Jobs)
         assert group.nodes == (1, 2, 3)
@@ -473,7 +471,7 @@ async def test_a_dead_member_is_replaced_after_the_stated_time(autojump_clock: M
         await check(cluster)
         assert cluster.nodes[1].group(DIRECTORY).status().voters == {1, 2, 4}
         await cluster.start(3)
-        await trio.sleep(10)  # it has to hear that it was left out
+        await trio.sleep(10)  # let it learn that it was replaced
         await check(cluster)
         assert cluster.nodes[3].up.group_ids == [DIRECTORY], "its old replica is gone"
 
@@ -501,7 +499,9 @@ async def test_a_node_that_dies_while_it_replaces_another_one_is_replaced(
         assert cluster.nodes[1].group(group.id).status().voters == {*found.nodes}
 
 
-async def test_nothing_is_replaced_while_a_majority_is_silent(autojump_clock: MockClock) -> None:
+async def test_nothing_is_replaced_while_a_majority_is_unreachable(
+    autojump_clock: MockClock,
+) -> None:
     async with placing(replace_after=20) as cluster:
         await cluster.nodes[1].up.create_group("jobs", Jobs)
         for node_id in (3, 4, 5):
@@ -511,7 +511,7 @@ async def test_nothing_is_replaced_while_a_majority_is_silent(autojump_clock: Mo
         await check(cluster)
 
 
-async def test_a_silent_node_is_never_replaced_unless_that_is_wanted(
+async def test_an_unreachable_node_is_not_replaced_by_default(
     autojump_clock: MockClock,
 ) -> None:
     async with placing() as cluster:
@@ -521,7 +521,7 @@ async def test_a_silent_node_is_never_replaced_unless_that_is_wanted(
         assert await cluster.nodes[1].up.find_group("jobs") == group
 
 
-async def test_a_node_that_only_the_directory_does_not_hear_is_kept(
+async def test_a_node_unreachable_only_from_the_directory_leader_is_kept(
     autojump_clock: MockClock,
 ) -> None:
     async with placing(replace_after=20) as cluster:
@@ -542,7 +542,7 @@ async def test_a_node_that_only_the_directory_does_not_hear_is_kept(
             assert await leader.up.find_group(group.name) == group
 
 
-async def test_placed_groups_cost_nothing_while_they_are_idle(autojump_clock: MockClock) -> None:
+async def test_idle_named_groups_send_no_messages(autojump_clock: MockClock) -> None:
     async with placing(3) as cluster:
         for number in range(10):
             await cluster.nodes[1].up.create_group(f"jobs {number}", Jobs)
@@ -557,7 +557,7 @@ async def test_placed_groups_cost_nothing_while_they_are_idle(autojump_clock: Mo
 
 
 async def crash_at(cluster: Cluster, index: int, *, is_leader: bool) -> None:
-    """Crash the leader of the directory, or another node, when the directory has `index`."""
+    """Crash the directory's leader, or another node, once the directory has applied `index`."""
     leader = await cluster.leader(DIRECTORY)
     victim = leader if is_leader else up(cluster, leader.node_id)
     with trio.move_on_after(20):

@@ -16,7 +16,7 @@ NODES = range(1, 7)
 
 
 class Driven:
-    """A directory whose commands are applied here, as a replica does."""
+    """A group directory to which the test applies commands directly, as a replica would."""
 
     def __init__(self) -> None:
         self.directory, self.index = Directory(), 0
@@ -42,7 +42,7 @@ class Driven:
         self.settle()
 
     def settle(self) -> None:
-        """All nodes have done what they had to do."""
+        """Report all pending work as done."""
         directory = self.directory
         marks = {group_id: change["mark"] for group_id, change in directory.changing.items()}
         self.do("report", node_id=1, done={}, settled=marks)
@@ -82,11 +82,11 @@ def full(nodes: Collection[int] = (1, 2, 3), groups: int = 4) -> Driven:
     return driven
 
 
-def test_nothing_is_planned_where_all_is_well() -> None:
+def test_nothing_is_planned_for_a_healthy_cluster() -> None:
     assert full().plan([1, 2, 3]) == []
 
 
-def test_a_silent_node_is_only_replaced_when_it_is_gone() -> None:
+def test_an_unreachable_node_is_replaced_only_once_declared_gone() -> None:
     driven = full()
     driven.register(4)
     assert driven.plan([1, 2, 4], is_balancing=False) == []
@@ -95,14 +95,14 @@ def test_a_silent_node_is_only_replaced_when_it_is_gone() -> None:
     assert moves[0].reason == "node 3 leaves: it has been unreachable for too long"
 
 
-def test_a_group_never_shrinks_by_itself() -> None:
+def test_a_group_never_shrinks_automatically() -> None:
     driven = full()
     assert driven.plan([1, 2], gone=[3], is_balancing=False) == []
     assert [(move.out, move.into) for move in driven.plan([1, 2], leaving=[3])] == [(3, None)] * 4
 
 
-def test_what_is_left_of_a_group_is_not_touched() -> None:
-    """Without a majority it cannot change its members."""
+def test_a_group_without_a_majority_is_not_moved() -> None:
+    """Without a majority, a group cannot change its membership."""
     driven = full()
     for node_id in (4, 5, 6):
         driven.register(node_id)
@@ -125,15 +125,15 @@ def test_a_member_without_the_class_is_replaced_on_request() -> None:
     assert "does not list Jobs in its `objects`" in moves[0].reason
 
 
-def test_a_full_node_takes_nothing() -> None:
+def test_a_full_node_gets_no_more_replicas() -> None:
     driven = full()
     driven.register(4, room=2)
     assert len(driven.plan([1, 2, 3, 4], leaving=[3])) == 4
     assert [move.into for move in driven.plan([1, 2, 3, 4], leaving=[3])] == [4, 4, None, None]
 
 
-def test_a_stale_report_takes_nothing_off_a_list() -> None:
-    """A leader reports a change that was through before the next one began."""
+def test_a_stale_report_does_not_complete_a_later_change() -> None:
+    """A leader's late report of a finished change must not complete the next change."""
     driven = full([1, 2, 3, 4], groups=1)
     ((group_id, row),) = driven.directory.groups.items()
     out, into = row["nodes"][0], next(iter({1, 2, 3, 4} - {*row["nodes"]}))
@@ -158,7 +158,7 @@ def test_a_node_takes_part_in_one_move_at_a_time() -> None:
     assert driven.directory.groups[second]["nodes"] == [1, 3, 5]
 
 
-def test_a_founder_that_has_begun_never_begins_again() -> None:
+def test_an_initial_voter_never_bootstraps_twice() -> None:
     driven = full(groups=0)
     driven.do("create", name="jobs", class_name="Jobs", replicas=3, live=[1, 2, 3])
     ((group_id, row),) = driven.directory.groups.items()
@@ -170,7 +170,7 @@ def test_a_founder_that_has_begun_never_begins_again() -> None:
     assert driven.directory.changing[group_id]["anew"] == [2]
 
 
-def test_a_node_is_not_forgotten_while_it_could_get_its_place_back() -> None:
+def test_a_node_is_not_forgotten_while_its_move_can_be_reverted() -> None:
     driven = full([1, 2, 3], groups=1)
     driven.register(4)
     ((group_id, _),) = driven.directory.groups.items()
@@ -221,7 +221,7 @@ def test_any_plan_can_be_carried_out_and_leaves_nothing_to_do(data: st.DataObjec
         live = data.draw(st.sets(st.sampled_from(NODES), min_size=1))
         driven.create(f"jobs {number}", live, data.draw(st.integers(1, 3)))
     before = driven.members()
-    for node_id in data.draw(st.sets(st.sampled_from(NODES))):  # programs change
+    for node_id in data.draw(st.sets(st.sampled_from(NODES))):  # redeploy with other classes
         driven.register(node_id, data.draw(st.sampled_from([["Jobs"], []])))
     live = data.draw(st.sets(st.sampled_from(NODES)))
     leaving = data.draw(st.sets(st.sampled_from(NODES), max_size=2))
