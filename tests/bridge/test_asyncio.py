@@ -21,7 +21,7 @@ from .things import Lost, Things
 
 
 def run(body: Callable[[Any, Things], Awaitable[None]]) -> None:
-    """Run `body` on asyncio with an object of the loop, and with the object itself."""
+    """Run `body` on asyncio, passing it a proxy and the object behind the proxy."""
 
     async def main() -> None:
         async with asyncio.timeout(20):
@@ -40,7 +40,7 @@ async def open_things() -> AsyncIterator[Any]:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait for something that the loop does."""
+    """Poll until the bridge's Trio loop has made `condition` true."""
     while not condition():
         await asyncio.sleep(0.001)
 
@@ -63,7 +63,7 @@ def test_methods() -> None:
     run(body)
 
 
-def test_a_cancelled_call_has_ended_when_its_task_goes_on() -> None:
+def test_a_cancelled_call_finishes_before_its_task_resumes() -> None:
     async def body(things: Any, inside: Things) -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.02):
@@ -77,7 +77,7 @@ def test_a_cancelled_call_has_ended_when_its_task_goes_on() -> None:
             await task
         assert inside.log[2:] == ["asleep", "woken"]
         never = asyncio.create_task(things.sleep())
-        never.cancel()  # before it has begun
+        never.cancel()  # before it starts
         with pytest.raises(asyncio.CancelledError):
             await never
         assert len(inside.log) == 4
@@ -85,7 +85,7 @@ def test_a_cancelled_call_has_ended_when_its_task_goes_on() -> None:
     run(body)
 
 
-def test_the_exception_of_a_block_goes_through_the_manager() -> None:
+def test_an_exception_in_a_block_reaches_the_context_manager() -> None:
     async def body(things: Any, inside: Things) -> None:
         async with things.hold() as held:
             assert held == "it"
@@ -93,14 +93,14 @@ def test_the_exception_of_a_block_goes_through_the_manager() -> None:
             async with things.hold():
                 raise ValueError("mine")
         async with things.hold():
-            raise LookupError  # the manager deals with this one
+            raise LookupError  # the context manager suppresses this one
         first, second, third = ["left"], ["ValueError", "left"], ["LookupError", "left"]
         assert inside.log == ["held", *first, "held", *second, "held", *third]
 
     run(body)
 
 
-def test_a_block_is_cancelled_when_what_it_holds_is_lost() -> None:
+def test_a_block_is_cancelled_when_its_resource_is_lost() -> None:
     async def body(things: Any, inside: Things) -> None:
         cleaned_up = False
         with pytest.raises(Lost, match="while it was held"):
@@ -124,7 +124,7 @@ def test_a_block_is_cancelled_when_what_it_holds_is_lost() -> None:
         async def clean_up() -> None:
             try:
                 await asyncio.sleep(30)
-            finally:  # the task counts as cancelled here, and the block is cancelled once more
+            finally:  # the task is already cancelled here, and the block is cancelled again
                 async with things.hold(is_told=False):
                     await asyncio.sleep(30)
                 inside.log.append("cleaned up")
@@ -171,7 +171,7 @@ def test_a_block_that_is_cancelled_while_it_is_entered_holds_nothing() -> None:
             async with things.hold():
                 await asyncio.sleep(30)
 
-        for pauses in range(40):  # one of them hits each moment
+        for pauses in range(40):  # cancel at every possible suspension point
             task = asyncio.create_task(hold())
             for _ in range(pauses):
                 await asyncio.sleep(0)
@@ -199,7 +199,7 @@ def test_the_end_of_a_block_can_be_cancelled() -> None:
     run(body)
 
 
-def test_wrong_uses() -> None:
+def test_misuse_raises() -> None:
     async def body(things: Any, inside: Things) -> None:
         assert repr(things) == "<Things, for asyncio>"
         with pytest.raises(AttributeError):
@@ -246,7 +246,7 @@ def test_a_cancelled_iteration_loses_nothing() -> None:
     run(body)
 
 
-def test_tasks_that_are_left_when_the_connection_closes() -> None:
+def test_pending_tasks_fail_when_the_connection_closes() -> None:
     async def main() -> None:
         async def hold(things: Any) -> None:
             async with things.hold():
@@ -266,7 +266,7 @@ def test_tasks_that_are_left_when_the_connection_closes() -> None:
 
 
 class Clock:
-    """Stands in for the module `time`."""
+    """A fake `time` module."""
 
     now = used = 0.0
 
@@ -283,8 +283,8 @@ class Clock:
         self.pauses += 1
 
 
-def test_a_busy_loop_pauses_for_the_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without pauses, a call beside a busy loop takes seconds."""
+def test_a_busy_loop_yields_the_gil(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unless a busy asyncio loop yields the GIL, a call through the bridge takes seconds."""
     clock = Clock()
     monkeypatch.setattr(_remote, "time", clock)
 
@@ -295,9 +295,9 @@ def test_a_busy_loop_pauses_for_the_thread(monkeypatch: pytest.MonkeyPatch) -> N
         gateway.yield_gil()
         for elapsed, used, is_busy in (
             (0.05, 0.02, False),
-            (0.05, 0.05, True),  # it has computed all the time
+            (0.05, 0.05, True),  # CPU-bound for the whole interval
             (0.001, 0.0005, False),
-            (0.06, 0.001, True),  # it is late, as where others use the processor as well
+            (0.06, 0.001, True),  # late, as when other processes compete for the CPU
         ):
             before = clock.pauses
             clock.now, clock.used = clock.now + elapsed, clock.used + used
@@ -309,8 +309,8 @@ def test_a_busy_loop_pauses_for_the_thread(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("is_orderly", [True, False])
-def test_a_connection_that_is_never_closed(is_orderly: bool) -> None:
-    """It does not wait for a block whose task or event loop is gone."""
+def test_an_unclosed_connection_does_not_block_shutdown(is_orderly: bool) -> None:
+    """Shutdown does not wait for a block whose task or event loop is gone."""
 
     async def main() -> tuple[Any, Any]:
         opened = open_on_asyncio(Things.opened(), is_node=False)

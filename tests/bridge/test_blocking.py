@@ -25,7 +25,7 @@ def things() -> Iterator[Any]:
         yield things
     assert "closed" in things._target.log
     assert "trioraft" not in {thread.name for thread in threading.enumerate()}
-    things.close()  # again
+    things.close()  # closing is idempotent
 
 
 def test_methods(things: Any) -> None:
@@ -42,14 +42,14 @@ def test_methods(things: Any) -> None:
         held.__enter__()
 
 
-def test_a_marked_class_stands_for_its_own(things: Any) -> None:
+def test_a_blocking_subclass_maps_to_its_base_class(things: Any) -> None:
     class Marked(Blocking, Counter):
         pass
 
     assert things.name_of(Marked) == things.name_of(kind=Marked) == "Counter"
 
 
-def test_beside_the_event_loop_of_a_notebook(things: Any) -> None:
+def test_blocking_calls_work_inside_an_event_loop(things: Any) -> None:
     async def cell() -> int:
         return int(things.double(2))
 
@@ -64,12 +64,14 @@ def test_blocks(things: Any) -> None:
         raise ValueError("mine")
     assert {entry.path for entry in caught.traceback} == {Path(__file__)}, "nothing of the library"
     with things.hold():
-        raise LookupError  # the manager deals with this one
+        raise LookupError  # the context manager suppresses this one
     assert log == ["held", "left", "held", "ValueError", "left", "held", "LookupError", "left"]
 
 
-def test_a_block_that_loses_what_it_holds(things: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """The thread cannot be cancelled: it is told at the end, and the log tells at once."""
+def test_a_lost_resource_is_logged_and_raised_on_exit(
+    things: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A thread cannot be cancelled, so the loss is logged at once and raised on exit."""
     with pytest.raises(Lost, match="while it was held"), things.hold():
         things.let_go()
         until(lambda: caplog.records)
@@ -87,7 +89,7 @@ def test_iterations(things: Any) -> None:
     until(lambda: things.log == ["counted", "counted"])
 
 
-def test_threads_that_are_left_when_the_connection_closes(things: Any) -> None:
+def test_waiting_threads_fail_when_the_connection_closes(things: Any) -> None:
     caught: list[BaseException] = []
 
     def sleep() -> None:

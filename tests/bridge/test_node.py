@@ -129,7 +129,7 @@ block() if sys.argv[1] == "blocking" else asyncio.run(main())
 @pytest.mark.processes
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize("way", ["blocking", "asyncio"])
-def test_signals_end_the_node_in_order(number: signal.Signals, way: str) -> None:
+def test_signals_shut_the_node_down_cleanly(number: signal.Signals, way: str) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", PROGRAM, way],
         stdout=subprocess.PIPE,

@@ -60,7 +60,7 @@ def test_on_asyncio(manager: Any) -> None:
     asyncio.run(main())
 
 
-def test_a_block_ends_with_its_lock(manager: Any) -> None:
+def test_a_block_is_cancelled_when_its_lock_is_lost(manager: Any) -> None:
     async def main() -> None:
         async with (
             asyncio.timeout(30),

@@ -39,7 +39,7 @@ def bridge() -> Iterator[Bridge]:
 
 
 class Clock:
-    """Stands in for the module `time`, and counts the pauses."""
+    """A fake `time` module that counts calls of `sleep`."""
 
     perf_counter, thread_time = staticmethod(time.perf_counter), staticmethod(time.thread_time)
 
@@ -51,7 +51,7 @@ class Clock:
 
 
 def until(condition: Any) -> None:
-    """Wait for something that another thread does."""
+    """Poll until another thread has made `condition` true."""
     end = time.monotonic() + 20
     while not condition():
         assert time.monotonic() < end
@@ -128,7 +128,7 @@ def test_a_timeout_and_a_cancelled_call_end_their_tasks(bridge: Bridge) -> None:
     job.cancel()
     assert isinstance(answers.get(timeout=20).error, TimeoutError)
     assert log[2:] == ["cancel", "no cancel"]
-    job.cancel()  # too late, and without effect on the next job of that task
+    job.cancel()  # too late; must not affect the worker task's next job
     bridge.call(trio.lowlevel.checkpoint, timeout=20)
 
 
@@ -142,9 +142,7 @@ def test_a_call_that_is_cancelled_before_it_begins(bridge: Bridge) -> None:
     assert isinstance(answers.get(timeout=20).error, TimeoutError)
 
 
-def test_only_some_tasks_wait_for_further_jobs(
-    bridge: Bridge, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_idle_workers_are_bounded(bridge: Bridge, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_thread, "_IDLE_WORKERS_MAX", 2)
     answers = SimpleQueue[Result]()
     for _ in range(2):
@@ -156,7 +154,7 @@ def test_only_some_tasks_wait_for_further_jobs(
         assert len(bridge._idle) <= 2
 
 
-def test_context_variables_travel(bridge: Bridge) -> None:
+def test_context_variables_propagate(bridge: Bridge) -> None:
     variable = contextvars.ContextVar("variable", default=0)
 
     async def read() -> int:
@@ -168,7 +166,7 @@ def test_context_variables_travel(bridge: Bridge) -> None:
         assert bridge.call(read) == number
 
 
-def test_the_end_answers_everything(bridge: Bridge) -> None:
+def test_shutdown_completes_every_pending_call(bridge: Bridge) -> None:
     answers = SimpleQueue[Any]()
 
     def call_always() -> None:
@@ -200,15 +198,15 @@ def test_the_end_answers_everything(bridge: Bridge) -> None:
     assert not bridge._jobs
 
 
-def test_a_loop_that_fails_says_so(bridge: Bridge) -> None:
+def test_a_loop_failure_is_reported_to_callers(bridge: Bridge) -> None:
     answers = SimpleQueue[Result]()
     bridge.submit(trio.sleep_forever, answers.put)
-    bridge.post(lambda: 1 / 0)  # Trio takes that for a defect of its own
+    bridge.post(lambda: 1 / 0)  # Trio reports this as an internal error
     text = str(answers.get(timeout=20).error)
     assert "background event loop failed (TrioInternalError" in text
 
 
-def test_a_loop_that_cannot_begin(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_loop_startup_error_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
     def run(*_: object) -> None:
         raise OSError("no descriptors")
 
@@ -229,7 +227,7 @@ def test_calls_are_bounded(bridge: Bridge, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_a_busy_loop_lets_its_callers_run(bridge: Bridge, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a pause, the callers wait for the interpreter for seconds."""
+    """Unless the loop yields the GIL, calling threads wait for it for seconds."""
     clock = Clock()
     monkeypatch.setattr(_fairness, "time", clock)
 
@@ -243,7 +241,7 @@ def test_a_busy_loop_lets_its_callers_run(bridge: Bridge, monkeypatch: pytest.Mo
     bridge.call(compute, timeout=20)
 
 
-def test_the_loop_does_not_wait_for_itself(bridge: Bridge) -> None:
+def test_a_call_from_the_loop_thread_is_rejected(bridge: Bridge) -> None:
     async def call() -> None:
         bridge.call(trio.lowlevel.checkpoint)
 
@@ -251,7 +249,7 @@ def test_the_loop_does_not_wait_for_itself(bridge: Bridge) -> None:
         bridge.call(call)
 
 
-def test_a_forked_process_is_told(bridge: Bridge) -> None:
+def test_a_call_from_a_forked_process_is_rejected(bridge: Bridge) -> None:
     def work() -> None:
         with pytest.raises(RuntimeError, match=f"opened in process {os.getppid()}, before it fork"):
             bridge.call(trio.lowlevel.checkpoint)

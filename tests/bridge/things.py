@@ -1,4 +1,4 @@
-"""An object that lives in the loop of a bridge, with a method of each kind."""
+"""An object that runs in a bridge's Trio loop, with one method of each kind."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import trio
 
 
 class Lost(Exception):
-    """What was held is gone."""
+    """The held resource was lost."""
 
 
 class Things:
@@ -52,12 +52,12 @@ class Things:
         return self
 
     def let_go(self) -> None:
-        """End `hold` from inside."""
+        """Make `hold` lose its resource."""
         self.lose.set()
 
     @asynccontextmanager
     async def hold(self, *, is_told: bool = True) -> AsyncIterator[str]:
-        """Hold something that can be lost. The block is cancelled then."""
+        """Hold a resource, and cancel the block if the resource is lost."""
         lost = False
 
         async def watch() -> None:
@@ -90,7 +90,7 @@ class Things:
 
     @asynccontextmanager
     async def stay(self) -> AsyncIterator[None]:
-        """End only when cancelled."""
+        """Block on exit until cancelled."""
         yield
         self.log.append("stays")
         try:
@@ -111,7 +111,7 @@ class Things:
 
 
 class Slow:
-    """An iterator that can be cancelled and goes on."""
+    """An iterator that remains usable after a cancellation."""
 
     def __init__(self) -> None:
         self.number = 0

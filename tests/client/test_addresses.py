@@ -1,4 +1,4 @@
-"""The addresses that `connect` is given."""
+"""The addresses passed to `connect`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "home"
 
 
-async def test_a_repeated_address_does_not_hide_that_no_node_answers() -> None:
+async def test_duplicate_unreachable_addresses_raise_a_transport_error() -> None:
     with pytest.raises(TransportError, match="no node can be reached"):
         async with trioraft.connect(["unix:~/s", "unix:~/s"], cluster_id="test"):
             pass

@@ -36,11 +36,11 @@ from .kit import connect
 
 
 class Empty(Exception):
-    """Nothing is left."""
+    """The tally is empty."""
 
 
 class Tally(Replicated):
-    """Remembers every call, in order; the answer is its position."""
+    """Records values in order, and returns the position of each."""
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (Empty,)
 
@@ -104,7 +104,7 @@ async def test_a_client_calls_commands_and_queries(autojump_clock: object) -> No
             assert not hasattr(tally, "commands")
 
 
-async def test_a_node_that_has_just_started_has_not_opened_its_groups_yet(
+async def test_a_client_retries_while_a_restarted_node_opens_its_groups(
     autojump_clock: object,
 ) -> None:
     with trio.fail_after(60):
@@ -160,7 +160,7 @@ async def test_each_command_is_applied_once_though_leaders_die(autojump_clock: o
                 assert [n for c, n in kept if c == caller] == [*range(30)]
 
 
-async def test_the_log_can_be_followed_over_a_lost_node(autojump_clock: object) -> None:
+async def test_tail_resumes_after_a_leader_crash(autojump_clock: object) -> None:
     seen: list[Any] = []
 
     async def follow(client: trioraft.Cluster, after: int, last: int) -> int:
@@ -193,7 +193,7 @@ async def test_the_log_can_be_followed_over_a_lost_node(autojump_clock: object) 
             await cluster.start(leader)
 
 
-async def test_reads_of_a_client_never_go_back(autojump_clock: object) -> None:
+async def test_client_reads_are_monotonic(autojump_clock: object) -> None:
     with trio.fail_after(60):
         async with (
             running_tallies() as cluster,
@@ -208,7 +208,7 @@ async def test_reads_of_a_client_never_go_back(autojump_clock: object) -> None:
             assert {each.node_id for each in client._pool._connections.values()} == {1, 2, 3}
 
 
-async def test_the_errors_say_what_is_wrong(autojump_clock: object) -> None:
+async def test_errors_name_their_cause(autojump_clock: object) -> None:
     class Other(Replicated):
         @query
         def count(self) -> int: ...
@@ -248,7 +248,7 @@ async def test_the_errors_say_what_is_wrong(autojump_clock: object) -> None:
                     pass
 
 
-async def test_an_unknown_command_gets_into_no_log(autojump_clock: object) -> None:
+async def test_an_unknown_command_is_never_appended(autojump_clock: object) -> None:
     class Newer(Tally):
         @command
         def clear(self) -> None: ...
@@ -268,7 +268,7 @@ async def test_an_unknown_command_gets_into_no_log(autojump_clock: object) -> No
             newer = client.open(1, Newer)
             with pytest.raises(VersionError, match=r"clear\(\) in version 1 is not known"):
                 await newer.clear()
-            assert await newer.put(1) == 1  # in the version that is in use
+            assert await newer.put(1) == 1  # sent as the version in use
             with pytest.raises(VersionError, match="version 1 is in use.* needs version 2"):
                 await newer.put(1, "note")
             with pytest.raises(VersionError, match="the code on nodes 1, 2, 3 is older"):
@@ -279,7 +279,7 @@ async def test_an_unknown_command_gets_into_no_log(autojump_clock: object) -> No
             assert all(node.group().failure is None for node in cluster.running())
 
 
-async def test_a_client_hears_of_an_upgrade(autojump_clock: object) -> None:
+async def test_a_client_detects_an_upgrade(autojump_clock: object) -> None:
     class Newer(Tally):
         @command(version=2)
         def put(self, value: Any, note: str = "") -> int:
@@ -299,10 +299,10 @@ async def test_a_client_hears_of_an_upgrade(autojump_clock: object) -> None:
             newer = client.open(1, Newer)
             assert await newer.put(1) == 0
             assert await other.open(1, Newer).upgrade() == 2
-            assert await newer.put(1, "note") == 1  # it asks which version is in use now
+            assert await newer.put(1, "note") == 1  # the client refreshes the version in use
 
 
-async def test_rights_are_for_commands_for_queries_and_for_groups(autojump_clock: object) -> None:
+async def test_rights_restrict_commands_queries_and_groups(autojump_clock: object) -> None:
     def allowed(service: NodeService, name: str, kind: RequestKind, group_id: int = 1) -> bool:
         waiter = Waiter()
         payload = b"\x81\x01" if kind is RequestKind.QUERY else put
@@ -335,7 +335,7 @@ async def test_rights_are_for_commands_for_queries_and_for_groups(autojump_clock
                 }
 
 
-async def test_a_client_cannot_ask_for_what_members_ask(autojump_clock: object) -> None:
+async def test_a_client_cannot_send_member_only_requests(autojump_clock: object) -> None:
     with trio.fail_after(60):
         async with (
             running_tallies() as cluster,
@@ -349,7 +349,7 @@ async def test_a_client_cannot_ask_for_what_members_ask(autojump_clock: object) 
                     await waiter.wait()
 
 
-async def test_too_many_calls_are_refused(autojump_clock: object) -> None:
+async def test_calls_beyond_calls_max_are_rejected(autojump_clock: object) -> None:
     with trio.fail_after(60):
         async with (
             running_tallies() as cluster,
@@ -367,7 +367,7 @@ async def test_too_many_calls_are_refused(autojump_clock: object) -> None:
             assert await tally.count() == 4
 
 
-async def test_groups_forget_the_session_of_an_ended_client(autojump_clock: object) -> None:
+async def test_disconnecting_closes_the_clients_session(autojump_clock: object) -> None:
     def sessions(cluster: Cluster) -> int:
         return len(cluster.nodes[1].group().driver.applier._sessions._sessions)
 

@@ -30,14 +30,14 @@ from .test_connect import Tally, replica, running_tallies
 
 
 async def begin_anew(cluster: Cluster) -> None:
-    """Remove the group on all nodes, and begin it again."""
+    """Remove the group from all nodes, and re-create it with a new incarnation."""
     for node in cluster.running():
         await node.up.remove_group(1, force=True)
     for node in cluster.running():
         await node.up.add_group(1, members=cluster.members, incarnation=2)
 
 
-async def test_a_group_that_was_begun_anew_knows_no_former_client(autojump_clock: object) -> None:
+async def test_an_old_client_starts_afresh_in_a_recreated_group(autojump_clock: object) -> None:
     with trio.fail_after(120):
         async with running_tallies() as cluster, connect(cluster) as former:
             old = former.open(1, Tally)
@@ -63,7 +63,7 @@ async def test_a_group_that_was_begun_anew_knows_no_former_client(autojump_clock
                 assert (await anext(tail)).index == 1  # type: ignore[union-attr]  # as above
 
 
-async def test_who_waits_for_a_change_hears_of_a_group_that_was_begun_anew(
+async def test_wait_change_detects_a_recreated_group(
     autojump_clock: object,
 ) -> None:
     with trio.fail_after(120):
@@ -76,7 +76,7 @@ async def test_who_waits_for_a_change_hears_of_a_group_that_was_begun_anew(
             assert await tally.wait_change(shown) < shown
 
 
-async def test_a_member_that_is_cut_off_delays_no_client(autojump_clock: object) -> None:
+async def test_a_partitioned_member_does_not_stall_clients(autojump_clock: object) -> None:
     with trio.fail_after(120):
         async with running_tallies() as cluster, connect(cluster) as client:
             tally = client.open(1, Tally)
@@ -111,7 +111,7 @@ async def test_a_member_that_is_cut_off_delays_no_client(autojump_clock: object)
             assert seen == [*range(5)]
 
 
-async def test_a_client_cannot_choose_how_many_sessions_there_are(autojump_clock: object) -> None:
+async def test_a_client_cannot_set_the_session_limit(autojump_clock: object) -> None:
     with trio.fail_after(60):
         async with (
             running_tallies() as cluster,
@@ -143,7 +143,7 @@ async def test_the_first_command_of_a_reader_waits_for_a_leader(autojump_clock: 
             assert await tally.count() == 1
 
 
-async def test_calls_after_the_end_of_the_connection_fail_at_once(autojump_clock: object) -> None:
+async def test_calls_on_a_closed_connection_fail_at_once(autojump_clock: object) -> None:
     with trio.fail_after(60):
         async with running_tallies() as cluster:
             async with connect(cluster) as client:
@@ -159,7 +159,7 @@ async def test_calls_after_the_end_of_the_connection_fail_at_once(autojump_clock
                     await tally.wait_change(9)
 
 
-async def test_a_refusal_after_a_lost_answer_says_that_the_outcome_is_unknown(
+async def test_a_rejection_after_a_lost_response_has_an_unknown_outcome(
     autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with trio.fail_after(60):

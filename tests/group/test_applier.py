@@ -45,7 +45,7 @@ AT = EntryId(2, 10)
 
 
 class Bench:
-    """An applier whose turns are called by hand."""
+    """An applier that the test steps manually."""
 
     def __init__(self, machine: Recorder, patience: float = 0.2) -> None:
         self.machine, self.proposals, self.shelf = machine, Proposals(), Shelf()
@@ -73,7 +73,7 @@ class Bench:
         self.wakes += 1
 
     async def turn(self) -> None:
-        """One turn, and all that it starts. Raises what stops the group."""
+        """Run one step and wait for its tasks. Raise any error that would stop the group."""
         failure: Exception | None = None
         with trio.fail_after(10):
             async with trio.open_nursery() as nursery:
@@ -101,7 +101,7 @@ class TestCommands:
     @pytest.mark.parametrize(
         "error", [MemoryError(), RecursionError(), ImportError(), OSError(errno.EIO, "no")]
     )
-    async def test_a_declared_error_that_tells_of_this_process_is_no_result(
+    async def test_a_process_local_error_is_not_a_result_even_if_declared(
         self, error: Exception
     ) -> None:
         class Failing(Recorder):
@@ -118,7 +118,7 @@ class TestCommands:
         assert (bench.applier.applied_index, caller.error) == (0, None)
 
     async def test_a_long_replay_is_done_in_slices(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        # A busy computer would end a slice early.
+        # Freeze the clock, or a busy host would end a slice early.
         monkeypatch.setattr("trioraft.group._applier.perf_counter", lambda: 0.0)
         bench = Bench(Recorder())
         bench.applier.add([entry(i) for i in range(1, 2 * SLICE + 2)])
@@ -127,7 +127,7 @@ class TestCommands:
             assert bench.applier.applied_index == done
         assert bench.wakes == 2, "woken for the rest, and not after it"
 
-    async def test_what_takes_long_on_the_event_loop_is_named(
+    async def test_slow_code_on_the_event_loop_is_reported(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         passed = [0.0]
@@ -172,7 +172,7 @@ class TestCommands:
                 [] if machine.blocking else named
             )
 
-    async def test_a_process_that_had_no_time_is_not_the_machines_fault(
+    async def test_a_stalled_process_is_not_blamed_on_the_state_machine(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         passed = iter(range(100))
@@ -187,7 +187,7 @@ class TestCommands:
             "for the third, which is its command"
         )
 
-    async def test_what_was_applied_is_counted_in_bytes(self) -> None:
+    async def test_applied_bytes_are_counted(self) -> None:
         bench = Bench(Recorder())
         entries = [entry(1, "one"), entry(2, "three"), entry(3, kind=EntryKind.NOOP)]
         bench.applier.add(entries)
@@ -202,18 +202,18 @@ class TestCommands:
         bench.applier.add([entry(1), entry(2, "bug"), entry(3)])
         with pytest.raises(StateMachineError) as caught:
             await bench.turn()
-            await bench.turn()  # what happened in a thread is heard of one turn later
+            await bench.turn()  # an error in a thread surfaces one step later
         assert caught.value.index == 2
         assert isinstance(caught.value.__cause__, RuntimeError)
         assert bench.applier.applied_index == 1
 
-    async def test_a_command_that_cannot_be_decoded_stops_like_a_failing_machine(self) -> None:
+    async def test_an_undecodable_command_stops_the_group(self) -> None:
         bench = Bench(Recorder())
         bench.applier.add([Entry(1, 1, EntryKind.COMMAND, b"\xc1")])
         with pytest.raises(StateMachineError):
             await bench.turn()
 
-    async def test_a_blocking_machine_runs_in_a_thread_one_batch_at_a_time(self) -> None:
+    async def test_a_blocking_state_machine_applies_one_batch_at_a_time_in_a_thread(self) -> None:
         bench, caller = Bench(BlockingRecorder()), Caller()
         bench.proposals.add(caller, EntryId(1, 2))
         with trio.fail_after(5):
@@ -229,7 +229,7 @@ class TestCommands:
         await bench.turn()
         assert bench.applier.applied_index == 3
 
-    async def test_callers_hear_of_a_slow_command_while_the_batch_goes_on(self) -> None:
+    async def test_a_slow_commands_result_is_delivered_before_the_batch_ends(self) -> None:
         with Gate() as gate:
             bench, first, last = Bench(Sleepy(gate)), Caller(), Caller()
             bench.proposals.add(first, EntryId(1, 1))
@@ -249,7 +249,7 @@ class TestCommands:
                     gate.open()
             assert last.result == "x"
 
-    async def test_a_question_need_not_wait_for_a_slow_batch(self) -> None:
+    async def test_a_query_need_not_wait_for_a_slow_batch(self) -> None:
         with Gate() as gate:
             bench, caller = Bench(Sleepy(gate)), Caller()
             bench.applier.add(
@@ -270,7 +270,7 @@ class TestCommands:
             )
             assert [index for index, _ in bench.machine.seen] == list(range(1, 10))
 
-    async def test_a_slow_inline_machine_lets_others_run_in_between(self) -> None:
+    async def test_a_slow_inline_state_machine_yields_between_commands(self) -> None:
         bench = Bench(Dozing())
         bench.applier.add([entry(1, "sleep"), entry(2)])
         await bench.turn()
@@ -278,7 +278,7 @@ class TestCommands:
         await bench.turn()
         assert bench.applier.applied_index == 2
 
-    async def test_one_slow_command_makes_no_slow_machine(self) -> None:
+    async def test_one_slow_command_does_not_mark_the_state_machine_as_slow(self) -> None:
         bench = Bench(Dozing())
         for index, command in enumerate(["x", "sleep", "x"], 1):
             bench.applier.add([entry(index, command)])
@@ -289,7 +289,7 @@ class TestCommands:
             await bench.turn()
         assert bench.applier.pace >= SLICE_SECONDS
 
-    async def test_those_who_wait_for_an_index_are_told(self) -> None:
+    async def test_index_waiters_are_notified(self) -> None:
         bench = Bench(Recorder())
         first, second, late = Caller(), Caller(), Caller()
         bench.applier.notify(2, second)
@@ -304,7 +304,7 @@ class TestCommands:
 
 
 class Dozing(Recorder):
-    """Has a command that takes as long as a slice may."""
+    """A state machine with a command that takes a whole time slice."""
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
         if command == "sleep":
@@ -313,7 +313,7 @@ class Dozing(Recorder):
 
 
 class Sleepy(Dozing):
-    """The same in a thread, and one that waits for the test."""
+    """A blocking `Dozing`, with another command that waits for the test."""
 
     blocking = True
 
@@ -331,7 +331,7 @@ class Sleepy(Dozing):
 
 
 class Slow(BlockingRecorder):
-    """Waits in each batch, and notes whether anything else is done with it meanwhile."""
+    """A blocking state machine that can wait at a gate, and that detects concurrent calls."""
 
     def __init__(self, gate: Gate) -> None:
         super().__init__()
@@ -369,7 +369,7 @@ class Slow(BlockingRecorder):
 
 class TestRestoring:
     @pytest.mark.parametrize("machine", [Recorder, BlockingRecorder])
-    async def test_rd_5_a_snapshot_replaces_the_state_and_frees_those_who_wait(
+    async def test_rd_5_a_snapshot_replaces_the_state_and_wakes_waiters(
         self, machine: type[Recorder]
     ) -> None:
         bench = Bench(machine())
@@ -393,7 +393,7 @@ class TestRestoring:
         assert behind_it.result == "after"
         assert late.result == "waiting"
 
-    async def test_a_start_from_a_snapshot_counts_from_there_once_it_is_restored(self) -> None:
+    async def test_the_applied_index_advances_only_after_the_startup_restore(self) -> None:
         bench, reader = Bench(Recorder()), Caller()
         bench.shelf.files[AT] = encoded([[9, "kept"]], AT)
         bench.applier.begin(AT.index, AT)
@@ -406,7 +406,7 @@ class TestRestoring:
         await bench.turn()
         assert (bench.applier.applied_index, reader.result) == (10, 10)
 
-    async def test_a_durable_machine_starts_where_it_stands(self) -> None:
+    async def test_a_durable_state_machine_starts_at_its_stored_index(self) -> None:
         bench = Bench(Recorder())
         bench.applier.begin(12, None)
         assert bench.applier.applied_index == 12
@@ -431,7 +431,7 @@ class TestRestoring:
             assert bench.applier.applied_index == 10
             assert bench.machine.seen == [(9, "from afar")]
 
-    async def test_nothing_is_applied_before_the_snapshot_is_whole(self) -> None:
+    async def test_nothing_is_applied_after_a_corrupt_snapshot(self) -> None:
         bench = Bench(Recorder())
         data = encoded([[9, "from afar"]], AT)
         bench.shelf.files[AT] = data[:40] + bytes([data[40] ^ 1]) + data[41:]
@@ -445,7 +445,7 @@ class TestRestoring:
         with pytest.raises(CorruptSnapshotError):
             await bench.turn()
 
-    async def test_a_newer_snapshot_makes_up_for_one_that_has_gone(self) -> None:
+    async def test_a_newer_snapshot_replaces_a_deleted_one(self) -> None:
         bench = Bench(Recorder())
         newer = EntryId(2, 20)
         bench.shelf.files[newer] = encoded([[19, "newer"]], newer)
@@ -458,7 +458,7 @@ class TestRestoring:
         assert bench.applier.applied_index == 20
         assert bench.machine.seen == [(19, "newer")]
 
-    async def test_a_missing_snapshot_is_the_failure_of_the_group(self) -> None:
+    async def test_a_missing_snapshot_fails_the_group(self) -> None:
         bench = Bench(Recorder())
         bench.applier.restore(AT)
         await bench.turn()
@@ -467,7 +467,9 @@ class TestRestoring:
         assert caught.value.kind == "missing"
 
     @pytest.mark.parametrize("opened", [True, False])
-    async def test_a_restore_that_is_stopped_never_counts(self, opened: bool) -> None:
+    async def test_an_interrupted_restore_does_not_advance_the_applied_index(
+        self, opened: bool
+    ) -> None:
         with Gate() as gate:
 
             class Hanging(Recorder):
@@ -512,7 +514,7 @@ class TestViews:
                     await trio.sleep(0.002)
         assert all(index == count for index, count in seen)
 
-    async def test_a_blocking_machine_shows_itself_in_its_thread_between_two_batches(self) -> None:
+    async def test_a_blocking_view_is_taken_in_a_thread_between_batches(self) -> None:
         with Gate() as gate:
             machine = Slow(gate)
             bench = Bench(machine)
@@ -585,13 +587,13 @@ class TestViews:
         assert views[0][0] == 10
         assert list(views[0][1]) == [0, (9, "from afar")]
 
-    # On the event loop, SystemExit means what it says.
+    # On the event loop, SystemExit really exits, so that case is omitted.
     @pytest.mark.parametrize(
         "blocking, error",
         [(False, RuntimeError("no")), (True, RuntimeError("no")), (True, SystemExit(1))],
         ids=["inline", "thread", "exit"],
     )
-    async def test_what_snapshot_raises_is_the_business_of_whoever_wants_it(
+    async def test_an_error_in_snapshot_reaches_only_its_caller(
         self, blocking: bool, error: BaseException
     ) -> None:
         class Failing(Recorder):
@@ -618,7 +620,7 @@ class TestViews:
         await bench.turn()
         assert bench.applier.applied_index == 2
 
-    async def test_whoever_waits_for_a_view_hears_of_the_end_and_may_leave(self) -> None:
+    async def test_a_view_request_can_be_cancelled_and_fails_on_stop(self) -> None:
         bench = Bench(Recorder())
         with trio.fail_after(10):
             with trio.move_on_after(0.01):
@@ -636,12 +638,10 @@ class TestViews:
 
 
 class TestStates:
-    """The machine is looked at when exactly an index is applied, and not used
-    while its state is wrong.
-    """
+    """The state machine is inspected at an exact applied index, and is not used while diverged."""
 
     @pytest.mark.parametrize("machine", [Recorder, BlockingRecorder])
-    async def test_the_state_at_an_index_is_shown_before_more_is_applied(
+    async def test_the_state_at_an_index_is_captured_before_more_is_applied(
         self, machine: type[Recorder]
     ) -> None:
         bench = Bench(machine())
@@ -663,7 +663,7 @@ class TestStates:
             assert not bench.wakes, "what is wanted of an index to come needs no turns"
 
     @pytest.mark.parametrize("machine", [Recorder, BlockingRecorder])
-    async def test_a_machine_whose_state_is_wrong_rests_until_it_has_another(
+    async def test_a_diverged_state_machine_is_halted_until_restored(
         self, machine: type[Recorder]
     ) -> None:
         bench = Bench(machine())
@@ -693,7 +693,8 @@ class TestStates:
         applier.add([entry(11)])
         await bench.turn()
         assert applier.applied_index == 10
-        # It has the last entry already, and wrongly: until it is restored, that does not count.
+        # The snapshot's last entry is already applied, but to a diverged state. It counts as
+        # unapplied until the restore finishes.
         bench.shelf.files[AT] = encoded([[10, "from afar"]], AT)
         applier.restore(AT)
         assert applier.applied_index == 9

@@ -17,10 +17,10 @@ SLOW = 0.1
 
 
 class Bench:
-    """A leader whose log takes all that is let in."""
+    """A leader that appends every admitted proposal."""
 
     def __init__(self, pace: float = SLOW, **config: int) -> None:
-        # Entries of former leaders wait for the machine as well, and do not count.
+        # Entries from previous leaders also wait to be applied, but do not count.
         self.core: Any = SimpleNamespace(unapplied=0, log=SimpleNamespace(last_index=10**9))
         self.machine: Any = SimpleNamespace(pace=pace, stalled=0.0, applied_index=0)
         self.backlog = Backlog(
@@ -41,13 +41,13 @@ def error_of(command: Propose) -> Exception | None:
     return cast(Caller, command.token).error
 
 
-def test_a_quick_machine_gets_all_at_once() -> None:
+def test_a_fast_state_machine_admits_everything_at_once() -> None:
     bench, events = Bench(pace=0.00002), commands(10_000)
     assert bench.turn(*events) == events
     assert (bench.backlog.held, bench.backlog.deadline, bench.backlog.has_next) == (0, NEVER, False)
 
 
-def test_what_a_slow_one_would_not_come_to_waits_in_order_and_all_else_does_not() -> None:
+def test_a_slow_state_machine_queues_only_proposals_in_order() -> None:
     bench, events = Bench(), commands(200)
     clock = TimePassed()
     assert bench.turn(*events, clock) == [clock, *events[:UNAPPLIED_MIN]]
@@ -65,7 +65,7 @@ def test_what_a_slow_one_would_not_come_to_waits_in_order_and_all_else_does_not(
 
 
 def test_when_many_have_waited_for_long_the_newest_go_first() -> None:
-    """Their callers are the least likely to have given up."""
+    """The newest callers are the least likely to have timed out."""
     bench, early, late = Bench(), commands(UNAPPLIED_MIN + 2), commands(2)
     bench.turn(*early, now=0)
     bench.core.unapplied -= 1
@@ -74,7 +74,7 @@ def test_when_many_have_waited_for_long_the_newest_go_first() -> None:
     assert bench.turn(now=LIFO_AFTER + 1) == [late[1]]
 
 
-def test_who_found_no_room_for_five_seconds_hears_why() -> None:
+def test_a_proposal_held_for_five_seconds_is_rejected_as_busy() -> None:
     bench, (*early, late) = Bench(), commands(UNAPPLIED_MIN + 3)
     bench.turn(*early, now=100)
     bench.turn(late, now=200)
@@ -92,7 +92,7 @@ def test_who_found_no_room_for_five_seconds_hears_why() -> None:
     assert bench.backlog.deadline == 200 + HOLD_TIMEOUT
 
 
-def test_a_machine_that_hangs_is_given_few_however_quick_it_was() -> None:
+def test_a_hung_state_machine_admits_few_proposals_whatever_its_pace() -> None:
     bench, events = Bench(pace=0.00001), commands(500)
     bench.machine.stalled = 3.0
     assert bench.turn(*events) == events[:UNAPPLIED_MIN]
@@ -102,7 +102,7 @@ def test_a_machine_that_hangs_is_given_few_however_quick_it_was() -> None:
 
 
 @pytest.mark.parametrize(("size", "held"), [(1, HELD_MAX), (30_000, 3)])
-def test_those_who_wait_are_bounded(size: int, held: int) -> None:
+def test_held_proposals_are_bounded(size: int, held: int) -> None:
     bench, events = Bench(inbox_bytes_max=100_000), commands(UNAPPLIED_MIN + held + 3, size)
     bench.turn(*events)
     assert bench.backlog.held == held
@@ -113,7 +113,7 @@ def test_those_who_wait_are_bounded(size: int, held: int) -> None:
     assert bench.backlog.held == held, "what was let in takes no place"
 
 
-def test_whoever_waits_at_the_end_is_told() -> None:
+def test_held_proposals_fail_on_close() -> None:
     bench, events = Bench(), commands(UNAPPLIED_MIN + 1)
     bench.turn(*events)
     bench.backlog.close(GroupStoppedError(7))

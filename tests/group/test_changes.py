@@ -20,7 +20,7 @@ def leadership() -> Leadership:
     return Leadership(START, LEADING)
 
 
-def test_a_reader_begins_with_how_things_are() -> None:
+def test_a_reader_starts_with_the_current_role() -> None:
     known = leadership()
     assert known.changes()._kept[0] == LeaderChange(0, Role.FOLLOWER, 3, None)
     known.changed(RoleChange(Role.LEADER, 4, 1))
@@ -49,7 +49,7 @@ async def test_each_reader_gets_every_change_and_the_end() -> None:
         )
 
 
-async def test_a_slow_reader_sees_by_the_numbers_what_it_missed() -> None:
+async def test_a_slow_reader_sees_a_gap_in_the_change_numbers() -> None:
     known = leadership()
     slow = known.changes()
     for term in range(KEPT_MAX + 10):
@@ -59,7 +59,7 @@ async def test_a_slow_reader_sees_by_the_numbers_what_it_missed() -> None:
         assert [change.number async for change in slow] == list(range(11, KEPT_MAX + 11))
 
 
-async def test_a_cancelled_reader_skips_nothing_and_one_that_is_gone_is_forgotten() -> None:
+async def test_a_cancelled_reader_skips_nothing_and_a_dropped_one_is_released() -> None:
     known = leadership()
     changes = known.changes()
     with trio.fail_after(5):
@@ -73,7 +73,7 @@ async def test_a_cancelled_reader_skips_nothing_and_one_that_is_gone_is_forgotte
     assert len(known._readers) == 0
 
 
-async def test_waiting_for_a_leader_for_another_one_and_for_none_any_more() -> None:
+async def test_waiting_for_any_leader_for_a_new_one_and_after_a_stop() -> None:
     known = leadership()
     with trio.fail_after(5):
         async with trio.open_nursery() as nursery:

@@ -114,7 +114,7 @@ JOINT = Configuration({3, 4, 5}, outgoing={1, 2, 3})
         ),
     ],
 )
-def test_what_digests_say(
+def test_verdict_from_digests(
     configuration: Configuration,
     states: dict[int, dict[str, bytes]],
     agreeing: set[int],
@@ -133,7 +133,7 @@ def test_digests_of_any_length_become_short() -> None:
     assert condense({"x": A}, 5) == condense({"x": A}, 6) != condense({"x": B}, 5)
 
 
-def test_long_names_stay_apart() -> None:
+def test_long_names_stay_distinct() -> None:
     names = [
         name
         for part in ("x" * 100, "ü" * 100, "a lone \ud800 " * 20)
@@ -144,7 +144,7 @@ def test_long_names_stay_apart() -> None:
     assert all(len(name.encode()) <= DIGEST_NAME_BYTES_MAX for name in condensed)
 
 
-def test_of_very_many_digests_each_index_has_others_alike_on_all_replicas(seed: int) -> None:
+def test_excess_digests_are_sampled_by_index_alike_on_all_replicas(seed: int) -> None:
     names = [f"attribute {number}" for number in range(4 * DIGESTS_MAX)]
     shuffled = random.Random(seed).sample(names, len(names))
     seen = set[str]()
@@ -156,7 +156,7 @@ def test_of_very_many_digests_each_index_has_others_alike_on_all_replicas(seed: 
     assert seen == set(names)
 
 
-def test_all_comparisons_of_a_node_take_a_hundredth_of_its_time() -> None:
+def test_comparisons_use_one_percent_of_a_nodes_time() -> None:
     pace = ComparisonPace()
     assert [pace.book(1000, 1500, 0.01) for _ in range(3)] == [1500, 2000, 3000]
     assert pace.book(10_000, 30_000, 0.1) == 30_000, "it wants to wait"

@@ -24,7 +24,7 @@ from .test_parts import Caller
 
 
 class TestProposals:
-    def test_a_newer_term_tells_those_behind_it_whose_entries_are_older(self) -> None:
+    def test_applying_a_newer_term_drops_later_proposals_of_older_terms(self) -> None:
         proposals, old, older, same = Proposals(), Caller(), Caller(), Caller()
         proposals.add(old, EntryId(2, 7))
         proposals.add(older, EntryId(1, 9))
@@ -38,7 +38,7 @@ class TestProposals:
         proposals.answer(9, 3, "done")
         assert (same.result, len(proposals)) == ("done", 0)
 
-    def test_a_snapshot_of_a_newer_term_tells_them_too(self) -> None:
+    def test_a_snapshot_of_a_newer_term_drops_them_too(self) -> None:
         proposals, covered, behind = Proposals(), Caller(), Caller()
         proposals.add(covered, EntryId(1, 5))
         proposals.add(behind, EntryId(1, 9))
@@ -49,7 +49,7 @@ class TestProposals:
         assert len(proposals) == 0
 
 
-async def test_callers_of_a_deposed_leader_hear_of_it_in_a_group_that_is_idle(
+async def test_callers_of_a_deposed_leader_get_an_error_in_an_idle_group(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster() as cluster:
@@ -81,7 +81,7 @@ async def deposed(cluster: Cluster, node_id: int) -> None:
 
 @attrs.define(eq=False)
 class Replica:
-    """A log of which terms are known, and an applier that is told how far it has come."""
+    """A fake log with given terms, and an applier whose applied index the test sets."""
 
     terms: dict[int, int]
     start: EntryId = NOTHING
@@ -109,13 +109,15 @@ class Replica:
 
 
 class TestFates:
-    async def test_an_entry_that_is_applied_here_or_another_in_its_place(self) -> None:
+    async def test_an_applied_or_overwritten_entry_resolves_at_once(self) -> None:
         replica = Replica({1: 1, 2: 2})
         replica.apply_to(2)
         assert await replica.fate(EntryId(1, 1)) == "applied"
         assert await replica.fate(EntryId(1, 2)) == "dropped"
 
-    async def test_it_is_waited_for(self, autojump_clock: trio.testing.MockClock) -> None:
+    async def test_the_outcome_waits_for_the_applied_index(
+        self, autojump_clock: trio.testing.MockClock
+    ) -> None:
         replica, fates = Replica({1: 1, 2: 1, 3: 1}), list[str]()
 
         async def ask(index: int) -> None:
@@ -131,7 +133,7 @@ class TestFates:
         assert fates == ["applied"]
         assert replica.applier.waiting == 0
 
-    async def test_a_newer_term_before_its_place_decides(
+    async def test_a_newer_term_at_an_earlier_index_means_dropped(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         replica, fates = Replica({1: 1, 2: 3, 3: 3}), list[str]()
@@ -149,7 +151,7 @@ class TestFates:
         assert fates == ["dropped"]
         assert await replica.fate(EntryId(2, 9)) == "dropped", "known at once"
 
-    async def test_what_is_behind_a_snapshot_is_not_known(self) -> None:
+    async def test_a_compacted_entry_has_an_unknown_outcome(self) -> None:
         replica = Replica({5: 1}, start=EntryId(1, 5))
         replica.apply_to(5)
         assert await replica.fate(EntryId(1, 5)) == "unknown"
@@ -157,7 +159,7 @@ class TestFates:
     @pytest.mark.parametrize(
         "error", [GroupStoppedError(7), NotLeaderError(None)], ids=["stopped", "removed"]
     )
-    async def test_a_replica_that_ends_meanwhile_knows_nothing(
+    async def test_a_stop_or_removal_while_waiting_gives_an_unknown_outcome(
         self, autojump_clock: trio.testing.MockClock, error: Exception
     ) -> None:
         replica, fates = Replica({1: 1}), list[str]()
@@ -175,13 +177,13 @@ class TestFates:
                 replica.applier.abandon_from(2, error)
         assert fates == ["unknown"]
 
-    async def test_a_replica_that_was_removed_before_knows_nothing(self) -> None:
+    async def test_a_removed_replica_cannot_resolve_later_entries(self) -> None:
         replica = Replica({1: 1, 2: 1}, commit_index=2, is_removed=True)
         replica.apply_to(2)
         assert await replica.fate(EntryId(1, 5)) == "unknown"
         assert await replica.fate(EntryId(1, 2)) == "applied"
 
-    async def test_whoever_leaves_leaves_nothing(
+    async def test_cancellation_removes_the_waiter(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         replica = Replica({1: 1})
@@ -191,7 +193,7 @@ class TestFates:
         assert replica.applier.waiting == 0
 
 
-async def test_a_waiter_is_answered_once(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_waiter_completes_once(autojump_clock: trio.testing.MockClock) -> None:
     proposals, waiter = Proposals(), Waiter()
     proposals.add(waiter, EntryId(1, 4))
     proposals.answer(2, 2, None)

@@ -59,7 +59,7 @@ class Caller:
 
 
 class MessageBatcher(trio.abc.Instrument):
-    """Which replicas had a turn between two looks at the network."""
+    """Records which replicas were stepped between two I/O polls."""
 
     def __init__(self) -> None:
         self.turns: list[list[int]] = [[]]
@@ -74,7 +74,7 @@ class MessageBatcher(trio.abc.Instrument):
 
 
 class Hearing:
-    """Notes the rounds that the engine announces, as a transport would hear of them."""
+    """A fake transport that records the batches of steps that the scheduler announces."""
 
     def __init__(self) -> None:
         self.rounds: list[bool] = []
@@ -87,7 +87,7 @@ class Hearing:
 
 
 class TestEngine:
-    async def test_a_round_takes_all_that_wait_with_one_reading_of_the_clock(self) -> None:
+    async def test_a_batch_steps_all_ready_groups_with_one_clock_reading(self) -> None:
         clock, rounds, times = iter(range(1, 9)), MessageBatcher(), list[int]()
         engine = GroupScheduler(lambda: next(clock), Hearing())
 
@@ -103,14 +103,14 @@ class TestEngine:
                 assert times[-5:] == [each] * 5
         assert rounds.turns[:2] == [[0, 1, 2, 3, 4]] * 2
 
-    async def test_a_long_round_ends_and_who_waits_goes_on_in_the_next_one(self) -> None:
+    async def test_a_long_batch_ends_and_the_rest_runs_in_the_next(self) -> None:
         rounds = MessageBatcher()
         engine = GroupScheduler(lambda: 0, Hearing())
         rest = [30, *[0] * 9]
 
         def turn(number: int, now: int) -> None:
             rounds.turns[-1].append(number)
-            time.sleep(ROUND_SECONDS / 4)  # it computes
+            time.sleep(ROUND_SECONDS / 4)  # simulate CPU work
             if rest[number]:
                 rest[number] -= 1
                 engine.wake(partial(turn, number))
@@ -123,7 +123,7 @@ class TestEngine:
         assert rounds.order[:10] == [*range(10)], "no replica waits behind one that has more to do"
         assert len(rounds.order) == 40
 
-    async def test_what_wakes_while_no_engine_runs_is_not_lost(self) -> None:
+    async def test_a_wakeup_while_the_scheduler_is_stopped_is_not_lost(self) -> None:
         rounds, turned = MessageBatcher(), list[int]()
         engine = GroupScheduler(lambda: 7, Hearing())
         async with running(engine, rounds):
@@ -133,7 +133,7 @@ class TestEngine:
             await trio.testing.wait_all_tasks_blocked()
         assert turned == [7]
 
-    async def test_a_few_turns_are_given_at_once_and_many_by_the_task(self) -> None:
+    async def test_a_few_steps_run_inline_and_many_in_the_scheduler_task(self) -> None:
         rounds, turned, sending = MessageBatcher(), list[int](), Hearing()
         engine = GroupScheduler(lambda: 7, sending)
         async with running(engine, rounds):
@@ -149,15 +149,15 @@ class TestEngine:
                 assert turned == [7] * count
         assert sending.rounds == [True, True, False]
 
-    def test_news_that_comes_outside_of_a_stretch_waits_for_a_turn(self) -> None:
-        """It may come shortly after one, and the clock has gone on since."""
+    def test_an_event_outside_a_batch_waits_for_a_step(self) -> None:
+        """An event may arrive just after a batch of steps, whose clock reading is then stale."""
         engine = GroupScheduler(lambda: 7, Hearing())
         with engine as (now, end):
             assert (engine.now, engine.end) == (now, end)
             assert end > time.perf_counter()
         assert engine.end < time.perf_counter()
 
-    async def test_what_has_piled_up_is_taken_in_one_turn(self) -> None:
+    async def test_accumulated_wakeups_are_left_to_the_scheduler_task(self) -> None:
         rounds, turned = MessageBatcher(), list[int]()
         engine = GroupScheduler(lambda: 7, Hearing())
         async with running(engine, rounds):
@@ -209,13 +209,13 @@ class TestInbox:
             TimePassed,
         ]
 
-    def test_the_last_word_on_a_peer_wins_and_a_loss_is_remembered_beside_it(self) -> None:
+    def test_the_latest_peer_state_wins_and_unreachable_is_kept(self) -> None:
         inbox = Inbox(16, 1000, lambda: None)
         for event in (PeerDown(2), Unreachable(2), PeerUp(2), Unreachable(2), PeerDown(3)):
             inbox.put_peer(event)
         assert inbox.take() == [Unreachable(2), PeerUp(2), PeerDown(3)]
 
-    def test_a_restart_is_remembered_until_the_group_hears_of_it(self) -> None:
+    def test_a_peer_restart_is_kept_until_the_inbox_is_drained(self) -> None:
         inbox = Inbox(16, 1000, lambda: None)
         for event in (PeerUp(2, restarted=True), PeerDown(2), PeerUp(2, restarted=False)):
             inbox.put_peer(event)
@@ -236,20 +236,20 @@ class TestInbox:
         inbox.take()
         assert inbox.put_request(Propose(None, b"x"))
 
-    def test_whoever_was_not_heard_learns_it(self) -> None:
+    def test_unprocessed_requests_fail_on_stop(self) -> None:
         inbox, caller = Inbox(16, 10, lambda: None), Caller()
         inbox.put_message(HEARTBEAT)
         inbox.put_request(Propose(caller, b"x"))
         inbox.refuse_rest(trioraft.GroupStoppedError(7))
         assert isinstance(caller.error, trioraft.GroupStoppedError)
 
-    def test_a_poisoned_log_stops_whoever_takes(self) -> None:
+    def test_a_poisoned_log_makes_take_raise(self) -> None:
         inbox = Inbox(16, 10, lambda: None)
         inbox.storage_failed(trioraft.StorageError("poisoned", "wal", "EIO"))
         with pytest.raises(trioraft.StorageError):
             inbox.take()
 
-    def test_the_first_event_after_each_look_wakes_the_group(self) -> None:
+    def test_the_first_event_after_each_take_wakes_the_group(self) -> None:
         woken: list[bool] = []
         inbox = Inbox(16, 10, lambda: woken.append(True))
         for count in (1, 2):
@@ -275,7 +275,7 @@ class TestGate:
 
 
 class TestTurn:
-    def test_without_a_ready_nothing_is_carried_out_but_a_refused_snapshot_is_told(self) -> None:
+    def test_a_rejected_snapshot_is_reported_without_a_ready(self) -> None:
         decided = list[bool]()
 
         class Ports(Noted):
@@ -292,7 +292,7 @@ class TestTurn:
         turn.finish()
         assert decided == [False]
 
-    def test_entries_that_are_read_at_once_are_applied_in_the_same_turn(self) -> None:
+    def test_entries_loaded_synchronously_are_applied_in_the_same_step(self) -> None:
         entries = tuple(Entry(index, 1, EntryKind.COMMAND, b"") for index in (1, 2, 3))
         me, founders = Member(1), Configuration({1, 2, 3})
         durable = Durable(hard_state=HardState(1), outline=outline_of(entries))
@@ -361,13 +361,13 @@ class TestProposals:
 
 
 class TestWaiter:
-    async def test_an_answer_before_the_wait_is_kept(self) -> None:
+    async def test_a_result_before_the_wait_is_kept(self) -> None:
         waiter = Waiter()
         waiter.succeed(5)
         with trio.fail_after(5):
             assert await waiter.wait() == 5
 
-    async def test_an_answer_to_a_caller_that_left_is_no_error(self) -> None:
+    async def test_completing_a_cancelled_waiter_is_harmless(self) -> None:
         waiter = Waiter()
         with trio.move_on_after(0):
             await waiter.wait()

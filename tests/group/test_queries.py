@@ -25,7 +25,7 @@ class Asked(Recorder):
 
 
 class BlockingAsked(BlockingRecorder, Asked):
-    """Remembers which thread it was asked in."""
+    """Records the thread that runs each query."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -39,7 +39,7 @@ class BlockingAsked(BlockingRecorder, Asked):
 def ask(bench: Bench, index: int, query: Any = None) -> Caller:
     caller = Caller()
     question = Question(query, caller, bench.applier.queries.ask)
-    caller.question = question  # type: ignore[attr-defined]  # kept beside it, for the test
+    caller.question = question  # type: ignore[attr-defined]  # attached by `ask`
     question.succeed(index)
     return caller
 
@@ -53,7 +53,7 @@ async def test_an_inline_machine_is_asked_at_once_and_never_before_its_index() -
     assert early.result == 2, "between two commands, and not after the batch"
     assert (late.result, late.error) == (None, None)
     assert ask(bench, 3).result == 3
-    # The short cut of those who look first knows the same.
+    # The fast-path check agrees.
     assert [bench.applier.queries.may_answer(index) for index in (2, 3, 4)] == [True, True, False]
 
 
@@ -68,7 +68,7 @@ async def test_an_inline_machine_is_asked_at_once_and_never_before_its_index() -
     ],
 )
 @pytest.mark.parametrize("machine", [Asked, BlockingAsked])
-async def test_what_a_query_raises_goes_to_whoever_asked_and_stops_nothing(
+async def test_a_query_error_reaches_the_caller_and_does_not_stop_the_group(
     machine: type[Recorder], raised: BaseException, arrives: type[Exception]
 ) -> None:
     bench = Bench(machine())
@@ -83,13 +83,13 @@ async def test_what_a_query_raises_goes_to_whoever_asked_and_stops_nothing(
     assert bench.applier.applied_index == 1
 
 
-async def test_the_end_of_the_program_is_no_answer() -> None:
+async def test_keyboard_interrupt_in_a_query_propagates() -> None:
     bench = Bench(Asked())
     with pytest.raises(KeyboardInterrupt):
         ask(bench, 0, KeyboardInterrupt())
 
 
-async def test_a_blocking_machine_is_asked_in_its_thread_all_that_are_due_in_one_hop() -> None:
+async def test_due_blocking_queries_run_in_one_thread_hop() -> None:
     machine = BlockingAsked()
     bench = Bench(machine)
     callers = [ask(bench, 0) for _ in range(5)]
@@ -100,17 +100,17 @@ async def test_a_blocking_machine_is_asked_in_its_thread_all_that_are_due_in_one
     assert machine.threads[0] != threading.get_ident()
 
 
-async def test_those_who_ask_all_the_time_do_not_keep_commands_waiting() -> None:
+async def test_queries_do_not_starve_commands() -> None:
     bench = Bench(BlockingAsked())
     bench.applier.add([entry(1), entry(2)])
     caller = ask(bench, 0)
     await bench.turn()
     assert bench.applier.applied_index == 2, "in the same hop"
     assert caller.result == 0
-    assert caller.question.applied_index == 0, "and it says what it showed"  # type: ignore[attr-defined]  # kept beside it, for the test
+    assert caller.question.applied_index == 0, "and it says what it showed"  # type: ignore[attr-defined]  # attached by `ask`
 
 
-async def test_a_question_waits_for_a_restore_and_shows_it() -> None:
+async def test_a_query_waits_for_a_restore_and_sees_its_state() -> None:
     bench = Bench(Asked())
     bench.shelf.files[AT] = encoded([[9, "from afar"], [10, "too"]], AT)
     in_it = ask(bench, 7)
@@ -120,15 +120,15 @@ async def test_a_question_waits_for_a_restore_and_shows_it() -> None:
     await bench.turn()
     await bench.turn()
     assert (in_it.result, at_once.result) == (2, 2)
-    assert at_once.question.applied_index == AT.index  # type: ignore[attr-defined]  # kept beside it, for the test
+    assert at_once.question.applied_index == AT.index  # type: ignore[attr-defined]  # attached by `ask`
 
 
 @pytest.mark.parametrize("index", [0, 5])
-async def test_whoever_leaves_is_forgotten(index: int) -> None:
+async def test_a_cancelled_query_never_runs(index: int) -> None:
     machine = BlockingAsked()
     bench = Bench(machine)
     caller = ask(bench, index)
-    question = caller.question  # type: ignore[attr-defined]  # kept beside it, for the test
+    question = caller.question  # type: ignore[attr-defined]  # attached by `ask`
     bench.applier.forget(question)
     assert bench.applier.waiting == 0
     bench.applier.add([entry(n) for n in range(1, 6)])
@@ -148,7 +148,7 @@ class Held(BlockingAsked):
         return super().apply(command, context)
 
 
-async def test_a_stop_answers_those_in_the_thread_those_that_are_due_and_those_that_wait() -> None:
+async def test_a_stop_fails_running_due_and_waiting_queries() -> None:
     machine = Held()
     bench = Bench(machine, patience=5)
     try:

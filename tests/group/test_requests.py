@@ -39,7 +39,7 @@ from trioraft.wire import RequestKind, encode_value
 
 
 class Bench:
-    """A replica on node 1, with a host that remembers what it should pass on."""
+    """A replica on node 1, with a fake node that records forwarded requests."""
 
     def __init__(self, leader: int | None = 1, *, has_room: bool = True) -> None:
         self.forwarded: list[tuple[int, RequestKind, bytes]] = []
@@ -100,7 +100,7 @@ class Bench:
     ],
 )
 @pytest.mark.parametrize("forwarded", [False, True])
-def test_each_kind_is_an_event_at_the_leader_and_goes_as_it_is_to_another(
+def test_a_request_is_queued_on_the_leader_and_forwarded_by_a_follower(
     kind: RequestKind, payload: bytes, expected: Any, forwarded: bool
 ) -> None:
     bench = Bench()
@@ -115,7 +115,7 @@ def test_each_kind_is_an_event_at_the_leader_and_goes_as_it_is_to_another(
         assert elsewhere.forwarded == [(2, kind, payload)]
 
 
-def test_a_query_asks_the_machine_when_its_index_is_known() -> None:
+def test_a_query_runs_once_its_read_index_is_known() -> None:
     bench = Bench()
     caller = bench.hand_over(RequestKind.QUERY, encode_value(["get", "x"]))
     (read,) = bench.inbox.take()
@@ -128,7 +128,7 @@ def test_a_query_asks_the_machine_when_its_index_is_known() -> None:
 
 
 @pytest.mark.parametrize("kind", list(RequestKind))
-def test_nobody_to_ask_and_nobody_who_asks(kind: RequestKind) -> None:
+def test_requests_fail_without_a_leader_or_after_a_stop(kind: RequestKind) -> None:
     bench = Bench(leader=None)
     error = bench.hand_over(kind, b"").error
     assert isinstance(error, NotLeaderError)
@@ -139,8 +139,8 @@ def test_nobody_to_ask_and_nobody_who_asks(kind: RequestKind) -> None:
     assert (bench.inbox.take(), bench.forwarded) == ([], [])
 
 
-def test_a_refusal_that_is_forgotten_after_the_stop_brings_no_leader_back() -> None:
-    """The patience of a caller may end in the moment in which the group stops."""
+def test_clearing_a_rejection_after_a_stop_does_not_restore_the_leader() -> None:
+    """A caller may time out just as the group stops."""
     bench = Bench()
     bench.leadership.refute(bench.leadership.present)
     bench.leadership.stop()
@@ -173,7 +173,7 @@ def test_a_refusal_that_is_forgotten_after_the_stop_brings_no_leader_back() -> N
         (RequestKind.CHANGE_MEMBERS, encode_value([[1], [9], None]), ChangeRefusedError),
     ],
 )
-def test_what_makes_no_sense_is_refused_whoever_sent_it(
+def test_a_malformed_forwarded_request_is_rejected(
     kind: RequestKind, payload: bytes, error: Any
 ) -> None:
     bench = Bench()
@@ -193,18 +193,18 @@ def test_what_makes_no_sense_is_refused_whoever_sent_it(
         ([1], [], 1.0),
     ],
 )
-def test_what_cannot_be_asked_for_is_not_sent(arguments: Any) -> None:
+def test_an_invalid_membership_change_is_not_encoded(arguments: Any) -> None:
     with pytest.raises(ConfigError):
         encode_change(*arguments)
 
 
 @pytest.mark.parametrize("target", ["2", 0, 2**32, True, 1.5])
-def test_no_target_that_is_no_node(target: Any) -> None:
+def test_an_invalid_transfer_target_is_rejected(target: Any) -> None:
     with pytest.raises(ConfigError):
         encode_target(target)
 
 
-def test_no_room_in_the_inbox_refuses_all_and_none_in_the_log_refuses_writes() -> None:
+def test_a_full_inbox_rejects_all_requests_and_a_full_log_rejects_writes() -> None:
     bench = Bench()
     for _ in range(16):
         assert bench.hand_over(RequestKind.READ_INDEX, b"").error is None

@@ -25,7 +25,7 @@ from .test_applier import Bench
 
 @attrs.define(eq=False)
 class CutLog:
-    """A log without an end, of which some are behind a snapshot, and some on the disk only."""
+    """An infinite log in which some entries are compacted, and some are only on disk."""
 
     start: int = 0
     evicted: int = 0
@@ -86,7 +86,7 @@ def bench() -> CutLog:
     return CutLog()
 
 
-async def test_nothing_comes_before_it_is_applied_and_nothing_twice(bench: CutLog) -> None:
+async def test_entries_are_yielded_once_and_only_after_they_are_applied(bench: CutLog) -> None:
     tail = bench.tail(3)
     with trio.fail_after(5):
         bench.apply_to(5)
@@ -101,7 +101,7 @@ async def test_nothing_comes_before_it_is_applied_and_nothing_twice(bench: CutLo
         )
 
 
-async def test_what_is_not_in_memory_is_read_from_the_disk_and_a_cancelled_read_skips_nothing(
+async def test_evicted_entries_are_read_from_disk_and_cancellation_skips_none(
     bench: CutLog,
 ) -> None:
     bench.evicted = 30
@@ -116,7 +116,7 @@ async def test_what_is_not_in_memory_is_read_from_the_disk_and_a_cancelled_read_
     assert all(load.last <= 40 for load in bench.reads)
 
 
-async def test_a_log_that_is_cut_is_told_and_the_stream_goes_on_behind_the_snapshot(
+async def test_compaction_yields_a_reset_and_resumes_after_the_snapshot(
     bench: CutLog,
 ) -> None:
     bench.start, bench.evicted, bench.snapshot_index = 20, 20, 25
@@ -127,7 +127,7 @@ async def test_a_log_that_is_cut_is_told_and_the_stream_goes_on_behind_the_snaps
         assert numbers(await take(bench.tail(21), 2)) == [21, 22], "what is there is not skipped"
 
 
-async def test_a_log_that_is_cut_while_it_is_read_is_told(bench: CutLog) -> None:
+async def test_compaction_during_a_read_yields_a_reset(bench: CutLog) -> None:
     bench.evicted = 30
     bench.apply_to(40)
 
@@ -140,7 +140,7 @@ async def test_a_log_that_is_cut_while_it_is_read_is_told(bench: CutLog) -> None
         assert numbers(await take(bench.tail(1), 2)) == [Reset(EntryId(1, 35)), 36]
 
 
-async def test_a_snapshot_counts_when_it_is_in_the_machine(bench: CutLog) -> None:
+async def test_a_reset_waits_until_the_snapshot_is_restored(bench: CutLog) -> None:
     bench.apply_to(10)
     bench.start = bench.evicted = bench.snapshot_index = 100
     tail, seen = bench.tail(5), list[Any]()
@@ -157,7 +157,7 @@ async def test_a_snapshot_counts_when_it_is_in_the_machine(bench: CutLog) -> Non
         assert seen == [Reset(EntryId(1, 100))]
 
 
-async def test_commands_are_decoded_and_the_groups_own_business_has_none(
+async def test_commands_are_decoded_and_internal_entries_have_none(
     bench: CutLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entries = (
@@ -177,7 +177,7 @@ async def test_commands_are_decoded_and_the_groups_own_business_has_none(
         ]
 
 
-async def test_a_disk_that_cannot_be_read_and_a_replica_that_stops(bench: CutLog) -> None:
+async def test_read_errors_and_a_stop_are_raised(bench: CutLog) -> None:
     bench.evicted = 30
     bench.apply_to(40)
 
@@ -195,6 +195,6 @@ async def test_a_disk_that_cannot_be_read_and_a_replica_that_stops(bench: CutLog
 
 
 @pytest.mark.parametrize("index", [0, -1, True, "1", 1.0])
-def test_an_index_is_that_of_an_entry(bench: CutLog, index: Any) -> None:
+def test_an_invalid_start_index_is_rejected(bench: CutLog, index: Any) -> None:
     with pytest.raises(ConfigError):
         bench.tail(index)

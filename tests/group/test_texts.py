@@ -37,12 +37,12 @@ NO_TEXT = "(its text cannot be made)"
 
 class _NoName(type):
     @property
-    def __name__(cls) -> str:  # type: ignore[override]  # that is the point
+    def __name__(cls) -> str:  # type: ignore[override]  # deliberate
         raise RuntimeError("no name")
 
 
 class Mute:
-    """Has no text in any form, and is false."""
+    """An object whose string conversions and truth test all raise."""
 
     def _refuse(self, *_: object) -> Any:
         raise SystemExit("no text")
@@ -59,7 +59,7 @@ class Stated(Exception):
 
 
 class Machine(StateMachine):
-    """Does what it is told to, in each of its methods."""
+    """A state machine whose methods misbehave on request."""
 
     declared_errors = (Stated,)
 
@@ -151,7 +151,7 @@ async def test_a_caller_that_waits_for_a_snapshot_is_told(
         with pytest.raises(SnapshotError) as caught:
             await group.snapshot()
         assert text in str(caught.value)
-        # The group goes on, and each form of the event and of the status can be made.
+        # The group keeps running, and the event and the status can still be formatted.
         assert await group.propose("more") == "more"
         (event,) = (event for event in seen.events if isinstance(event, SnapshotFailed))
         assert text in str(event)
@@ -160,7 +160,9 @@ async def test_a_caller_that_waits_for_a_snapshot_is_told(
         assert any(text in record.getMessage() for record in caplog.records)
 
 
-async def test_a_group_that_stops_says_so(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_unprintable_error_that_stops_the_group_is_reported(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     seen = Seen()
     async with one_node(seen) as (_, group):
         for error in (OutcomeUnknownError, GroupStoppedError):  # while it stops, and afterwards
@@ -172,7 +174,7 @@ async def test_a_group_that_stops_says_so(caplog: pytest.LogCaptureFixture) -> N
         assert NO_TEXT in repr(group.status())
 
 
-async def test_answers_that_have_no_text() -> None:
+async def test_unprintable_results_and_errors() -> None:
     async with one_node() as (_, group):
         assert type(await group.propose("mute")) is Mute, "it does not travel here"
         with pytest.raises(QueryFailedError, match="MuteError") as failed:
@@ -184,7 +186,7 @@ async def test_answers_that_have_no_text() -> None:
             await group.propose(Mute())
 
 
-async def test_arguments_that_have_no_text() -> None:
+async def test_unprintable_arguments_raise_config_errors() -> None:
     mute: Any = Mute()
     async with one_node() as (manager, group):
         for call in (
@@ -213,7 +215,7 @@ async def test_arguments_that_have_no_text() -> None:
             make()
 
 
-def test_each_form_of_a_text() -> None:
+def test_formatting_helpers_never_raise() -> None:
     nameless = _NoName("Nameless", (Exception,), {})()
     foreign = type("Foreign", (), {"__module__": Mute()})
     assert {text_of(Mute()), repr_of(Mute()), class_of(nameless), full_name(foreign)} == {NO_TEXT}
@@ -224,7 +226,7 @@ def test_each_form_of_a_text() -> None:
     assert full_name(MuteError) == f"{__name__}.MuteError"
 
 
-def test_only_the_end_of_the_program_goes_through() -> None:
+def test_keyboard_interrupt_propagates_from_formatting() -> None:
     def interrupt(_: object) -> str:
         raise KeyboardInterrupt
 

@@ -37,50 +37,50 @@ from trioraft.testing.cluster._world import RunQueue
 
 CLIENTS = 5
 PATIENCE = 3.0
-"""Seconds that a client waits for an answer."""
+"""Seconds that a client waits for a result."""
 CALM = (0.2, 2.0)
-"""The shortest and the longest time between two faults, in seconds."""
+"""The minimum and maximum time between faults, in seconds."""
 TROUBLE = (0.5, 5.0)
-"""The shortest and the longest time that a fault lasts, in seconds."""
+"""The minimum and maximum duration of a fault, in seconds."""
 FAULTS = ("kill", "cut off", "stop")
 
 
 class NodeKilledError(Exception):
-    """The process was killed before the function had returned."""
+    """The process was killed before the function returned."""
 
 
 class ObjectCluster(Cluster):
-    """Three nodes with one group, whose machine is a replicated object."""
+    """Three nodes with one group, whose state machine is a replicated object."""
 
     def __init__(self, nursery: trio.Nursery, make: Callable[[], Replicated], seed: int) -> None:
         super().__init__(
             nursery,
             seed=seed,
-            machine=make,  # type: ignore[arg-type]  # nothing here looks into a journal
-            # Snapshots are taken often, and nodes that come back are sent them.
+            machine=make,  # type: ignore[arg-type]  # no `Journal` API is used
+            # Take frequent snapshots, so that recovering nodes need to install one.
             group_config=GroupConfig(snapshot_entries=100, keep_entries=20),
         )
         self.history: list[TimedCall] = []
-        """All calls of the clients; those that have no answer yet are in here, too."""
+        """All client calls, including those without a result yet."""
         self.faults: list[str] = []
-        """What was done to the nodes, with the time."""
-        runner: Any = trio.lowlevel.current_task()._runner  # Trio has no other way to its queue
+        """The injected faults, with timestamps."""
+        runner: Any = trio.lowlevel.current_task()._runner  # Trio's run queue has no public API
         self._queue = RunQueue()
         self._queue.extend(runner.runq)
         runner.runq = self._queue
 
     def object(self, node_id: int) -> Any:
-        """The object of a node that runs."""
+        """Return the object of a running node."""
         return self.nodes[node_id].machines[1]
 
     async def run_in(self, node_id: int, function: Callable[[Any], Awaitable[Any]]) -> Any:
-        """Run an asynchronous function in the process of a node, with the object of that node, and
-        return its result. The function stands still while the process is stopped.
+        """Call an async function in a node's process, passing it that node's object, and return the
+        result. The function is suspended while the process is paused.
 
         Raises:
-            NodeKilledError: the process was killed first, or does not run.
+            NodeKilledError: the process is down, or was killed before the function returned.
 
-        *Cancellation:* the function is cancelled, too, and not waited for.
+        *Cancellation:* also cancels the function, without waiting for it.
         """
         node = self.nodes[node_id]
         if node.manager is None or node.program is None:
@@ -116,8 +116,8 @@ class ObjectCluster(Cluster):
     async def run_clients(
         self, workload: Callable[[Client], Awaitable[None]], clients: int = CLIENTS
     ) -> None:
-        """Run a workload as several clients at once, under faults. Return when all of them have
-        returned, and all nodes run again.
+        """Run a workload in several concurrent clients while injecting faults. Return when all
+        clients have finished and all nodes are running again.
         """
         async with trio.open_nursery() as faults:
             faults.start_soon(self._hurt)
@@ -152,9 +152,7 @@ class ObjectCluster(Cluster):
         self.resume(node_id)  # so that its tasks can be cancelled
 
     def stop_process(self, node_id: int) -> None:
-        """Let the process of a node stand still until `resume`. The other side of its connections
-        is not told.
-        """
+        """Pause a node's process until `resume`. Its connections stay open."""
         task = self.nodes[node_id].task
         assert task is not None
         self._queue.pause(task)
@@ -186,7 +184,7 @@ class ObjectCluster(Cluster):
                     self.resume(node.node_id)
 
     def _draw_node(self) -> SimNode:
-        """The leader is hurt more often than the others."""
+        """Pick the target of a fault, with a bias toward the leader."""
         leaders = [node for node in self.running() if node.group().is_leader]
         return self.rng.choice(leaders if leaders and self.rng.random() < 0.5 else self.running())
 
@@ -198,15 +196,15 @@ async def _cancel_after(event: trio.Event, scope: trio.CancelScope) -> None:
 
 @attrs.frozen(eq=False)
 class Client:
-    """One client, and its random choices."""
+    """A client with its own random number generator."""
 
     cluster: ObjectCluster
     number: int
     rng: random.Random = attrs.field(converter=random.Random)
 
     async def call(self, name: str, *args: Any) -> Any:
-        """Call a method of the object on some node, and note the call. Return the answer, the
-        class of a declared error that it raised, or `UNKNOWN`.
+        """Call a method on a random node, and record the call in the history. Return the result,
+        the class of a declared error, or `UNKNOWN`.
         """
         cluster = self.cluster
         while not (running := cluster.running()):
@@ -238,9 +236,7 @@ class Client:
 async def running_objects(
     make: Callable[[], Replicated], *, seed: int
 ) -> AsyncIterator[ObjectCluster]:
-    """Three nodes that run, each with an object made by `make` in group 1; everything is gone at
-    the end.
-    """
+    """Run three nodes for the duration of the block, each with an object from `make` in group 1."""
     async with trio.open_nursery() as nursery:
         cluster = ObjectCluster(nursery, make, seed)
         await cluster.start()

@@ -28,7 +28,7 @@ ORDERS = "CREATE TABLE orders (id INTEGER PRIMARY KEY, customer TEXT UNIQUE, amo
 
 
 KEPT = deque[sqlite3.Cursor](maxlen=20)
-"""Cursors that a body has left behind, as a log does that keeps an exception."""
+"""Cursors leaked by method bodies, as when a log record retains an exception."""
 
 
 class Orders(ReplicatedDatabase):
@@ -51,7 +51,7 @@ class Orders(ReplicatedDatabase):
 
     @command
     def leave(self, statement: str) -> Any:
-        """Leave a cursor behind, which would hold its transaction, and raise."""
+        """Leak a cursor, which would keep its transaction open, and raise."""
         rows = self.db.execute(statement)
         KEPT.append(rows)
         raise LookupError(rows.fetchone())
@@ -74,7 +74,7 @@ class Orders(ReplicatedDatabase):
 
 
 class Replica:
-    """A machine that gets the entries of a log behind its stored index, as a group gives them."""
+    """Feeds a state machine the entries after its stored index, as a group would."""
 
     def __init__(self, directory: Path, kind: type[Orders] = Orders) -> None:
         self.directory, self.kind = directory, kind
@@ -95,7 +95,7 @@ class Replica:
         self.machine.store_state(self.applied, sessions, replace=replace)
 
     def do(self, name: str, *arguments: Any) -> Any:
-        """Carry out one command, and return its result or raise its error."""
+        """Apply one command, and return its result or raise its error."""
         method = self.kind._trioraft_methods[name]
         answer = self.apply(Call(name, 1, method.body.pack(arguments, {})))
         self.store()
@@ -128,17 +128,17 @@ def replica(tmp_path: Path) -> Replica:
 
 
 def photograph(directory: Path, to: Path) -> Path:
-    """Copy the files as a killed process would leave them. A process of its own does so, because
-    this one would release the locks of SQLite.
+    """Copy the files as a killed process would leave them. This uses a subprocess, because closing
+    the files in this process would release SQLite's locks.
     """
     subprocess.run(["cp", "-r", directory, to], check=True)
     return to
 
 
-# --- what is stored -------------------------------------------------------------------------------
+# --- persistence ----------------------------------------------------------------------------------
 
 
-def test_a_process_that_is_killed_at_any_step_goes_on_from_the_last_batch(tmp_path: Path) -> None:
+def test_a_process_killed_at_any_step_resumes_from_the_last_batch(tmp_path: Path) -> None:
     calls = [Call("add", 1, {"customer": str(n % 7), "amount": n}) for n in range(12)]
     calls[5] = Call("add", 1, {"customer": "nothing", "amount": None})
     whole, photos = Replica(tmp_path / "whole"), list[tuple[Path, int]]()
@@ -165,9 +165,7 @@ def test_a_process_that_is_killed_at_any_step_goes_on_from_the_last_batch(tmp_pa
         assert replica.rows() == states[12]
 
 
-def test_a_power_cut_takes_the_last_batches_and_never_a_part_of_one(
-    tmp_path: Path, seed: int
-) -> None:
+def test_a_power_cut_loses_only_whole_trailing_batches(tmp_path: Path, seed: int) -> None:
     generator, replica = random.Random(seed), Replica(tmp_path / "orders")
     states = {0: replica.rows()}
     for number in range(1, 31):
@@ -189,9 +187,7 @@ def test_a_power_cut_takes_the_last_batches_and_never_a_part_of_one(
     assert len(seen) > 3
 
 
-def test_a_state_is_replaced_as_a_whole_or_not_at_all(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_restore_is_atomic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source, replica = Replica(tmp_path / "source"), Replica(tmp_path / "orders")
     for n in range(300):
         source.do("add", f"{n}" * 100, n)
@@ -255,7 +251,7 @@ def test_a_constraint_may_compare_with_the_time_of_the_command(replica: Replica)
     assert other.digest() == replica.digest()
 
 
-def test_a_snapshot_shows_one_state_while_the_machine_goes_on(replica: Replica) -> None:
+def test_a_snapshot_is_isolated_from_later_commands(replica: Replica) -> None:
     replica.do("add", "Ada", 5)
     view: Any = replica.machine.snapshot()
     digest: Any = replica.machine.digest()
@@ -268,7 +264,7 @@ def test_a_snapshot_shows_one_state_while_the_machine_goes_on(replica: Replica) 
     assert not list(replica.directory.glob("copy-*"))
 
 
-# --- replicas that are equal ----------------------------------------------------------------------
+# --- determinism ----------------------------------------------------------------------------------
 
 STATEMENTS = [
     "INSERT OR IGNORE INTO orders (customer, amount) VALUES ('{n}', last_insert_rowid())",
@@ -334,7 +330,7 @@ def test_replicas_are_equal_whatever_their_batches_and_restarts_are(
         ("SELECT date('now', 'localtime')", "zones differ"),
     ],
 )
-def test_what_would_make_replicas_differ_is_refused(
+def test_nondeterministic_or_unsafe_sql_is_rejected(
     replica: Replica, statement: str, reason: str
 ) -> None:
     replica.do("add", "Ada", 5)
@@ -354,7 +350,7 @@ def test_a_transaction_that_a_command_ended_keeps_the_commands_before_it(replica
 
 
 class Habits(Orders):
-    """Ends the transaction, as programs do that use SQLite by themselves."""
+    """Ends the transaction, as ordinary `sqlite3` code does."""
 
     @command
     def use(self, habit: str) -> None:
@@ -381,7 +377,7 @@ HABITS: dict[str, Callable[[sqlite3.Connection], object]] = {
 
 
 @pytest.mark.parametrize("habit", HABITS)
-def test_a_body_does_not_end_its_transaction(tmp_path: Path, habit: str) -> None:
+def test_a_method_cannot_end_its_transaction(tmp_path: Path, habit: str) -> None:
     replica = Replica(tmp_path / "orders", Habits)
     with pytest.raises(CommandFailedError, match=re.escape(f"leave out {habit}: ")):
         replica.do("use", habit)
@@ -397,7 +393,7 @@ def test_a_schema_can_be_repaired(tmp_path: Path) -> None:
 
     with pytest.raises(ConfigError, match='near "TABLES"') as caught:
         Replica(tmp_path / "orders", Slip)
-    # A log may keep the error, and with it a connection that would later remove its journal.
+    # A log record may retain the error, and so a connection that would later delete its journal.
     assert caught.value.__traceback__ is not None
     assert [path.name for path in (tmp_path / "orders").iterdir()] == []
     assert Replica(tmp_path / "orders").do("add", "Ada", 5) == 1
@@ -412,7 +408,7 @@ def test_a_class_may_forget_the_init_of_its_base(tmp_path: Path) -> None:
         Forgetful().stored_index()
 
 
-def test_what_a_command_sees_of_the_time(replica: Replica) -> None:
+def test_sql_time_functions_use_the_commands_timestamp(replica: Replica) -> None:
     asked = "SELECT datetime(), date('now', '+1 day'), CURRENT_TIMESTAMP, julianday('2000-01-01')"
     assert [replica.do("run", asked) for _ in range(2)] == [
         [("2023-11-14 22:13:21", "2023-11-15", "2023-11-14 22:13:21", 2451544.5)],
@@ -424,7 +420,7 @@ def test_the_class_of_the_documentation(tmp_path: Path) -> None:
     page = (Path(__file__).parents[2] / "docs" / "sqlite.md").read_text()
     code = page.partition("<!-- name: orders -->\n```python\n")[2].partition("```")[0]
     names: dict[str, Any] = {}
-    exec(code, names)  # the page shows what works
+    exec(code, names)  # the documented code must run
     replica = Replica(tmp_path / "orders", names["Orders"])
     assert [replica.do("add", "Ada", amount) for amount in (5, 7)] == [1, 2]
     answer, _ = replica.machine.query_stored(["total", {"customer": "Ada"}])
@@ -446,7 +442,7 @@ def test_a_unit_test_needs_no_group(tmp_path: Path) -> None:
     assert local.call(orders.ask, "SELECT customer FROM orders") == [("Ada",)]
 
 
-def test_a_database_without_a_place() -> None:
+def test_a_database_needs_a_directory() -> None:
     local = LocalObject(Orders())
     with pytest.raises(ConfigError, match="needs a directory"):
         local.call(local.object.add, "Ada", 5)
@@ -497,7 +493,7 @@ def test_an_upgrade_changes_the_tables(tmp_path: Path) -> None:
         Replica(replica.directory)
 
 
-def test_classes_that_cannot_be(tmp_path: Path) -> None:
+def test_invalid_classes_are_rejected(tmp_path: Path) -> None:
     for name in ("db", "save", "blocking", "apply"):
         with pytest.raises(TypeError, match=f"Mine.{name} is reserved by Replicated"):
             type("Mine", (ReplicatedDatabase,), {name: None})
@@ -509,10 +505,10 @@ def test_classes_that_cannot_be(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("*.db"))
 
 
-# --- trouble --------------------------------------------------------------------------------------
+# --- failures -------------------------------------------------------------------------------------
 
 
-def test_a_full_disk_takes_the_commands_since_the_last_batch(replica: Replica) -> None:
+def test_a_full_disk_rolls_back_to_the_last_batch(replica: Replica) -> None:
     replica.do("add", "Ada", 5)
     database = replica.machine._trioraft_database
     (pages,) = database.writer.execute("PRAGMA page_count").fetchone()
@@ -528,7 +524,7 @@ def test_a_full_disk_takes_the_commands_since_the_last_batch(replica: Replica) -
     assert replica.rows() == [(1, "Ada", 5), (2, "Bob", 5)]
 
 
-def test_a_damaged_file_is_named(replica: Replica) -> None:
+def test_a_corrupt_file_is_reported_with_its_path(replica: Replica) -> None:
     replica.do("add", "Ada", 5)
     path, directory = replica.machine.database_path, replica.directory
     damaged = photograph(directory, directory.parent / "damaged")
@@ -553,7 +549,7 @@ def test_two_replicas_in_one_directory(replica: Replica) -> None:
     replica.do("add", "Bob", 5)
 
 
-def test_the_database_is_for_bodies(replica: Replica) -> None:
+def test_database_access_is_limited_to_method_bodies(replica: Replica) -> None:
     with pytest.raises(RuntimeError, match="Orders.db is for the bodies"):
         _ = replica.machine.db
     with sqlite3.connect(replica.machine.database_path) as db:

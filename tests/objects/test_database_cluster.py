@@ -49,7 +49,7 @@ class Orders(ReplicatedDatabase):
 
     @query
     def wait(self) -> int:
-        """Answer as of the beginning of a query that takes long."""
+        """Block mid-query, and return the count as of the start of the query."""
         before: int = self.db.execute("SELECT count(*) FROM orders").fetchone()[0]
         BEGUN.set()
         assert GO_ON.wait(20)
@@ -58,7 +58,7 @@ class Orders(ReplicatedDatabase):
 
     @query
     def report(self) -> int:
-        """Answer after several times `forward_timeout`."""
+        """Return after several times `forward_timeout`."""
         REPORTS.append(self.database_path)
         trio.from_thread.run(trio.sleep, 35.0)
         return int(self.db.execute("SELECT count(*) FROM orders").fetchone()[0])
@@ -75,7 +75,7 @@ def options(tmp_path: Path) -> dict[str, Any]:
 
 def orders(node: SimNode) -> Orders:
     machine: Any = node.machines[1]
-    return machine  # type: ignore[no-any-return]  # it is what `options` says
+    return machine  # type: ignore[no-any-return]  # set by `options`
 
 
 def rows(node: SimNode) -> list[Any]:
@@ -84,7 +84,7 @@ def rows(node: SimNode) -> list[Any]:
 
 
 async def settle(cluster: Cluster) -> list[Any]:
-    """Wait until all running replicas have applied everything; return what they have in common."""
+    """Wait until all running replicas have caught up, and return their identical rows."""
     last = await orders(cluster.running()[0]).count()
     await eventually(lambda: all(len(rows(node)) == last for node in cluster.running()), 60)
     states = [rows(node) for node in cluster.running()]
@@ -109,7 +109,7 @@ async def test_each_command_is_applied_once_while_nodes_are_killed(
 
         async def call(client: int) -> None:
             for number in range(30):
-                # Node 3 runs all the time. The others come and go under its calls.
+                # Node 3 stays up, while the others crash and restart during its calls.
                 answers[client, number] = await orders(cluster.nodes[3]).add(client, number)
                 await trio.sleep(0.05)
 
@@ -133,10 +133,10 @@ async def test_each_command_is_applied_once_while_nodes_are_killed(
         assert len(state) == 150
 
 
-async def test_a_replica_gets_the_database_of_another(
+async def test_a_lagging_or_wiped_replica_is_restored_from_a_snapshot(
     thread_clock: trio.testing.MockClock, options: dict[str, Any]
 ) -> None:
-    """It was behind, and then its files were moved away because they were damaged."""
+    """The replica first lags, and then loses its files, as if removed after corruption."""
     config = GroupConfig(snapshot_entries=20, keep_entries=0)
     async with running_cluster(**options, group_config=config) as cluster:
         with trio.fail_after(300):
@@ -160,7 +160,7 @@ async def test_a_replica_gets_the_database_of_another(
             assert await orders(behind).add(2, 0) == 62
 
 
-async def test_a_query_holds_up_no_command(options: dict[str, Any]) -> None:
+async def test_a_query_does_not_block_commands(options: dict[str, Any]) -> None:
     config = MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.2)
     async with running_cluster(**options, nodes=1, config=config) as cluster:
         with trio.fail_after(60):
@@ -183,10 +183,10 @@ async def test_a_query_holds_up_no_command(options: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("caller", ["leader", "follower", "client"])
-async def test_a_query_may_take_longer_than_a_node_waits_for_another(
+async def test_a_query_may_outlast_the_forward_timeout(
     thread_clock: trio.testing.MockClock, options: dict[str, Any], caller: str
 ) -> None:
-    """Otherwise the call would begin it anew, again and again, and never have an answer."""
+    """Otherwise the call would restart the query forever, and never return."""
     REPORTS.clear()
     async with running_cluster(**options) as cluster, connect(cluster) as client:
         with trio.fail_after(120):
@@ -199,7 +199,7 @@ async def test_a_query_may_take_longer_than_a_node_waits_for_another(
                 "client": client.open(1, Orders),
             }
             assert await asked[caller].report() == 1
-    # The leader's node was asked first. What it does is in vain if another node gives it up.
+    # The leader runs the query first. Its work is wasted if the forwarding node times out.
     paths = [orders(leader).database_path] + [orders(follower).database_path] * (
         caller == "follower"
     )
@@ -237,7 +237,7 @@ async def test_a_group_waits_for_space(
             assert node.group().failure is None
 
 
-async def test_a_program_that_is_no_member_uses_the_same_class(
+async def test_a_client_uses_the_same_class(
     thread_clock: trio.testing.MockClock, options: dict[str, Any]
 ) -> None:
     async with running_cluster(**options) as cluster:
@@ -251,7 +251,7 @@ async def test_a_program_that_is_no_member_uses_the_same_class(
             assert read.applied_index <= cluster.nodes[1].group().status().applied_index
 
 
-async def test_another_program_that_writes_holds_up_the_group_and_does_not_stop_it(
+async def test_an_external_writer_delays_the_group_without_stopping_it(
     options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_connection, "BUSY_SECONDS", 0.05)
@@ -273,7 +273,7 @@ async def test_another_program_that_writes_holds_up_the_group_and_does_not_stop_
 async def test_a_large_database_is_copied_once_the_log_is_as_large(
     thread_clock: trio.testing.MockClock, options: dict[str, Any]
 ) -> None:
-    """The machine needs no snapshot at its start, so copies need not be frequent."""
+    """The state machine does not need a snapshot to restart, so snapshots can be rare."""
     config = GroupConfig(snapshot_entries=10)
     async with running_cluster(**options, nodes=1, group_config=config) as cluster:
         with trio.fail_after(60):
@@ -291,7 +291,7 @@ class Register(ReplicatedDatabase):
 
     @command
     def swap(self, value: str) -> str:
-        """Write a value, and return the one before."""
+        """Write a value, and return the previous one."""
         before: str = self.db.execute("SELECT value FROM register").fetchone()[0]
         self.db.execute("UPDATE register SET value = ?", (value,))
         return before
@@ -303,7 +303,7 @@ class Register(ReplicatedDatabase):
 
 
 def register(state: str, call: TimedCall) -> list[str]:
-    """Return the state after a call, if a register could have given its answer."""
+    """Return the state after a call, if its result is valid for a register."""
     return [call.args[0] if call.name == "swap" else state] * call.fits(state)
 
 
@@ -313,7 +313,7 @@ async def test_commands_and_queries_are_linearizable_while_nodes_fail(
     monkeypatch: pytest.MonkeyPatch,
     seed: int,
 ) -> None:
-    # NB: this clock stands still while a thread works, also if its process is stopped.
+    # NB: this clock does not advance while a thread runs, even if its process is paused.
     monkeypatch.setattr(kit, "FAULTS", ("kill", "cut off"))
 
     async def use(client: kit.Client) -> None:
@@ -370,7 +370,7 @@ async def test_the_node_keeps_the_files_and_removes_them_with_the_group(tmp_path
                 nursery.cancel_scope.cancel()
 
 
-async def test_a_node_without_a_disk_has_no_place_for_a_database(
+async def test_a_node_without_a_disk_needs_an_explicit_database_directory(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(nodes=1) as cluster:
@@ -381,7 +381,7 @@ async def test_a_node_without_a_disk_has_no_place_for_a_database(
 async def test_no_caller_has_a_result_before_it_is_stored(
     options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Queries in other threads would not show it."""
+    """Otherwise, queries in other threads could miss an acknowledged write."""
     store = _store.Database.store
 
     def store_slowly(database: Any, *arguments: Any, **named: Any) -> None:

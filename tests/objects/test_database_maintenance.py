@@ -205,7 +205,7 @@ async def test_a_migration_has_a_transaction_of_its_own(
             await cluster.leader()
             files = member(cluster, 1)
             await files.run("INSERT INTO files VALUES (1, 0)")
-            await kill(cluster, 3)  # it gets all that follows in one batch
+            await kill(cluster, 3)  # it will apply the following entries in one batch
             await files.run("INSERT INTO files VALUES (1, 1)")
             await files.upgrade()
             await files.run("INSERT INTO files VALUES (1, 2)")
@@ -219,7 +219,7 @@ async def test_a_migration_has_a_transaction_of_its_own(
 
 
 @pytest.mark.parametrize("how", ["leader", "follower", "client", "client that disconnects"])
-async def test_a_query_is_interrupted_when_its_caller_leaves(
+async def test_a_query_is_interrupted_when_its_caller_cancels_or_disconnects(
     options: dict[str, Any], how: str
 ) -> None:
     BEGUN.clear()

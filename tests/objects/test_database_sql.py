@@ -174,7 +174,7 @@ def test_an_index_that_disagrees_with_its_table_is_never_a_result(tmp_path):
         start(copy.parent, script).do("each", "SELECT amount FROM orders WHERE customer = 'Ada'")
 
 
-def test_a_deferred_key_may_be_violated_for_a_while(tmp_path: Path) -> None:
+def test_a_deferred_foreign_key_may_be_violated_within_a_command(tmp_path: Path) -> None:
     replica = start(tmp_path / "a", FAULTY)
     replica.do("run", "INSERT INTO late VALUES (5)", "INSERT INTO orders (id) VALUES (5)")
     with pytest.raises(CommandFailedError, match="FOREIGN KEY"):
@@ -182,7 +182,7 @@ def test_a_deferred_key_may_be_violated_for_a_while(tmp_path: Path) -> None:
     replica.do("run", "DELETE FROM orders", "DELETE FROM late")
 
 
-def test_a_cursor_that_the_connection_does_not_know_cannot_block_the_group(tmp_path: Path) -> None:
+def test_an_untracked_cursor_cannot_block_the_group(tmp_path: Path) -> None:
     replica = start(tmp_path / "a")
     code = "sqlite3.Cursor(db).execute('INSERT INTO orders (id) VALUES (1), (2) RETURNING id')"
     replica.do("use", f"setattr(db, 'kept', {code})")
@@ -512,7 +512,7 @@ def test_a_new_column_may_have_a_check(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_used", [False, True])
-def test_the_end_of_the_first_script_runs_unless_level_0_has_used_the_database(
+def test_the_last_schema_statement_runs_unless_level_0_has_used_the_database(
     tmp_path: Path, is_used: bool
 ) -> None:
     replica = start(tmp_path / "a", "INSERT INTO orders (id) VALUES (9) -- seed", level=0)
@@ -715,7 +715,7 @@ def count_in_python(replica: Replica) -> int:
     return used
 
 
-def test_the_usage_is_what_a_count_of_all_rows_gives(tmp_path: Path, seed: int) -> None:
+def test_tracked_usage_matches_a_full_count(tmp_path: Path, seed: int) -> None:
     generator = random.Random(seed)
     replica, unlimited = start(tmp_path / "a", COUNTED), start(tmp_path / "b", COUNTED)
     replica.do("trioraft.set_quota", 1 << 30)

@@ -62,7 +62,7 @@ async def use(client: Client) -> None:
 
 
 @pytest.mark.parametrize("kind", [Register, Forgetful])
-async def test_a_wrong_object_is_found(
+async def test_a_nonlinearizable_object_is_detected(
     autojump_clock: trio.testing.MockClock, kind: type[Register]
 ) -> None:
     with trio.fail_after(600):
@@ -73,7 +73,7 @@ async def test_a_wrong_object_is_found(
     assert (violation is None) == (kind is Register), violation
 
 
-async def test_a_stopped_process_stands_still_and_another_leads(
+async def test_a_paused_leader_does_not_run_and_is_replaced(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     moments: list[float] = []

@@ -108,7 +108,7 @@ ODD += [(), [1], ("a", 1), [("a", 0, 1)], {math.nan: 1, None: 2}, nested(56)]
 
 
 @pytest.mark.parametrize("make", [Map, Set, Queue, Counter, Lock, Election, lambda: Semaphore(2)])
-def test_no_argument_of_a_raw_client_stops_or_splits_a_built_in_object(make: Any) -> None:
+def test_no_raw_argument_stops_a_built_in_object_or_makes_it_diverge(make: Any) -> None:
     """One replica resumes from snapshots, and must agree with the one that never restarts."""
     rng, machine, other = random.Random(0), make(), make()
     methods = [*commands_of(type(machine)).values()]

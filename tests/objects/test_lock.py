@@ -30,7 +30,7 @@ TTL = 4.0
 
 @attrs.define
 class Resource:
-    """What a leader works on: it refuses tokens that are lower than one that it has seen."""
+    """A fenced resource: it rejects any token lower than the highest that it has seen."""
 
     newest: int = 0
     refused: int = 0
@@ -43,7 +43,7 @@ class Resource:
 
 @asynccontextmanager
 async def locks(make: Callable[[], Replicated] = Lock) -> AsyncIterator[tuple[ObjectCluster, Any]]:
-    """A cluster without faults, and the object of node 1, which does not lead."""
+    """Yield a fault-free cluster and the object on node 1, which is a follower."""
     with trio.fail_after(600):
         async with running_objects(make, seed=1) as cluster:
             leader = await cluster.leader()
@@ -81,7 +81,7 @@ async def test_a_lock_has_one_holder_and_is_handed_over_at_once(
         assert lock._taken == {}
 
 
-async def test_a_semaphore_has_as_many_holders_as_places(
+async def test_a_semaphore_admits_as_many_holders_as_it_has_slots(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with locks(lambda: Semaphore(3)) as (cluster, semaphore):
@@ -129,7 +129,7 @@ async def test_the_lock_of_a_process_that_was_killed_is_free_a_quarter_after_its
                 assert 1.25 * TTL < trio.current_time() - began < 1.25 * TTL + 1
 
 
-async def test_a_process_that_is_cut_off_ends_its_body_before_another_one_begins(
+async def test_a_partitioned_leader_exits_its_block_before_the_next_one_enters(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with locks(Election) as (cluster, election):
@@ -162,7 +162,7 @@ async def test_a_process_that_is_cut_off_ends_its_body_before_another_one_begins
         assert TTL < story[2][1] - cut_off < 1.25 * TTL + 1
 
 
-async def test_CL_10_a_leader_that_was_stopped_is_fenced_off_and_then_cancelled(
+async def test_CL_10_a_paused_leader_is_fenced_off_and_then_cancelled(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with locks(Election) as (cluster, _):
@@ -187,7 +187,7 @@ async def test_CL_10_a_leader_that_was_stopped_is_fenced_off_and_then_cancelled(
             nursery.start_soon(lead_in_vain)
             await begun.wait()
             cluster.stop_process(1)
-            mail.set()  # so the process goes on behind its `await`, and not with a cancellation
+            mail.set()  # so that the paused task resumes normally, before it is cancelled
             async with cluster.object(3).lead() as term:
                 assert resource.use(term.token)
                 cluster.resume(1)
@@ -222,16 +222,18 @@ async def test_a_lock_that_was_renewed_is_not_taken_over() -> None:
     assert not await lock._renew("x", 1)
 
 
-async def test_a_block_that_ends_too_late_says_so(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_block_that_outlives_its_lease_raises(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with locks() as (cluster, lock):
         with pytest.raises(LeaseLostError, match="Lock 'x' was lost before the block finished"):
             async with lock.hold("x"):
                 autojump_clock.jump(11)  # code without `await`
         async with cluster.object(3).hold("x"):
-            pass  # and it was given back
+            pass  # the lock was released
 
 
-async def test_an_error_of_the_block_comes_out_as_it_is(
+async def test_an_error_in_the_block_propagates_unchanged(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with locks() as (_, lock):
@@ -245,9 +247,7 @@ async def test_an_error_of_the_block_comes_out_as_it_is(
 async def test_a_caller_that_was_cancelled_has_no_lock(
     autojump_clock: trio.testing.MockClock, steps: int
 ) -> None:
-    """The caller is cancelled at some moment while it asks for the lock, or has it, or gives it
-    back.
-    """
+    """The caller is cancelled while it acquires, holds or releases the lock."""
     async with locks() as (cluster, lock):
         with trio.move_on_after(steps / 1000):
             async with lock.hold():
@@ -257,7 +257,7 @@ async def test_a_caller_that_was_cancelled_has_no_lock(
             assert trio.current_time() < began + 0.2
 
 
-async def test_without_a_majority_a_caller_can_leave_within_a_second(
+async def test_cancellation_takes_at_most_a_second_without_a_quorum(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with locks() as (cluster, lock):
@@ -268,7 +268,9 @@ async def test_without_a_majority_a_caller_can_leave_within_a_second(
         assert trio.current_time() <= scope.deadline + 1.01
 
 
-async def test_a_group_that_has_stopped_is_named(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_stopped_group_is_named_in_the_error(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with locks() as (cluster, lock):
         with pytest.raises(LeaseLostError, match="group 1 has stopped"):
             async with lock.hold():
@@ -298,7 +300,7 @@ async def test_a_client_keeps_its_lock_while_leaders_fail(
             assert later > token
 
 
-async def test_names_that_crashed_holders_have_left_make_room(
+async def test_names_of_crashed_holders_are_reclaimed(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_lock, "NAMES_MAX", 5)
@@ -323,14 +325,14 @@ async def test_names_that_crashed_holders_have_left_make_room(
         ({"owner": 5}, "an owner must be a text of up to 256 characters, not 5"),
     ],
 )
-async def test_bad_arguments_are_refused(arguments: dict[str, Any], text: str) -> None:
+async def test_bad_arguments_are_rejected(arguments: dict[str, Any], text: str) -> None:
     with pytest.raises(ConfigError, match=text):
         async with Lock().hold(**arguments):
             pass
 
 
 @pytest.mark.parametrize("places", [0, 1001, True, "3"])
-def test_a_semaphore_needs_places(places: Any) -> None:
+def test_an_invalid_semaphore_capacity_is_rejected(places: Any) -> None:
     with pytest.raises(ConfigError, match="places must be a whole number from 1 to 1000"):
         Semaphore(places)
 
@@ -338,11 +340,11 @@ def test_a_semaphore_needs_places(places: Any) -> None:
 # --- under faults ---------------------------------------------------------------------------------
 
 Held = tuple[int, int] | None
-"""Key and token of the holder. Token 0: no answer has told it yet."""
+"""The holder's key and token. The token is 0 until a result reveals it."""
 
 
 def model(state: tuple[int, Held], call: TimedCall) -> Iterable[tuple[int, Held]]:
-    """A lock: the highest token so far, and who has it."""
+    """Model a lock as the highest token so far and the current holder."""
     newest, held = state
     match call.name:
         case "_take":
@@ -372,7 +374,7 @@ def model(state: tuple[int, Held], call: TimedCall) -> Iterable[tuple[int, Held]
 
 
 async def contend(client: Client) -> None:
-    """Take the lock and leave it, by single commands."""
+    """Acquire and release the lock with the low-level commands."""
     key = client.number + 1
     for _ in range(6):
         await trio.sleep(client.rng.expovariate(3))
@@ -399,7 +401,7 @@ async def test_histories_of_a_lock_are_linearizable(
 
 @attrs.define
 class Mail:
-    """Something that leaders wait for."""
+    """An event that leaders wait for."""
 
     came: trio.Event = attrs.Factory(trio.Event)
     at: float = 0.0
@@ -407,7 +409,7 @@ class Mail:
 
 @attrs.define
 class Work:
-    """What all leaders do, and what was seen of it."""
+    """The workload that the leaders share, and its statistics."""
 
     resource: Resource = attrs.Factory(Resource)
     bodies: int = 0
@@ -421,7 +423,7 @@ class Work:
             mail.came.set()
 
     async def lead(self, client: Client, seconds: float) -> None:
-        """Lead on some node, again and again."""
+        """Repeatedly run for election on a random node."""
         cluster, end = client.cluster, trio.current_time() + seconds
         while trio.current_time() < end:
             await trio.sleep(0.1)
@@ -439,16 +441,14 @@ class Work:
                 mail = self.mail
                 await mail.came.wait()
                 if trio.current_time() > mail.at:
-                    self.resource.use(term.token)  # the process was stopped: it may be too late
+                    self.resource.use(term.token)  # after a pause, the token may be stale
                     await trio.lowlevel.checkpoint()
 
 
 async def test_no_two_leaders_work_at_once(
     autojump_clock: trio.testing.MockClock, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The wall clocks of the nodes are minutes apart, and processes are stopped for longer than the
-    leader's time.
-    """
+    """The nodes' wall clocks are minutes apart, and processes pause for longer than the lease."""
     rng, follow = random.Random(seed), NodeClock.follow_wall_clock
     ahead: dict[NodeClock, int] = {}
 

@@ -21,7 +21,7 @@ from trioraft.objects import Change, ChangesLostError, Map, ShardedMap, _map as 
 
 
 async def changes_of(watched: Map[Any], **options: Any) -> list[Change[Any]]:
-    """What a watcher sees of what there is now."""
+    """Return the changes that a watcher receives before it would block."""
     seen: list[Change[Any]] = []
     with pytest.raises(trio.EndOfChannel):
         async for change in watched.watch(**options):
@@ -51,7 +51,7 @@ async def test_versions_count_the_changes() -> None:
     [("", 1), (5, 1), ("x", None), ("x", 1, 0), ("x", 1, -1), ("x", 1, float("nan"))],
     ids=str,
 )
-async def test_what_is_refused_changes_nothing(args: tuple[Any, ...]) -> None:
+async def test_a_rejected_put_changes_nothing(args: tuple[Any, ...]) -> None:
     users = Map[Any]()
     OneLog(users)
     with pytest.raises(ConfigError):
@@ -81,12 +81,12 @@ async def test_pages_are_in_order_and_bounded() -> None:
         await users.scan(limit=1001)
 
 
-async def test_keys_expire_by_the_time_of_the_log() -> None:
+async def test_keys_expire_by_log_time() -> None:
     sessions = Map[int]()
     log = OneLog(sessions)
     await sessions.put("a", 1, ttl=10)
     await sessions.put("b", 1, ttl=10)
-    await sessions.put("b", 2)  # expires no longer
+    await sessions.put("b", 2)  # clears the TTL
     await sessions.put("c", 1, ttl=10)
     log.now = 9.9
     await sessions.put("c", 3, ttl=10)
@@ -99,7 +99,7 @@ async def test_keys_expire_by_the_time_of_the_log() -> None:
     assert await changes_of(sessions, after=5) == [(6, "a", None), (7, "c", None)]
 
 
-async def test_thousands_that_expire_at_once_take_no_command_long() -> None:
+async def test_mass_expiry_does_bounded_work_per_command() -> None:
     sessions = Map[int]()
     log = OneLog(sessions)
     for number in range(2000):
@@ -117,7 +117,7 @@ async def test_thousands_that_expire_at_once_take_no_command_long() -> None:
         await sessions.expire()
 
 
-async def test_a_reader_without_the_right_to_commands_sees_the_last_state() -> None:
+async def test_a_read_only_client_sees_the_last_state() -> None:
     class ReadOnly(OneLog):
         async def propose(self, command: Any) -> Any:
             if self.now:
@@ -132,7 +132,9 @@ async def test_a_reader_without_the_right_to_commands_sees_the_last_state() -> N
     assert len(await changes_of(sessions, after=0)) == 1
 
 
-async def test_a_watcher_that_is_too_far_behind_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_watcher_that_is_too_far_behind_gets_an_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(map_module, "CHANGES_MAX", 10)
     monkeypatch.setattr(map_module, "CHANGES_BYTES_MAX", 1000)
     users = Map[Any]()
@@ -163,7 +165,7 @@ async def test_a_watcher_gets_thousands_of_changes_at_once() -> None:
     assert await changes_of(users, after=0, prefix="b") == [(2501, "b", 0)]
 
 
-def test_where_keys_lie_is_the_same_for_ever() -> None:
+def test_the_key_to_shard_mapping_is_stable() -> None:
     store = ShardedMap([Map[int]() for _ in range(16)])
     found = [store.shards.index(store.shard(key)) for key in ("ant", "bee", "cat", "\N{HONEYBEE}")]
     assert found == [9, 9, 8, 5]

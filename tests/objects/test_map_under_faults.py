@@ -18,7 +18,7 @@ from trioraft.testing import TimedCall, find_violation
 from .kit import Client, NodeKilledError, ObjectCluster, running_objects
 
 SEEDS = int(os.environ.get("OBJECT_SEEDS", "3"))
-"""How many runs with faults there are."""
+"""The number of seeds to run."""
 
 KEYS = ("a", "ab", "b")
 
@@ -27,7 +27,7 @@ State = tuple[int, tuple[tuple[str, Any, int], ...]]
 
 
 def model(state: State, call: TimedCall) -> Iterable[State]:
-    """Return the state after a call, if a map could have given its answer."""
+    """Return the state after a call, if its result is valid for a map."""
     version, rows = state
     found = {key: (value, version) for key, value, version in rows}
     match call.name, call.args:
@@ -55,7 +55,7 @@ def model(state: State, call: TimedCall) -> Iterable[State]:
 
 
 async def use(client: Client) -> None:
-    """Write, read and compare, as often as possible."""
+    """Run a random mix of writes, reads and compare-and-set calls."""
     seen = dict.fromkeys(KEYS, 0)
     for number in range(40):
         await trio.sleep(client.rng.expovariate(10))
@@ -76,13 +76,13 @@ async def use(client: Client) -> None:
 
 
 async def watch(watched: Map[Any], changes: list[Change[Any]]) -> None:
-    """Go on where the last watcher ended."""
+    """Resume watching after the last recorded change."""
     async for change in watched.watch(after=changes[-1].version if changes else 0):
         changes.append(change)  # noqa: PERF401  # the list must not wait for the end
 
 
 async def watch_on(cluster: ObjectCluster, node_id: int, changes: list[Change[Any]]) -> None:
-    """Watch the map on one node, again each time when the node is back."""
+    """Watch the map on one node, and resume after each restart."""
     while True:
         try:
             await cluster.run_in(node_id, partial(watch, changes=changes))
@@ -94,8 +94,8 @@ async def watch_on(cluster: ObjectCluster, node_id: int, changes: list[Change[An
     "seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, SEEDS + 1))]
 )
 async def test_a_map_under_faults(autojump_clock: trio.testing.MockClock, seed: int) -> None:
-    """All answers are those of one map. A watcher on each node, and one in a client, see each
-    change once, in order.
+    """The history is linearizable. Watchers on each node and in a client see every change exactly
+    once, in order.
     """
     seen: dict[int, list[Change[Any]]] = {node_id: [] for node_id in (0, 1, 2, 3)}
     with trio.fail_after(1000):

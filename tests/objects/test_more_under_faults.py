@@ -15,7 +15,7 @@ from trioraft.testing import raft_cluster
 CLIENTS = 5
 
 
-async def test_a_semaphore_never_has_more_holders_than_places() -> None:
+async def test_a_semaphore_never_exceeds_its_capacity() -> None:
     holders, most = 0, []
 
     async def work(semaphore: Semaphore, rng: random.Random) -> None:

@@ -51,7 +51,7 @@ async def test_jobs_come_in_the_order_in_which_they_are_due(
         assert await queue.counts() == {"waiting": 0, "taken": 0, "dead": 0}
 
 
-async def test_a_job_of_one_id_is_put_once(autojump_clock: trio.testing.MockClock) -> None:
+async def test_jobs_are_deduplicated_by_id(autojump_clock: trio.testing.MockClock) -> None:
     async with queues(attempts=1) as (_, queue, other):
         for each in (queue, other):
             await each.put({"to": "Ada"}, id="mail")
@@ -62,7 +62,7 @@ async def test_a_job_of_one_id_is_put_once(autojump_clock: trio.testing.MockCloc
         assert await queue.counts() == {"waiting": 0, "taken": 0, "dead": 0}
 
 
-async def test_those_who_wait_write_nothing(autojump_clock: trio.testing.MockClock) -> None:
+async def test_waiting_workers_append_nothing(autojump_clock: trio.testing.MockClock) -> None:
     async with queues() as (cluster, queue, other):
         done: list[Any] = []
 
@@ -86,7 +86,9 @@ async def test_those_who_wait_write_nothing(autojump_clock: trio.testing.MockClo
             nursery.cancel_scope.cancel()
 
 
-async def test_a_job_comes_back_when_its_lease_ends(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_job_is_redelivered_when_its_lease_expires(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with queues() as (_, queue, other):
         await queue.put("x")
         lost = await queue.take(lease=3.0)
@@ -130,7 +132,7 @@ async def test_a_job_that_fails_too_often_is_a_dead_letter(
         assert await queue.counts() == {"waiting": 0, "taken": 0, "dead": 0}
 
 
-async def test_a_full_queue_refuses(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_full_queue_rejects_new_jobs(autojump_clock: trio.testing.MockClock) -> None:
     async with queues(size=2, attempts=1) as (_, queue, _):
         await queue.put("x", id="x")
         await queue.fail((await queue.take()).key)
@@ -152,7 +154,7 @@ async def test_a_full_queue_refuses(autojump_clock: trio.testing.MockClock) -> N
         (lambda queue: queue.fail(5, reason=None), "a reason must be a text, not None"),
     ],
 )
-async def test_bad_arguments_are_refused(call: Any, text: str) -> None:
+async def test_bad_arguments_are_rejected(call: Any, text: str) -> None:
     queue = Queue()
     OneLog(queue)
     with pytest.raises(ConfigError, match=text):
@@ -179,7 +181,9 @@ async def test_the_last_ids_are_remembered(monkeypatch: pytest.MonkeyPatch) -> N
     assert [*queue._jobs] == sorted(map(str, range(20)))
 
 
-async def test_work_settles_its_job(autojump_clock: trio.testing.MockClock) -> None:
+async def test_work_completes_fails_or_requeues_its_job(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async with queues() as (_, queue, other):
         for name in ("good", "bad", "cancelled"):
             await queue.put(name, id=name)
@@ -311,7 +315,7 @@ async def test_each_job_is_done_while_nodes_fail(
             await cluster.run_clients(use)
             await cluster.check_replicas()
             assert done == put
-            # Jobs whose workers had no time to say that they were done come again, and no others.
+            # Only jobs whose workers could not report completion are redelivered.
             with trio.move_on_after(10):
                 await work(cluster.object(1))
             assert await cluster.object(1).counts() == {"waiting": 0, "taken": 0, "dead": 0}

@@ -55,7 +55,7 @@ async def test_a_full_map_rejects_growth_and_nothing_else() -> None:
     await store.put("c", bytes(1000))
 
 
-async def test_expired_keys_make_room() -> None:
+async def test_expired_keys_free_quota() -> None:
     store = Map[bytes]()
     log = OneLog(store)
     await store.set_quota(200)
@@ -117,7 +117,7 @@ async def test_shards_share_a_quota() -> None:
 
 
 @pytest.mark.parametrize("limit", [-1, True, 1.5, "1G", 2**63])
-async def test_a_bad_limit_gets_into_no_log(limit: Any) -> None:
+async def test_an_invalid_limit_is_never_appended(limit: Any) -> None:
     store = Map[int]()
     log = OneLog(store)
     for target in (store, ShardedMap([store])):
@@ -144,7 +144,7 @@ async def test_the_running_count_equals_that_of_a_restored_replica() -> None:
 
 
 class Custom(Map[Any]):
-    """Uses the new names for itself, replaces the items, and has a snapshot format of its own."""
+    """Shadows the quota attributes, replaces the items, and has a custom snapshot format."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -213,7 +213,7 @@ async def test_a_quota_holds_for_clients_and_after_restarts(
             await eventually(lambda: {each._trioraft_usage() for each in maps} == {(846, 1000)})
 
 
-async def test_a_cluster_under_test_follows_quotas() -> None:
+async def test_raft_cluster_supports_quotas() -> None:
     async with raft_cluster(Set) as cluster:
         await cluster.object.set_quota(40)
         for item in "abc":

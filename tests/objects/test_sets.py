@@ -29,7 +29,7 @@ async def test_a_counter_counts_within_64_bits() -> None:
     assert await counter.get() == 2**63 - 1
 
 
-async def test_a_set_has_each_text_once() -> None:
+async def test_a_set_holds_each_string_once() -> None:
     online = Set()
     OneLog(online)
     assert [await online.add(name) for name in ("bob", "ada", "bob")] == [True, True, False]

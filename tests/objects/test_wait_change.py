@@ -25,7 +25,7 @@ class Register(Replicated):
         return self.value
 
 
-async def test_a_stale_query_shows_what_was_waited_for(
+async def test_a_stale_query_sees_the_awaited_change(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     with trio.fail_after(100):
@@ -56,7 +56,9 @@ async def test_a_stale_query_shows_what_was_waited_for(
             nursery.cancel_scope.cancel()
 
 
-async def test_it_ends_with_the_replica(autojump_clock: trio.testing.MockClock) -> None:
+async def test_wait_change_fails_when_the_replica_stops(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     with trio.fail_after(100):
         async with running_objects(Register, seed=1) as cluster:
             await cluster.leader()
@@ -70,13 +72,15 @@ async def test_it_ends_with_the_replica(autojump_clock: trio.testing.MockClock) 
 
 
 @pytest.mark.parametrize("after", [-1, None, 1.0, True])
-async def test_what_is_no_index(autojump_clock: trio.testing.MockClock, after: object) -> None:
+async def test_an_invalid_index_is_rejected(
+    autojump_clock: trio.testing.MockClock, after: object
+) -> None:
     async with running_objects(Register, seed=1) as cluster:
         with pytest.raises(ConfigError, match="a log index must be a non-negative integer"):
             await cluster.object(1).wait_change(after)
 
 
-async def test_a_client_waits_for_long_and_over_lost_nodes(
+async def test_a_clients_wait_outlasts_its_timeout_and_node_failures(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     with trio.fail_after(1000):
@@ -95,7 +99,7 @@ async def test_a_client_waits_for_long_and_over_lost_nodes(
 
             await register.set(1)
             nursery.start_soon(follow)
-            await trio.sleep(35)  # longer than the client's patience
+            await trio.sleep(35)  # longer than the client's timeout
             for node_id in (1, 2, 3):
                 await cluster.kill(node_id)
                 await cluster.start(node_id)

@@ -1,6 +1,4 @@
-"""Replicated objects without nodes: a group that applies each call on all
-of its replicas at once.
-"""
+"""Replicated objects without nodes: a fake group applies each call to all replicas at once."""
 
 from __future__ import annotations
 
@@ -16,8 +14,8 @@ from trioraft.wire import decode_value, encode_value
 
 
 class OneLog:
-    """Stands in for `RaftGroup` and its sessions: a log, and its replicas,
-    the first of which leads.
+    """A fake `RaftGroup` and session, with one log for all replicas. The first replica is the
+    leader.
     """
 
     id = 7
@@ -29,10 +27,10 @@ class OneLog:
         self.levels: list[str] = []
         self.failures: list[tuple[CommandFailedError, Exception]] = []
         self.now = 0.0
-        """The time of the next command."""
+        """The timestamp of the next command."""
         for machine in machines:
             check_replicated(self.id, machine)
-            join_group(machine, self)  # type: ignore[arg-type]  # it has what is called
+            join_group(machine, self)  # type: ignore[arg-type]  # duck-typed fake
 
     def begin_session(self) -> OneLog:
         return self
@@ -45,7 +43,7 @@ class OneLog:
         return len(self.log)
 
     async def code_versions(self) -> dict[int, int | None]:
-        """No member's code is known, so an upgrade goes ahead."""
+        """Report no code versions, so that nothing blocks an upgrade."""
         await trio.lowlevel.checkpoint()
         return {}
 
@@ -61,7 +59,7 @@ class OneLog:
         return self.now
 
     async def wait_applied(self, index: int) -> int:
-        """Ends the wait with an error where a group would wait for the next entry."""
+        """Raise `EndOfChannel` where a real group would wait for the next entry."""
         await trio.lowlevel.checkpoint()
         if index > len(self.log):
             raise trio.EndOfChannel
@@ -85,5 +83,5 @@ def replay(machine: Replicated, payload: bytes, index: int, time: float = 0.0) -
 
 
 def through_bytes(records: Iterable[Any]) -> Iterator[Any]:
-    """What the records of a snapshot are when they come back from a file."""
+    """Encode and decode snapshot records, as if they were read back from a file."""
     return iter([decode_value(encode_value(record)) for record in records])

@@ -20,7 +20,7 @@ class Refused(Exception):
 
 
 class Desk(Replicated):
-    """Has its commands do what a test wants."""
+    """An object whose command runs a function that the test supplies."""
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (
         Refused,
@@ -52,7 +52,7 @@ def while_handling(
     def act() -> None:
         try:
             raise first
-        except BaseException:  # noqa: BLE001  # as users write it, more or less
+        except BaseException:  # noqa: BLE001  # typical user code
             if hidden:
                 raise second from None
             raise second  # noqa: B904  # as above
@@ -118,10 +118,10 @@ RESULTS: dict[str, tuple[Callable[[], Any], str, str]] = {
 
 
 @pytest.mark.parametrize("name", RESULTS)
-async def test_what_a_body_raises_is_a_result_on_all_replicas(name: str) -> None:
+async def test_a_deterministic_exception_is_a_result_on_all_replicas(name: str) -> None:
     Desk.act, class_name, text = RESULTS[name]
     one, other = Desk(), Desk()
-    log = OneLog(one, other)  # which sees to it that both answer with the same bytes
+    log = OneLog(one, other)  # checks that both replicas return the same bytes
     with pytest.raises(CommandFailedError) as caught:
         await one.do()
     assert (caught.value.class_name, caught.value.text) == (class_name, text)
@@ -134,7 +134,7 @@ def exhausts_the_stack() -> None:
 
 
 def imports_what_is_not_there() -> None:
-    import no_such_module  # type: ignore[import-not-found]  # noqa: F401  # that is the point
+    import no_such_module  # type: ignore[import-not-found]  # noqa: F401  # deliberate
 
 
 OF_THE_PROCESS: dict[str, tuple[Callable[[], Any], type[BaseException]]] = {
@@ -166,7 +166,7 @@ OF_THE_PROCESS: dict[str, tuple[Callable[[], Any], type[BaseException]]] = {
 
 
 @pytest.mark.parametrize("name", OF_THE_PROCESS)
-def test_what_tells_of_the_process_leaves_apply(name: str) -> None:
+def test_a_process_local_error_propagates_from_apply(name: str) -> None:
     Desk.act, kind = OF_THE_PROCESS[name]
     with pytest.raises(kind):
         replay(Desk(), CallCodec().encode(Call("do", 1, {})), 1)
@@ -191,9 +191,9 @@ async def test_arguments_of_a_declared_error_may_nest_as_deep_as_values_do() -> 
             await desk.do()
 
 
-def test_what_the_program_handles_around_its_nodes_is_not_the_bodys() -> None:
-    """``except ImportError: trio.run(main)`` makes that error the context of
-    everything that is raised inside.
+def test_an_exception_handled_outside_the_node_is_ignored_as_context() -> None:
+    """``except ImportError: trio.run(main)`` makes that error the `__context__` of every exception
+    raised inside.
     """
     Desk.act = raising(ValueError("a"))
     desk = Desk()

@@ -97,7 +97,7 @@ async def test_new_code_keeps_the_old_state_until_the_upgrade() -> None:
         await new.cents()
 
 
-async def test_every_way_through_the_log_leads_to_the_same_state() -> None:
+async def test_replay_from_any_snapshot_gives_the_same_state() -> None:
     bank = Bank3()
     log = OneLog(bank)
     snapshots = [(0, list(bank.snapshot()))]
@@ -204,7 +204,7 @@ async def test_a_migration_of_a_map_keeps_its_usage_right() -> None:
     assert store._trioraft_usage() == (47, 1000)
 
 
-def test_what_is_not_a_migration_is_rejected() -> None:
+def test_invalid_migrations_are_rejected() -> None:
     with pytest.raises(TypeError, match="begin at version 2"):
         migration(version=1)
     with pytest.raises(TypeError, match="no parameter but `self`"):
@@ -371,12 +371,12 @@ def test_check_finds_faults_of_migrations(kind: Any, commands: Any, text: str) -
 
 
 @pytest.mark.slow
-def test_check_accepts_right_migrations() -> None:
+def test_check_accepts_correct_migrations() -> None:
     check(Bank3, examples=30)
     check(NeedsData, [ADD, ("upgrade", {}), ADD])
 
 
-async def test_a_cluster_under_test_follows_migrations() -> None:
+async def test_raft_cluster_supports_migrations() -> None:
     async with raft_cluster(Bank3) as cluster:
         await cluster.object.add("ada", 1)
         await cluster.on(1).upgrade()

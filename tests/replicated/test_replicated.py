@@ -37,7 +37,7 @@ class Full(Exception):
 
 
 class FullForEver(Full):
-    """Not declared itself."""
+    """An undeclared subclass of a declared error."""
 
 
 class Bag(Replicated):
@@ -73,7 +73,7 @@ class Bag(Replicated):
 
     @command
     def nested(self) -> None:
-        self.put("x")  # wrong, and that is what is tested
+        self.put("x")  # a deliberate misuse
 
     @query
     def all(self) -> list[str]:
@@ -102,7 +102,7 @@ class Bag(Replicated):
         return len(self.things)
 
 
-async def test_commands_run_on_every_replica_and_answer_their_caller() -> None:
+async def test_commands_run_on_every_replica_and_return_a_result() -> None:
     one, two = Bag(), Bag()
     log = OneLog(one, two)
     assert await one.put("a", "b", times=2, zoo=1) == ["a", "b", "a", "b", "zoo"]
@@ -120,7 +120,7 @@ async def test_each_query_has_its_level() -> None:
     assert log.levels == ["linearizable", "follower", "stale"]
 
 
-async def test_answers_are_no_part_of_the_state() -> None:
+async def test_results_do_not_alias_the_state() -> None:
     bag = Bag()
     OneLog(bag)
     first = await bag.put("a")
@@ -135,7 +135,7 @@ async def test_answers_are_no_part_of_the_state() -> None:
     "value",
     [(1, (2, [3])), {"a": (1,), 2: []}, None, b"x", 2**64 - 1, -(2**64), 1.0, True, [[], (), {}]],
 )
-async def test_plain_values_travel_as_they_are(value: Any) -> None:
+async def test_serializable_values_round_trip(value: Any) -> None:
     bag = Bag()
     OneLog(bag)
     found = await bag.pair(value)
@@ -143,7 +143,7 @@ async def test_plain_values_travel_as_they_are(value: Any) -> None:
     assert repr(found) == repr((value, [value]))
 
 
-async def test_declared_errors_come_back_with_all_that_they_say() -> None:
+async def test_declared_errors_keep_their_arguments_and_attributes() -> None:
     bag = Bag()
     OneLog(bag, Bag())
     with pytest.raises(Full) as caught:
@@ -162,7 +162,7 @@ async def test_declared_errors_come_back_with_all_that_they_say() -> None:
     assert caught.value.args == ("full at 1", "{3}"), "what cannot travel is told as text"
 
 
-async def test_an_undeclared_exception_is_an_answer() -> None:
+async def test_an_undeclared_exception_is_a_result() -> None:
     bag = Bag()
     OneLog(bag, Bag())
     with pytest.raises(
@@ -177,7 +177,7 @@ async def test_an_undeclared_exception_is_an_answer() -> None:
     assert await bag.put("a") == ["a"], "and the next body is not taken for one inside of it"
 
 
-async def test_a_result_that_cannot_travel_is_told_and_stops_nobody() -> None:
+async def test_an_unserializable_result_raises_result_error() -> None:
     bag = Bag()
     OneLog(bag)
     with pytest.raises(ResultError, match="Bag.unfit.*not a set"):
@@ -187,26 +187,26 @@ async def test_a_result_that_cannot_travel_is_told_and_stops_nobody() -> None:
 
 class TestRefusedBeforeTheLog:
     @pytest.mark.parametrize("args, kwargs", [((), {}), (("a",), {"thing": "b"})])
-    def test_arguments_that_do_not_fit_at_once(self, args: Any, kwargs: Any) -> None:
+    def test_mismatched_arguments_raise_at_once(self, args: Any, kwargs: Any) -> None:
         bag = Bag()
         log = OneLog(bag)
         with pytest.raises(TypeError, match=r"Bag.put\(\): "):
             bag.put(*args, **kwargs)
         with pytest.raises(TypeError, match=r"Bag.nth\(\): "):
-            bag.nth()  # type: ignore[call-arg]  # that is the point
+            bag.nth()  # type: ignore[call-arg]  # deliberate
         assert log.log == []
 
     @pytest.mark.parametrize(
         "value", [{1}, object(), 2**64, {(1,): 2}, {"a": [{1.5j}]}, bytearray(), "\ud800", Full]
     )
-    async def test_arguments_that_cannot_travel(self, value: Any) -> None:
+    async def test_unserializable_arguments(self, value: Any) -> None:
         bag = Bag()
         log = OneLog(bag)
         with pytest.raises(WireError, match="pair"):
             await bag.pair(value)
         assert log.log == []
 
-    async def test_values_that_nest_too_deep_or_for_ever(self) -> None:
+    async def test_cyclic_arguments(self) -> None:
         bag = Bag()
         log = OneLog(bag)
         endless: list[Any] = []
@@ -215,7 +215,7 @@ class TestRefusedBeforeTheLog:
             await bag.pair(endless)
         assert log.log == []
 
-    async def test_what_is_no_call(self) -> None:
+    async def test_requests_that_are_not_method_calls(self) -> None:
         bag = Bag()
         log = OneLog(bag)
         with pytest.raises(TypeError, match="only calls of its methods, not int"):
@@ -265,7 +265,7 @@ async def test_a_query_that_the_other_node_does_not_know() -> None:
         await bag.all()
 
 
-def test_an_error_that_the_asking_node_does_not_declare() -> None:
+def test_an_error_that_the_calling_node_does_not_declare() -> None:
     class Calm(Bag):
         declared_errors: ClassVar[tuple[type[Exception], ...]] = ()
 
@@ -281,12 +281,12 @@ def test_an_error_that_the_asking_node_does_not_declare() -> None:
     trio.run(main)
 
 
-def test_state_does_not_belong_to_the_class() -> None:
-    """No snapshot would have it."""
+def test_mutable_class_attributes_are_rejected() -> None:
+    """Snapshots would not include it."""
     with pytest.raises(TypeError, match=r"Notes.lines is a class attribute, .*: set it in `__init"):
 
         class Notes(Replicated):
-            lines: list[str] = []  # noqa: RUF012  # as users write it
+            lines: list[str] = []  # noqa: RUF012  # typical user code
 
     class Prices(Replicated):
         PRICES = {"tea": 2}  # noqa: RUF012  # as above
@@ -351,7 +351,7 @@ class TestClasses:
             "_trioraft",
         ],
     )
-    def test_names_that_are_taken(self, name: str) -> None:
+    def test_reserved_names_are_rejected(self, name: str) -> None:
         with pytest.raises(TypeError, match=f"Mine.{name} is reserved by Replicated"):
             type("Mine", (Replicated,), {name: None})
 
@@ -363,7 +363,7 @@ class TestClasses:
         with pytest.raises(TypeError, match="declared_errors"):
             type("Mine", (Replicated,), {"declared_errors": errors})
 
-    def test_bodies_that_wait(self) -> None:
+    def test_only_regular_methods_can_be_decorated(self) -> None:
         async def wait(self: Any) -> None: ...
 
         def generate(self: Any) -> Any:
@@ -378,13 +378,13 @@ class TestClasses:
             with pytest.raises(TypeError, match="`self`"):
                 decorator(lambda: None)
 
-    def test_a_second_name(self) -> None:
+    def test_a_method_alias_is_rejected(self) -> None:
         with pytest.raises(TypeError, match="must keep the name of its function, put"):
             type("Mine", (Replicated,), {"put": Bag.put, "add": Bag.put})
 
     def test_levels(self) -> None:
         with pytest.raises(TypeError, match="level"):
-            query(level="dirty")(lambda self: None)  # type: ignore[call-overload]  # that is the point
+            query(level="dirty")(lambda self: None)  # type: ignore[call-overload]  # deliberate
 
     async def test_a_derived_class_replaces_and_removes(self) -> None:
         class Base(Replicated):
@@ -408,7 +408,7 @@ class TestClasses:
         assert await derived.one() == "derived"
         assert set(Derived._trioraft_methods) == {"one"}
 
-    def test_a_method_keeps_its_description(self) -> None:
+    def test_a_method_keeps_its_docstring(self) -> None:
         assert Bag.put.__doc__ == "Put things in."
 
     def test_an_object_is_for_one_group(self) -> None:
@@ -417,20 +417,20 @@ class TestClasses:
         with pytest.raises(ConfigError, match="already used for group 7"):
             check_replicated(8, bag)
 
-    def test_a_shallow_copy_would_share_what_the_library_keeps(self) -> None:
+    def test_a_shallow_copy_is_rejected(self) -> None:
         with pytest.raises(ConfigError, match="the Bag of group 8 is a shallow copy"):
             check_replicated(8, copy.copy(Bag()))
         check_replicated(8, copy.deepcopy(Bag()))
 
-    def test_attributes_that_no_snapshot_could_hold(self) -> None:
+    def test_unserializable_attributes_are_rejected(self) -> None:
         bag = Bag()
-        bag.things = {"a"}  # type: ignore[assignment]  # that is the point
+        bag.things = {"a"}  # type: ignore[assignment]  # deliberate
         with pytest.raises(
             ConfigError, match="group 8: attribute 'things' of Bag.*not a set.*use a dict"
         ):
             check_replicated(8, bag)
 
-    def test_other_machines_pass(self) -> None:
+    def test_other_state_machines_pass_the_check(self) -> None:
         check_replicated(8, StateMachine())
 
     async def test_attrs_classes(self) -> None:
@@ -476,7 +476,7 @@ class Derived(ByHand):
 
 
 class Heir(ByHand):
-    """Has the `__init__` of its base."""
+    """Inherits `__init__`."""
 
 
 class HasValue(Protocol):
@@ -484,11 +484,11 @@ class HasValue(Protocol):
 
 
 class Registering(type):
-    """A metaclass of the user's."""
+    """A user-defined metaclass."""
 
 
 class Mixed(ByHand, HasValue, abc.ABC, Generic[T]):
-    """Is many things at once."""
+    """Also inherits from a protocol, `ABC` and `Generic`."""
 
 
 class Registered(ByHand, metaclass=Registering):
@@ -496,14 +496,12 @@ class Registered(ByHand, metaclass=Registering):
 
 
 class TestFreshObjects:
-    """Each replica begins with what `__init__` leaves, so a change here would be one
-    that the others do not have.
+    """Each replica starts from the state that `__init__` produces, so a later local change would
+    make this replica diverge.
     """
 
     @pytest.mark.parametrize("kind", [Slotted, Plain, ByHand, Derived, Heir, Mixed, Registered])
-    def test_an_object_is_taken_as_its_init_left_it_and_not_otherwise(
-        self, kind: Callable[..., Any]
-    ) -> None:
+    def test_an_object_modified_after_init_is_rejected(self, kind: Callable[..., Any]) -> None:
         for machine in (kind(), kind(5), kind(value=7)):
             check_replicated(8, machine)
         changed, filled, extended, emptied = kind(), kind(5), kind(), kind()
@@ -525,14 +523,14 @@ class TestFreshObjects:
             ):
                 check_replicated(8, machine)
 
-    def test_what_an_object_is_made_with_is_its_beginning(self) -> None:
+    def test_constructor_arguments_define_the_initial_state(self) -> None:
         store = Slotted(3, ["a"])
         check_replicated(8, store)
         store.value = 9
         store.restore(iter([["replicated object", 1, 1]]))
         assert store == Slotted(3, ["a"])
 
-    def test_a_class_that_saves_by_itself_may_prepare_its_objects(self) -> None:
+    def test_an_object_with_a_custom_save_may_be_modified_after_init(self) -> None:
         class Own(ByHand):
             def save(self) -> Any:
                 return [self.value]

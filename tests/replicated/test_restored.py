@@ -42,11 +42,11 @@ def restored(store: Store) -> Store:
     return other
 
 
-async def test_what_is_in_the_state_twice_is_not_saved_until_it_is_there_once() -> None:
+async def test_a_shared_mutable_value_prevents_snapshots_until_removed() -> None:
     store = Store()
     OneLog(store)
     await store.add_twice("a", 1)
-    # A restored replica would count in one of the two only.
+    # Restoring would split the shared dict in two, and an update would change only one copy.
     with pytest.raises(
         WireError, match="attribute 'by_number' of Store: a dict that is in the state twice"
     ):
@@ -65,14 +65,14 @@ async def test_what_is_in_the_state_twice_is_not_saved_until_it_is_there_once() 
     [lambda shared: [shared, shared], lambda shared: {1: (shared,), 2: (shared,)}],
     ids=["list", "tuple"],
 )
-def test_it_is_found_inside_of_one_attribute_too(inside: Any) -> None:
+def test_sharing_is_detected_within_one_attribute(inside: Any) -> None:
     store = Store()
     store.by_name["x"] = inside([1])
     with pytest.raises(WireError, match="a list that is in the state twice"):
         store.snapshot()
 
 
-def test_what_cannot_change_may_be_there_twice() -> None:
+def test_immutable_values_may_be_shared() -> None:
     store = Store()
     shared = (1, ("a", b"b"))
     store.by_name = {"x": shared, "y": [shared, shared]}
@@ -84,14 +84,14 @@ class Twice(Replicated):
         self.one = self.other = list[int]()
 
 
-def test_an_object_that_begins_so_gets_into_no_group() -> None:
+def test_shared_values_in_the_initial_state_are_rejected() -> None:
     with pytest.raises(
         ConfigError, match="attribute 'other' of Twice: a list that is in the state twice"
     ):
         OneLog(Twice())
 
 
-async def test_an_attribute_that_was_deleted_stays_so() -> None:
+async def test_a_deleted_attribute_stays_deleted() -> None:
     store = Store()
     OneLog(store)
     await store.lift_limit()

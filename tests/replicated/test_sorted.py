@@ -13,7 +13,7 @@ from trioraft.objects import SortedDict
 from trioraft.replicated import _state
 
 
-def test_it_does_what_a_dict_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sorted_dict_matches_a_dict(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_state, "LEAF_MAX", 4)
     rng = random.Random(1)
     ours, plain = SortedDict[int, Any](), dict[int, Any]()
@@ -26,7 +26,7 @@ def test_it_does_what_a_dict_does(monkeypatch: pytest.MonkeyPatch) -> None:
             assert ours.pop(key, None) == plain.pop(key, None)
         if rng.random() < 0.02:
             copies.append((ours.copy(), plain.copy()))
-            if rng.random() < 0.5:  # go on with the copy: the original must stay as it is
+            if rng.random() < 0.5:  # continue with the copy; the original must not change
                 copies[-1], ours = (ours, plain.copy()), copies[-1][0]
         items = sorted(plain.items())
         assert list(ours.items_from()) == items
@@ -52,7 +52,7 @@ class Store(Replicated):
         self.rows[key] = value
 
 
-async def test_an_attribute_of_a_replicated_object_may_be_one() -> None:
+async def test_a_sorted_dict_attribute_survives_a_snapshot() -> None:
     store, other = Store(), Store()
     OneLog(store)
     for number in range(3000):

@@ -1,4 +1,4 @@
-"""What a replicated object's snapshots are made of."""
+"""The contents of a replicated object's snapshots."""
 
 from __future__ import annotations
 
@@ -57,13 +57,13 @@ VALUES = st.recursive(
 
 
 @given(VALUES)
-def test_values_come_back_as_they_were(value: Any) -> None:
+def test_values_round_trip(value: Any) -> None:
     found = unpack(decode_value(encode_value(pack(value, "it"))))
     assert repr(found) == repr(value)
 
 
 @pytest.mark.parametrize("packed", [[], [3], [[0]], {"a": [5]}])
-def test_what_was_never_packed_is_refused(packed: Any) -> None:
+def test_unpack_rejects_malformed_input(packed: Any) -> None:
     with pytest.raises(WireError):
         unpack(packed)
 
@@ -84,7 +84,7 @@ def test_a_restored_object_has_all_attributes() -> None:
 
 def test_empty_containers_and_new_attributes() -> None:
     store = Store()
-    store.more = {"a": 1}  # type: ignore[attr-defined]  # set by a command, say
+    store.more = {"a": 1}  # type: ignore[attr-defined]  # as a command might
     assert vars(restored(store)) == vars(store)
 
 
@@ -98,7 +98,7 @@ def test_a_view_is_frozen_at_once_however_deep() -> None:
     assert (found.rows, found.names) == ({"a": [1, {"b": [2]}]}, [])
 
 
-def test_attributes_that_the_snapshot_lacks_are_as_at_the_beginning() -> None:
+def test_attributes_missing_from_the_snapshot_get_initial_values() -> None:
     class Newer(Store):
         def __init__(self) -> None:
             super().__init__()
@@ -107,7 +107,7 @@ def test_attributes_that_the_snapshot_lacks_are_as_at_the_beginning() -> None:
     newer = Newer()
     OneLog(newer)
     newer.notes.append("second")
-    newer.stray = 1  # type: ignore[attr-defined]  # set by a command, say
+    newer.stray = 1  # type: ignore[attr-defined]  # as a command might
     newer.restore(through_bytes(Store().snapshot()))
     assert newer.notes == ["first"]
     assert not hasattr(newer, "stray")
@@ -116,15 +116,15 @@ def test_attributes_that_the_snapshot_lacks_are_as_at_the_beginning() -> None:
     assert newer.notes == ["first"]
 
 
-def test_the_snapshot_of_another_class_is_refused() -> None:
-    """It would leave the attributes of the other class beside those of an empty object."""
+def test_a_snapshot_of_another_class_is_rejected() -> None:
+    """Restoring it would add the other class's attributes to an empty object."""
     slotted = Slotted()
     with pytest.raises(WireError, match=r"none of its attributes \(count, names, point, rows\)"):
         restored(slotted, Store().snapshot())
     assert slotted.x == 1
 
 
-def test_attributes_that_only_commands_set_need_a_first_value_beside_new_ones() -> None:
+def test_a_snapshot_must_share_an_attribute_with_init() -> None:
     class Lazy(Replicated):
         value: int
 
@@ -167,7 +167,7 @@ def test_attrs_classes_are_kept() -> None:
     assert restored(Point(3, ["a"])) == Point(3, ["a"])
 
 
-def test_an_attribute_that_holds_itself_is_named() -> None:
+def test_a_cyclic_attribute_is_named() -> None:
     store = Store()
     store.names.append(store.names)
     store.rows["a"] = store.rows
@@ -178,11 +178,11 @@ def test_an_attribute_that_holds_itself_is_named() -> None:
 
 
 @given(VALUES)
-def test_what_is_frozen_is_equal_and_of_the_same_types(value: Any) -> None:
+def test_freeze_preserves_values_and_types(value: Any) -> None:
     assert repr(freeze(value, "", set())) == repr(value)
 
 
-def test_an_attribute_that_cannot_be_kept_is_named() -> None:
+def test_an_unserializable_attribute_is_named() -> None:
     store = Store()
     OneLog(store)
     store.rows["a"] = {"b": {1, 2}}
@@ -191,7 +191,7 @@ def test_an_attribute_that_cannot_be_kept_is_named() -> None:
 
 
 @pytest.mark.parametrize("records", [[], [5], [["replicated object"]], [["another", 1, 1]]])
-def test_a_snapshot_of_something_else_is_refused(records: list[Any]) -> None:
+def test_an_invalid_snapshot_header_is_rejected(records: list[Any]) -> None:
     store = Store()
     with pytest.raises(WireError, match="not (from|an attribute of) a replicated object"):
         store.restore(iter(records))
@@ -202,7 +202,7 @@ def test_a_snapshot_of_something_else_is_refused(records: list[Any]) -> None:
     [5, ["rows"], ["rows", 5, []], ["rows", 2, [1]], ["rows", 0, []], [5, 0, [1]], ["names", 1, 5]],
     ids=repr,
 )
-def test_records_of_something_else_are_refused_and_nothing_is_changed(record: Any) -> None:
+def test_malformed_records_are_rejected_and_change_nothing(record: Any) -> None:
     store = Store()
     store.count = 7
     with pytest.raises(WireError):
@@ -210,7 +210,7 @@ def test_records_of_something_else_are_refused_and_nothing_is_changed(record: An
     assert store.count == 7
 
 
-def test_a_mix_of_forms_is_refused() -> None:
+def test_mixed_record_forms_are_rejected() -> None:
     with pytest.raises(WireError):
         Store().restore(iter([["replicated object", 1, 1], ["rows", 0, [5]], ["rows", 1, [1]]]))
 
@@ -225,7 +225,7 @@ def test_a_snapshot_of_newer_code_names_both_versions(head: list[Any]) -> None:
 
 
 class Own(Replicated):
-    """Keeps its state in its own way: a set, which is sorted on the way out."""
+    """Uses a custom snapshot format: its set is saved in sorted order."""
 
     def __init__(self) -> None:
         self.seen = {3, 1}
@@ -253,7 +253,7 @@ class _Sorted:
         self._own.closed = True
 
 
-def test_a_class_with_save_and_load_of_its_own() -> None:
+def test_custom_save_and_load() -> None:
     own = Own()
     view = own.snapshot()
     own.seen.add(9)
@@ -263,14 +263,14 @@ def test_a_class_with_save_and_load_of_its_own() -> None:
     assert restored(own, view).seen == {1, 3}
 
 
-def test_views_without_an_end_to_close() -> None:
+def test_closing_a_view_without_a_close_method() -> None:
     Store().snapshot().close()  # type: ignore[attr-defined]  # as above
     own = Own()
     own.save = lambda: [1]  # type: ignore[method-assign]  # a view that is a list
     own.snapshot().close()  # type: ignore[attr-defined]  # as above
 
 
-def test_a_save_that_would_show_a_later_state_is_refused() -> None:
+def test_a_generator_function_as_save_is_rejected() -> None:
     class Late(Own):
         def save(self) -> Iterable[Any]:
             yield from self.seen
@@ -279,7 +279,7 @@ def test_a_save_that_would_show_a_later_state_is_refused() -> None:
         Late().snapshot()
 
 
-def test_an_object_that_has_own_attributes_and_no_save_is_refused_early() -> None:
+def test_unserializable_attributes_without_save_are_rejected_early() -> None:
     class Careless(Replicated):
         def __init__(self) -> None:
             self.seen = {1}

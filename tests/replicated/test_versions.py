@@ -16,7 +16,7 @@ from .kit import OneLog, replay, through_bytes
 
 
 class Ledger(Replicated):
-    """The program of last year."""
+    """Version 1 of the application."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -32,7 +32,7 @@ class Ledger(Replicated):
 
 
 class Ledger2(Replicated):
-    """The same ledger, one version on: amounts have notes, and there is a new command."""
+    """Version 2: amounts have notes, and there is a new command."""
 
     def __init__(self) -> None:
         self.total = 0
@@ -67,7 +67,7 @@ async def test_before_the_upgrade_new_code_does_what_the_old_code_does() -> None
     assert [decode_value(entry) for entry in log.log] == [["add", 1, {"amount": 5}]]
 
 
-async def test_what_the_version_in_use_cannot_do_is_refused_before_the_log() -> None:
+async def test_calls_that_need_a_newer_version_are_never_appended() -> None:
     new = Ledger2()
     log = OneLog(new)
     for call in (lambda: new.add(5, note="x"), lambda: new.add(5, "x"), new.reset):
@@ -96,7 +96,7 @@ async def test_after_the_upgrade_the_newest_bodies_run() -> None:
     assert len(log.log) == 5, "a second upgrade writes nothing"
 
 
-async def test_a_replica_that_has_not_heard_yet_asks_before_it_refuses() -> None:
+async def test_a_lagging_replica_catches_up_before_rejecting_a_call() -> None:
     behind = Ledger2()
 
     class Delayed(OneLog):
@@ -109,7 +109,7 @@ async def test_a_replica_that_has_not_heard_yet_asks_before_it_refuses() -> None
     assert behind.version_in_use == 2
 
 
-async def test_an_older_body_may_come_behind_the_upgrade() -> None:
+async def test_an_old_version_of_a_command_may_follow_the_upgrade() -> None:
     new = Ledger2()
     OneLog(new)
     await new.upgrade()
@@ -158,7 +158,7 @@ async def test_defaults_are_those_of_the_caller() -> None:
     ],
     ids=["upgrade", "version", "command", "query", "more", "fewer"],
 )
-def test_what_the_code_does_not_know_changes_nothing_and_names_both_versions(
+def test_an_unknown_entry_changes_nothing_and_names_both_versions(
     entry: list[Any], text: str
 ) -> None:
     old = Ledger()
@@ -172,7 +172,7 @@ def test_what_the_code_does_not_know_changes_nothing_and_names_both_versions(
 @pytest.mark.parametrize(
     "entry", [5, [], ["add"], ["add", 1, [5]], [1, 1, {}], ["add", "1", {}]], ids=repr
 )
-def test_entries_that_are_no_calls(entry: Any) -> None:
+def test_entries_that_are_not_calls_are_rejected(entry: Any) -> None:
     with pytest.raises(WireError, match="not a method call"):
         replay(Ledger(), encode_value(entry), 1)
 
@@ -192,7 +192,7 @@ async def test_the_version_in_use_is_in_snapshots() -> None:
     assert old.total == 0
 
 
-async def test_snapshots_go_both_ways_before_the_upgrade() -> None:
+async def test_snapshots_are_compatible_both_ways_before_the_upgrade() -> None:
     old, new = Ledger(), Ledger2()
     OneLog(old)
     OneLog(new)
@@ -212,7 +212,7 @@ async def test_snapshots_go_both_ways_before_the_upgrade() -> None:
 
 class TestDeclarations:
     @pytest.mark.parametrize("version", [2, 3, 1])
-    def test_older_bodies_are_older_and_there_once(self, version: int) -> None:
+    def test_older_versions_must_be_lower_and_unique(self, version: int) -> None:
         @command(version=2)
         def add(self: Any) -> None: ...
 
@@ -244,11 +244,11 @@ def ledger(node: SimNode) -> Any:
 
 
 async def restart(cluster: Cluster, node_id: int, program: type[Replicated]) -> None:
-    """Start a node anew, and wait until all know who leads: what is passed on to a node that is
-    gone has no certain outcome.
+    """Restart a node, and wait until the nodes agree on a leader. A call forwarded to a stopped
+    node would have an unknown outcome.
     """
     await cluster.stop(node_id)
-    cluster.machine = program  # type: ignore[assignment]  # any machine will do
+    cluster.machine = program  # type: ignore[assignment]  # any state machine works
     await cluster.start(node_id)
     await eventually(lambda: any(_all_follow(node, cluster) for node in cluster.running()))
 
@@ -262,7 +262,7 @@ def _all_follow(leader: SimNode, cluster: Cluster) -> bool:
 async def test_a_rolling_upgrade_node_by_node(autojump_clock: trio.testing.MockClock) -> None:
     with trio.fail_after(300):
         async with trio.open_nursery() as nursery:
-            cluster = Cluster(nursery, machine=Ledger)  # type: ignore[arg-type]  # any machine will do
+            cluster = Cluster(nursery, machine=Ledger)  # type: ignore[arg-type]  # any state machine works
             await cluster.start()
             total = 0
             for node_id in cluster.node_ids:
@@ -282,7 +282,7 @@ async def test_a_rolling_upgrade_node_by_node(autojump_clock: trio.testing.MockC
             await propose_until_done(three.reset)
             await eventually(lambda: {machine.total for machine in (one, two, three)} == {0})
             assert one.notes == two.notes == three.notes == ["new"]
-            # And all of it again, from snapshots and logs of both versions.
+            # Restart every node, from snapshots and logs that span both versions.
             for node_id in cluster.node_ids:
                 await restart(cluster, node_id, Ledger2)
             assert await propose_until_done(lambda: ledger(cluster.nodes[1]).add(7, note="x")) == 7
@@ -292,12 +292,12 @@ async def test_a_rolling_upgrade_node_by_node(autojump_clock: trio.testing.MockC
             nursery.cancel_scope.cancel()
 
 
-async def test_a_node_that_was_forgotten_stops_that_group_and_goes_on_with_newer_code(
+async def test_an_outdated_node_stops_the_group_and_resumes_with_newer_code(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     with trio.fail_after(300):
         async with trio.open_nursery() as nursery:
-            cluster = Cluster(nursery, machine=Ledger2)  # type: ignore[arg-type]  # any machine will do
+            cluster = Cluster(nursery, machine=Ledger2)  # type: ignore[arg-type]  # any state machine works
             await cluster.start()
             await restart(cluster, 3, Ledger)
             one = ledger(cluster.nodes[1])
@@ -312,7 +312,7 @@ async def test_a_node_that_was_forgotten_stops_that_group_and_goes_on_with_newer
             with pytest.raises(GroupStoppedError):
                 await ledger(cluster.nodes[3]).add(1)
             assert await propose_until_done(lambda: one.add(1, note="x")) == 6
-            # A snapshot of the new version is no more to it than the log.
+            # The old code cannot load a snapshot of the new version either.
             await restart(cluster, 3, Ledger)
             await eventually(lambda: cluster.nodes[3].group().failure is not None)
             await restart(cluster, 3, Ledger2)

@@ -6,7 +6,7 @@ from tests.group.snapshots.taking_kit import Caller
 from trioraft.sessions._waiter import IndexWaiters
 
 
-def test_told_in_the_order_of_their_indexes_and_of_their_coming() -> None:
+def test_waiters_complete_by_index_and_then_by_arrival() -> None:
     waiters, told = IndexWaiters(), list[str]()
 
     class Named(Caller):
@@ -27,7 +27,7 @@ def test_told_in_the_order_of_their_indexes_and_of_their_coming() -> None:
     assert told == ["first", "a", "b", "late"]
 
 
-def test_whoever_leaves_hears_nothing_and_takes_no_room() -> None:
+def test_a_cancelled_waiter_is_not_notified_and_uses_no_memory() -> None:
     waiters = IndexWaiters()
     stays = Caller()
     waiters.add(10**6, stays)
@@ -41,13 +41,13 @@ def test_whoever_leaves_hears_nothing_and_takes_no_room() -> None:
     told = Caller()
     waiters.add(1, told)
     waiters.reach(1)
-    waiters.forget(told)  # was told already
+    waiters.forget(told)  # already notified
     assert len(waiters) == 1
     waiters.reach(10**6)
     assert (stays.result, len(waiters)) == (10**6, 0)
 
 
-def test_what_will_not_come_is_said_and_the_rest_goes_on_waiting() -> None:
+def test_abandoned_waiters_fail_and_the_rest_keep_waiting() -> None:
     waiters = IndexWaiters()
     callers = {index: Caller() for index in (7, 3, 5, 4, 6)}
     for index, caller in callers.items():

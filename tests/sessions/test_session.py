@@ -34,8 +34,8 @@ TURNED_AWAY = (
 
 @attrs.define(eq=False)
 class FakeGroup:
-    """Answers what the test says; None: what was asked, as (sequence, acknowledged, command). It
-    stands in for `Retries` as well.
+    """A fake group and `Retries`. It records calls as (sequence, acknowledged, command), and
+    returns the scripted `answers`, or else the sequence number or session id.
     """
 
     answers: list[Any] = attrs.Factory(list)
@@ -43,12 +43,12 @@ class FakeGroup:
     opened: list[int] = attrs.Factory(list)
     closed: list[bytes] = attrs.Factory(list)
     holds: dict[int, trio.Event] = attrs.Factory(dict)
-    """By sequence, what the answer waits for; 0: the opening."""
+    """Events that delay responses, by sequence number. 0 is the request that opens the session."""
 
     def session(self, next_sequence: int = 1, session_id: int = ID) -> Session:
         return Session(
             session_id, next_sequence, encode=self._encode, retries=self, opening=encode_open(9)
-        )  # type: ignore[arg-type]  # it has what is called
+        )  # type: ignore[arg-type]  # duck-typed fake
 
     async def insist(self, attempt: Callable[[], Awaitable[Any]]) -> Any:
         while True:
@@ -91,7 +91,7 @@ class FakeGroup:
         return [(sequence, acknowledged) for sequence, acknowledged, _ in self.asked]
 
 
-async def test_what_may_be_asked_again_is_asked_again_by_the_same_name() -> None:
+async def test_retries_reuse_the_sequence_number() -> None:
     group = FakeGroup([*TURNED_AWAY, "done"])
     with trio.fail_after(5):
         assert await group.session().propose("x") == "done"
@@ -99,7 +99,7 @@ async def test_what_may_be_asked_again_is_asked_again_by_the_same_name() -> None
 
 
 @pytest.mark.parametrize("answer", [ValueError("declared"), WireError("refused")])
-async def test_an_answer_is_an_answer(answer: Exception) -> None:
+async def test_a_final_error_is_not_retried(answer: Exception) -> None:
     group = FakeGroup([answer])
     session = group.session()
     with trio.fail_after(5):
@@ -109,7 +109,7 @@ async def test_an_answer_is_an_answer(answer: Exception) -> None:
     assert group.asked == [(1, 0, b"x"), (2, 1, b"y")]
 
 
-async def test_a_command_that_cannot_be_encoded_takes_no_number() -> None:
+async def test_an_unencodable_command_uses_no_sequence_number() -> None:
     group = FakeGroup()
     session = group.session()
     with trio.fail_after(5), pytest.raises(WireError):
@@ -121,7 +121,7 @@ async def test_a_command_that_cannot_be_encoded_takes_no_number() -> None:
 @pytest.mark.parametrize(
     "end", [GroupStoppedError(7), SessionExpiredError(ID)], ids=lambda error: type(error).__name__
 )
-async def test_a_call_that_ends_without_an_answer_tells_whether_it_may_be_in_a_log(
+async def test_a_failed_call_reports_whether_its_outcome_is_unknown(
     before: Exception, end: Exception
 ) -> None:
     group = FakeGroup([before, BusyError("full"), end])
@@ -134,14 +134,14 @@ async def test_a_call_that_ends_without_an_answer_tells_whether_it_may_be_in_a_l
         await session.propose("x")
     assert str(end) in str(caught.value)
     if is_unknown:
-        assert caught.value.request_id == (ID, 9)  # type: ignore[attr-defined]  # it is the one that has it
+        assert caught.value.request_id == (ID, 9)  # type: ignore[attr-defined]  # an OutcomeUnknownError
     with trio.fail_after(5), pytest.raises(type(end)):
         group.answers = [end]
         await session.propose("the next one is not the worse for it")
 
 
 class TestAcknowledging:
-    async def test_what_is_under_way_is_not_said_to_be_done_with(self) -> None:
+    async def test_a_command_in_flight_is_not_acknowledged(self) -> None:
         held = trio.Event()
         group = FakeGroup(holds={2: held})
         session = group.session()
@@ -156,7 +156,7 @@ class TestAcknowledging:
             await session.propose("e")
         assert group.acknowledged == [(1, 0), (2, 1), (3, 1), (4, 1), (5, 4)]
 
-    async def test_a_cancelled_command_can_be_asked_for_again_for_a_while(self) -> None:
+    async def test_a_cancelled_command_can_be_retried_for_a_while(self) -> None:
         group = FakeGroup(holds={1: trio.Event()})
         session = group.session()
         with trio.fail_after(5):
@@ -173,7 +173,7 @@ class TestAcknowledging:
             await session.propose("y")
             assert group.acknowledged[-1][1] == CLAIMS + 1
 
-    async def test_one_that_is_not_asked_for_again_is_done_with_in_the_end(self) -> None:
+    async def test_a_cancelled_command_is_eventually_acknowledged(self) -> None:
         group = FakeGroup(holds={1: trio.Event()})
         session = group.session()
         with trio.fail_after(5):
@@ -183,7 +183,7 @@ class TestAcknowledging:
                 await session.propose("x")
             assert group.acknowledged[-1] == (CLAIMS + 2, CLAIMS + 1)
 
-    async def test_very_many_that_are_cancelled_hold_up_nothing(self) -> None:
+    async def test_many_cancelled_commands_do_not_block_the_session(self) -> None:
         group = FakeGroup(holds={sequence: trio.Event() for sequence in range(1, 2001)})
         session = group.session()
         with trio.fail_after(10):
@@ -199,7 +199,7 @@ class TestAcknowledging:
             assert group.acknowledged[-1] == (2001, 2000 - CLAIMS)
             assert len(session._given_up) <= CLAIMS
 
-    async def test_a_resumed_session_goes_on_where_it_was_told(self) -> None:
+    async def test_a_resumed_session_continues_at_the_given_sequence(self) -> None:
         group = FakeGroup()
         session = group.session(next_sequence=7)
         with trio.fail_after(5):
@@ -208,7 +208,7 @@ class TestAcknowledging:
         assert group.asked == [(4, 3, b"old"), (7, 6, b"new")]
         assert session.next_sequence == 8
 
-    async def test_while_an_old_one_is_asked_for_its_answer_is_needed(self) -> None:
+    async def test_an_old_command_is_not_acknowledged_during_its_retry(self) -> None:
         group = FakeGroup(holds={4: trio.Event()})
         session = group.session(next_sequence=7)
         with trio.fail_after(5):
@@ -222,9 +222,9 @@ class TestAcknowledging:
 
 
 class TestWindow:
-    """How many commands are under way goes by how large their answers are."""
+    """The number of commands in flight depends on the size of their results."""
 
-    async def test_it_begins_small_and_grows_with_small_answers(self) -> None:
+    async def test_the_window_starts_small_and_grows_with_small_results(self) -> None:
         group = FakeGroup(
             holds={0: trio.Event()} | {sequence: trio.Event() for sequence in range(1, 3_001)}
         )
@@ -249,7 +249,7 @@ class TestWindow:
     @pytest.mark.parametrize(
         "answer", [b"x" * ANSWER_BYTES_MAX, b"x" * 10 * ANSWER_BYTES_MAX, {"of": "any size"}]
     )
-    async def test_a_large_answer_makes_it_small_at_once(self, answer: Any) -> None:
+    async def test_a_large_result_shrinks_the_window_at_once(self, answer: Any) -> None:
         group = FakeGroup()
         session = group.session()
         with trio.fail_after(10):
@@ -260,7 +260,7 @@ class TestWindow:
             await session.propose("x")
             assert session._window == 128
 
-    async def test_those_behind_it_go_in_their_order(self) -> None:
+    async def test_commands_beyond_the_window_are_sent_in_order(self) -> None:
         seed = random.randrange(1 << 30)
         generator = random.Random(seed)
         group = FakeGroup(holds={sequence: trio.Event() for sequence in range(1, 301)})
@@ -284,9 +284,9 @@ class TestWindow:
 
 
 class TestOpening:
-    """A session of the library's own is opened by its first command."""
+    """An implicit session is opened by its first command."""
 
-    async def test_all_wait_for_one_opening(self) -> None:
+    async def test_concurrent_commands_share_one_open_request(self) -> None:
         group = FakeGroup()
         session = group.session(session_id=0)
         assert group.opened == []
@@ -298,7 +298,7 @@ class TestOpening:
         assert len(group.asked) == 50
 
     @pytest.mark.parametrize("refusal", TURNED_AWAY, ids=lambda error: type(error).__name__)
-    async def test_it_is_tried_again(self, refusal: Exception) -> None:
+    async def test_opening_is_retried(self, refusal: Exception) -> None:
         group = FakeGroup([refusal, ID])
         session = group.session(session_id=0)
         with trio.fail_after(5):
@@ -308,7 +308,7 @@ class TestOpening:
         assert len(group.opened) == 2
         assert len(group.asked) == 50
 
-    async def test_another_one_opens_it_if_the_first_gives_up(self) -> None:
+    async def test_another_caller_opens_the_session_if_the_first_is_cancelled(self) -> None:
         group = FakeGroup(holds={0: trio.Event()})
         session = group.session(session_id=0)
         with trio.fail_after(5):
@@ -324,7 +324,7 @@ class TestOpening:
         assert len(group.opened) == 2
         assert [command for _, _, command in group.asked] == [b"y"] * 50
 
-    async def test_a_replica_that_has_stopped_tells_all(self) -> None:
+    async def test_a_stopped_replica_fails_all_callers(self) -> None:
         group = FakeGroup([GroupStoppedError(7)] * 50)
         session, errors = group.session(session_id=0), list[Exception]()
 

@@ -25,7 +25,7 @@ from .test_session_table import Log, RefusedError
 
 
 class Broad(Journal):
-    """Declares a base of an error of ours."""
+    """Declares a base class of a trioraft error."""
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
         if command == "odd":
@@ -33,7 +33,7 @@ class Broad(Journal):
         return super().apply(command, context)
 
 
-async def test_a_machine_that_raises_an_error_of_ours_goes_on_when_it_is_asked_for_again(
+async def test_retrying_a_command_that_raised_a_library_error_keeps_the_group_running(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with running_cluster(machine=Broad) as cluster:
@@ -62,7 +62,7 @@ async def test_a_machine_that_raises_an_error_of_ours_goes_on_when_it_is_asked_f
     ],
     ids=["ours", "then", "odd"],
 )
-def test_an_error_that_cannot_be_made_again_is_told_as_such(
+def test_an_error_that_cannot_be_rebuilt_becomes_a_result_error(
     declared: type[Exception], now: tuple[type[Exception], ...], error: Exception
 ) -> None:
     log = Log(SessionTable((declared,)))
@@ -85,7 +85,7 @@ class Colour(IntEnum):
     [Colour.RED, 2**70, "\udc80", object(), [1, 2]],
     ids=["enum", "large", "letter", "object", "list"],
 )
-def test_an_argument_that_is_no_value_travels_as_text(argument: object) -> None:
+def test_an_unserializable_error_argument_becomes_a_string(argument: object) -> None:
     declared = (RefusedError,)
     description = describe_error(declared, RefusedError("no", argument))
     encode_value(description)
@@ -96,7 +96,7 @@ def test_an_argument_that_is_no_value_travels_as_text(argument: object) -> None:
 @pytest.mark.parametrize(
     "result", [b"x" * 100_000, b"small", "x" * 100_000, 5], ids=["large", "small", "text", "number"]
 )
-def test_a_session_with_many_answers_fits_into_a_snapshot(result: Any) -> None:
+def test_a_session_with_many_results_fits_into_a_snapshot(result: Any) -> None:
     log = Log()
     first, second = log.open(), log.open()
     log.result = result, None
@@ -122,19 +122,19 @@ def test_a_session_with_many_answers_fits_into_a_snapshot(result: Any) -> None:
 
 @pytest.mark.parametrize("number", [0, -1, 1 << 63, 1.0, True, None, "1"])
 class TestNumbers:
-    async def test_an_impossible_sequence_is_refused_and_the_session_goes_on(
+    async def test_an_invalid_sequence_is_rejected_and_the_session_stays_usable(
         self, number: Any
     ) -> None:
         group = FakeGroup()
         session = group.session()
         with trio.fail_after(5):
-            if number is not None:  # which means the next one
+            if number is not None:  # None selects the next sequence number
                 with pytest.raises(ConfigError, match="a sequence number"):
                     await session.propose("x", sequence=number)
             assert await session.propose("y") == 1
         assert group.asked == [(1, 0, b"y")]
 
-    async def test_an_impossible_session_is_refused(
+    async def test_resuming_an_invalid_session_is_rejected(
         self, number: Any, autojump_clock: trio.testing.MockClock
     ) -> None:
         async with running_cluster(nodes=1) as cluster:

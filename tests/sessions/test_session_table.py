@@ -23,11 +23,11 @@ from trioraft.sessions._session_table import (
 
 
 class RefusedError(Exception):
-    """Declared by the machine."""
+    """An error that the state machine declares."""
 
 
 class Log:
-    """Entries of sessions, applied one after the other."""
+    """Applies session entries to a table, in order."""
 
     def __init__(self, table: SessionTable | None = None) -> None:
         self.table = SessionTable((RefusedError,)) if table is None else table
@@ -46,7 +46,7 @@ class Log:
 
     @property
     def answers(self) -> dict[int, Any]:
-        """What is kept, by session and sequence."""
+        """The cached results, by session and sequence number."""
         return {session_id: session.answers for session_id, session in self.table._sessions.items()}
 
     def open(self, sessions_max: int = 8) -> int:
@@ -66,7 +66,7 @@ def test_a_command_that_comes_twice_is_applied_once() -> None:
     assert log.applied == [b"a", b"b"]
 
 
-def test_a_declared_error_is_an_answer_like_any_other() -> None:
+def test_a_declared_error_is_cached_like_a_result() -> None:
     log = Log()
     session = log.open()
     log.result = None, RefusedError("no", 7)
@@ -77,7 +77,7 @@ def test_a_declared_error_is_an_answer_like_any_other() -> None:
     assert log.applied == [b"a"]
 
 
-def test_a_result_that_is_no_value_is_answered_once_and_applied_once() -> None:
+def test_an_unserializable_result_is_returned_once_and_not_reapplied() -> None:
     log = Log()
     session = log.open()
     log.result = object(), None
@@ -88,7 +88,7 @@ def test_a_result_that_is_no_value_is_answered_once_and_applied_once() -> None:
     assert log.applied == [b"a"]
 
 
-def test_what_the_client_is_done_with_is_forgotten_and_not_applied_again() -> None:
+def test_an_acknowledged_command_is_evicted_and_not_reapplied() -> None:
     log = Log()
     session = log.open()
     log.apply(encode_call(session, 1, 0, b"a"))
@@ -99,7 +99,7 @@ def test_what_the_client_is_done_with_is_forgotten_and_not_applied_again() -> No
     assert log.applied == [b"a", b"b"]
 
 
-def test_the_session_that_has_been_quiet_for_longest_goes() -> None:
+def test_the_least_recently_used_session_is_evicted() -> None:
     log = Log()
     first, second = log.open(2), log.open(2)
     log.apply(encode_call(first, 1, 0, b"a"))
@@ -120,7 +120,7 @@ def test_a_closed_session_is_gone_and_closing_it_again_is_fine() -> None:
     assert log.applied == []
 
 
-def test_answers_of_a_client_that_is_never_done_are_bounded() -> None:
+def test_unacknowledged_results_are_bounded() -> None:
     log = Log()
     session = log.open()
     for sequence in range(1, ANSWERS_MAX + 3):
@@ -134,7 +134,7 @@ def test_answers_of_a_client_that_is_never_done_are_bounded() -> None:
     assert len(log.applied) == ANSWERS_MAX + 2
 
 
-def test_a_leap_over_very_many_numbers_takes_no_time() -> None:
+def test_a_huge_sequence_gap_is_cheap() -> None:
     log = Log()
     session = log.open()
     for sequence, acknowledged in ((1, 0), (2, 0), (1 << 62, 1 << 61), ((1 << 62) + 1, 1 << 62)):
@@ -142,7 +142,7 @@ def test_a_leap_over_very_many_numbers_takes_no_time() -> None:
     assert list(log.answers[session]) == [(1 << 62) + 1]
 
 
-def test_more_answers_than_a_group_may_have_cost_the_quietest_session(
+def test_exceeding_the_groups_result_limit_evicts_the_least_recent_session(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(_session_table, "ANSWERS_MAX_OF_GROUP", 10)
@@ -161,10 +161,10 @@ def test_more_answers_than_a_group_may_have_cost_the_quietest_session(
     assert len(log.answers[second]) == 10, "what was closed counts no longer"
 
 
-def test_what_answers_take_up_is_bounded_and_decides_nothing(
+def test_cached_result_bytes_are_bounded_and_do_not_affect_execution(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Two replicas whose answers differ in size keep others of them, and apply the same."""
+    """Replicas whose results differ in size evict differently, but apply the same commands."""
     monkeypatch.setattr(_session_table, "ANSWER_BYTES_MAX_OF_GROUP", 1000)
     logs = Log(), Log()
     for log, size in zip(logs, (10, 90), strict=True):
@@ -211,7 +211,7 @@ def test_a_table_survives_a_snapshot_in_its_order() -> None:
     )
 
 
-def test_records_are_of_the_moment() -> None:
+def test_records_are_a_point_in_time_view() -> None:
     log = Log()
     session = log.open()
     records = log.table.records()
@@ -223,7 +223,7 @@ def test_records_are_of_the_moment() -> None:
     "records",
     [[], ["two"], [1], [1, [1, 0]], [1, None], [1, [1, 0, {}, True]], [1, [1, 0, 5, False]]],
 )
-def test_a_snapshot_without_a_table_is_refused(records: list[Any]) -> None:
+def test_a_snapshot_without_a_valid_table_is_rejected(records: list[Any]) -> None:
     with pytest.raises(SnapshotError, match="table of sessions"):
         SessionTable(()).restored(iter(records))
 
@@ -231,7 +231,7 @@ def test_a_snapshot_without_a_table_is_refused(records: list[Any]) -> None:
 @pytest.mark.parametrize(
     "payload", [b"", b"\x00", b"\x03" + bytes(8), b"\x01" + bytes(8), bytes(10)]
 )
-def test_what_is_no_entry_is_refused_before_the_log(payload: bytes) -> None:
+def test_a_malformed_entry_is_rejected_before_it_is_appended(payload: bytes) -> None:
     with pytest.raises(WireError):
         check_entry(payload)
 
@@ -242,7 +242,7 @@ def test_the_command_of_an_entry() -> None:
     assert command_of(encode_close(3)) is None
 
 
-def test_a_view_ends_what_the_machine_has_open() -> None:
+def test_closing_a_view_closes_the_state_machines_iterator() -> None:
     ended = []
 
     def state() -> Iterator[int]:

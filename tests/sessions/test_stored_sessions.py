@@ -20,7 +20,7 @@ from trioraft.sessions._session_table import (
 
 
 class RefusedError(Exception):
-    """Declared by the machine."""
+    """An error that the state machine declares."""
 
 
 class Store(StateMachine):
@@ -52,7 +52,7 @@ def random_entry(generator: random.Random, sessions: Sequence[int]) -> bytes:
 def test_the_table_is_the_same_after_a_restart_at_any_entry(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    """Commands that were not stored are applied again, and no other."""
+    """Exactly the commands that were not stored are applied again."""
     monkeypatch.setattr(_session_table, "STEPS_BYTES", 2000)
     generator = random.Random(seed)
     declared, store = (RefusedError,), Store()
@@ -67,7 +67,7 @@ def test_the_table_is_the_same_after_a_restart_at_any_entry(
                 return b"%d" % index, None
             case 2:
                 return None, RefusedError("no", index)
-        return object(), None  # it cannot be kept
+        return object(), None  # not serializable, so it cannot be cached
 
     def apply(table: SessionTable, index: int) -> object:
         def call(_: bytes) -> Result:

@@ -28,7 +28,7 @@ class OddError(Exception):
 
 
 @pytest.mark.parametrize("is_early", [True, False])
-async def test_many_are_answered_each_with_its_own(is_early: bool) -> None:
+async def test_each_waiter_gets_its_own_result(is_early: bool) -> None:
     waiters = [Waiter() for _ in range(4)]
     heard: dict[int, object] = {}
 
@@ -58,7 +58,7 @@ async def test_many_are_answered_each_with_its_own(is_early: bool) -> None:
     assert [str(heard[number]) for number in (1, 3)] == ["1", "3"]
 
 
-async def test_whoever_left_is_not_woken_by_the_answer() -> None:
+async def test_a_cancelled_waiter_is_not_woken() -> None:
     waiter = Waiter()
     with trio.move_on_after(0) as scope:
         await waiter.wait()
@@ -67,7 +67,7 @@ async def test_whoever_left_is_not_woken_by_the_answer() -> None:
     await trio.testing.wait_all_tasks_blocked()
 
 
-async def test_an_error_that_was_handled_is_gone() -> None:
+async def test_a_handled_error_leaves_no_reference_cycle() -> None:
     waiter, error = Waiter(), OddError()
     remembered = weakref.ref(error)
     waiter.fail(error)
@@ -80,8 +80,8 @@ async def test_an_error_that_was_handled_is_gone() -> None:
         assert remembered() is None
 
 
-async def test_the_first_answer_counts() -> None:
-    """A second one may come before the caller has run."""
+async def test_the_first_result_wins() -> None:
+    """A second result may arrive before the caller resumes."""
     succeeded, failed = Waiter(), Waiter()
     async with trio.open_nursery() as nursery:
 

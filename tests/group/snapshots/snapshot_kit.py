@@ -46,7 +46,7 @@ PIECE = 1000
 
 
 def make_file(at: EntryId = AT, *, key: GroupKey = KEY, size: int = 5000, seed: int = 0) -> bytes:
-    """A snapshot's file, of about that size."""
+    """Return a snapshot file of about `size` bytes."""
     encoder = SnapshotEncoder(key, at, CONFIGURATION, compression="none")
     for number in range(size // 100):
         encoder.add([number, random.Random(seed * 1000 + number).randbytes(90)])
@@ -75,7 +75,7 @@ def offer(
 
 
 def cut(data: bytes, like: SnapshotPiece, *, size: int = PIECE) -> list[SnapshotPiece]:
-    """All pieces of a file, in order."""
+    """Split a file into chunks, in order."""
     return [
         attrs.evolve(like, offset=start, data=data[start : start + size])
         for start in range(0, len(data), size)
@@ -124,7 +124,7 @@ class Reader(SnapshotReader):
 
 
 class Files(SnapshotStorage):
-    """Snapshots in memory."""
+    """In-memory snapshot storage, with injectable errors and delays."""
 
     def __init__(self) -> None:
         self.whole: dict[EntryId, bytes] = {}
@@ -165,7 +165,7 @@ class Files(SnapshotStorage):
 
 @attrs.define(eq=False)
 class Core:
-    """What snapshots need of a replica."""
+    """The subset of the Raft core that snapshot transfers use."""
 
     me: Member
     role: Role = Role.FOLLOWER
@@ -200,7 +200,7 @@ class Core:
         return SimpleNamespace(start=self.start)
 
     def step_install(self, message: InstallSnapshot) -> bool:
-        """Whether the real one would install it."""
+        """Return whether the real core would install the snapshot, and record it if so."""
         if message.term < self.term or message.at.index <= self.commit_index:
             return False
         self.term, self.commit_index, self.snapshot = message.term, message.at.index, message.at
@@ -208,7 +208,7 @@ class Core:
 
 
 class Traffic:
-    """Places and a way out; `deliver` is what the wire does with a piece."""
+    """Fake stream slots and connections. `deliver` decides what the network does with a chunk."""
 
     def __init__(self, *, streams_max: int = 2) -> None:
         self.piece_bytes, self.reply_timeout = PIECE, 3.0
@@ -274,9 +274,7 @@ class Log(Instrument):
 
 
 class End:
-    """One replica, as far as its snapshots go: both ends of a stream, and
-    what a driver does for them.
-    """
+    """A replica's snapshot sender and receiver, with a minimal driver."""
 
     def __init__(
         self, me: Member, *, role: Role = Role.FOLLOWER, files: Files | None = None
@@ -291,7 +289,7 @@ class End:
         self.on_reply: Callable[[SnapshotReply], None] = lambda reply: None
         self.events: list[Event] = []
         self.holds_back = False
-        """The core looks at no snapshot."""
+        """If true, `InstallSnapshot` messages never reach the core."""
         self._woken = Wakeup()
         self.inbox = Inbox(100, 1 << 20, self._woken.set)
         host = SimpleNamespace(
@@ -343,16 +341,16 @@ class End:
                 self.receiver.stepped(event, installed=self.core.step_install(event))
 
     async def stop(self) -> None:
-        """As a group stops: cancelled, and all of its tasks are gone on return."""
+        """Stop as a group does: cancel all tasks, and wait for them to exit."""
         self._scope.cancel()
         await self._stopped.wait()
 
     def send(self, at: EntryId = AT, *, target: Member = FOLLOWER) -> None:
-        """The core asks for a stream."""
+        """Request a transfer, as the core would."""
         self.sender.send(SendSnapshot(target, self.core.term, at))
 
     async def wait_sent(self, count: int = 1) -> list[SnapshotSent]:
-        """Wait for answers to the core's requests."""
+        """Wait until `count` transfers have reported their outcome to the core."""
         with trio.fail_after(3600):
             while len(self.sent) < count:
                 await trio.sleep(0.01)
@@ -382,7 +380,7 @@ class End:
 
 @asynccontextmanager
 async def running(*ends: End) -> AsyncIterator[None]:
-    """Run the ends while the block runs; afterwards nothing of a stream may be left anywhere."""
+    """Run the replicas for the duration of the block, then check that no stream leaked anything."""
     async with trio.open_nursery() as nursery:
         for end in ends:
             await nursery.start(end.run)
@@ -400,7 +398,7 @@ def assert_nothing_left(end: End) -> None:
 
 
 def join(leader: End, follower: End) -> None:
-    """A wire that works."""
+    """Connect two replicas with a reliable network."""
 
     async def deliver(piece: SnapshotPiece) -> None:
         await follower.receiver.receive(piece)
@@ -410,7 +408,7 @@ def join(leader: End, follower: End) -> None:
 
 
 def pair(data: bytes | None = None) -> tuple[End, End]:
-    """A leader that has a snapshot, and a follower, joined."""
+    """Return a leader that has a snapshot, and a follower connected to it."""
     leader, follower = End(LEADER, role=Role.LEADER), End(FOLLOWER)
     leader.files.whole[AT] = make_file() if data is None else data
     leader.core.snapshot = AT
@@ -419,6 +417,6 @@ def pair(data: bytes | None = None) -> tuple[End, End]:
 
 
 async def run_inline(function: Callable[..., Any], *args: Any, **_options: Any) -> Any:
-    """In the place of `trio.to_thread.run_sync`: a mock clock does not wait for threads."""
+    """Replace `trio.to_thread.run_sync`, because a mock clock does not wait for threads."""
     await trio.lowlevel.checkpoint()
     return function(*args)

@@ -58,7 +58,7 @@ class Caller:
 
 
 def shared(key: GroupKey = KEY, **parts: Any) -> Shared:
-    """What the parts under test use of a replica, and nothing else."""
+    """Return a fake `Shared` with only the attributes that the code under test uses."""
     return cast(Shared, SimpleNamespace(key=key, **parts))
 
 
@@ -66,11 +66,11 @@ LEADING = cast(
     Driver,
     SimpleNamespace(stopped_error=lambda: GroupStoppedError(7), can_be_asked=lambda leader: True),
 )
-"""What `Leadership` wants of a driver whose leaders can all be asked."""
+"""A fake driver for `Leadership`, for which every leader is reachable."""
 
 
 class Recorder(StateMachine):
-    """Remembers what it applied; that is its state."""
+    """A state machine whose state is the list of applied commands."""
 
     declared_errors = (ValueError,)
 
@@ -96,13 +96,13 @@ class BlockingRecorder(Recorder):
     blocking = True
 
 
-# --- a shelf --------------------------------------------------------------------------------------
+# --- snapshot storage -----------------------------------------------------------------------------
 
 
 @attrs.define(eq=False)
 class Shelf(SnapshotStorage):
-    """Snapshots in memory. `trouble` is called with the name of each operation before it is done;
-    it may raise, or return an awaitable.
+    """In-memory snapshot storage. `trouble` is called with the name of each operation before it
+    runs, and may raise or return an awaitable.
     """
 
     files: dict[EntryId, bytes] = attrs.Factory(dict)
@@ -193,7 +193,7 @@ class _Reader(SnapshotReader):
 
 
 def encoded(records: Iterable[Any], at: EntryId, key: GroupKey = KEY) -> bytes:
-    """A snapshot of a machine, in a group without sessions."""
+    """Encode a state machine's records as the snapshot of a group without sessions."""
     encoder = SnapshotEncoder(key, at, Configuration.bootstrap({1, 2, 3}), compression="none")
     data = bytearray()
     for record in (0, *records):
@@ -224,7 +224,7 @@ class Events(Instrument):
 
 @attrs.define(eq=False)
 class FakeHost:
-    """What a taker and an applier want of a node."""
+    """The subset of a node that `SnapshotTaker` and `Applier` use."""
 
     apply_threads: ApplyThreads = attrs.Factory(lambda: ApplyThreads(trio.CapacityLimiter(2), 0.2))
     snapshot_threads: trio.CapacityLimiter = attrs.Factory(lambda: trio.CapacityLimiter(2))
@@ -238,12 +238,12 @@ class FakeHost:
         return Announcer(self.counters, [self.events])
 
     def loop_blocked(self, group_id: int, code: str, seconds: float) -> None:
-        """A busy machine makes anything slow."""
+        """Ignore the report: on a busy host, any code can be slow."""
 
 
 @attrs.define(eq=False)
 class FakeCore:
-    """Term 1 up to index 10, term 2 behind; a configuration per index."""
+    """A log with term 1 up to index 10, then term 2. Each index has its own configuration."""
 
     snapshot: EntryId = NOTHING
 
@@ -258,7 +258,7 @@ class FakeCore:
 
 @attrs.define(eq=False)
 class FakeGroup:
-    """An applier and a taker, and turns for them."""
+    """An applier and a snapshot taker, with a loop that steps them."""
 
     machine: StateMachine
     shelf: Shelf = attrs.Factory(Shelf)
@@ -303,7 +303,7 @@ class FakeGroup:
         )
 
     def add(self, count: int, command: Any = "x") -> None:
-        """`count` more entries are committed."""
+        """Commit `count` more entries."""
         indexes = range(self.next_index, self.next_index + count)
         self.next_index += count
         self.applier.add([entry(index, command) for index in indexes])
@@ -314,8 +314,8 @@ class FakeGroup:
         await self.until(lambda: self.applier.applied_index == self.next_index - 1)
 
     async def until(self, condition: Callable[[], Any]) -> None:
-        """Wait for what becomes true in a turn or with an event; without a timer, so that a mock
-        clock goes on to those of the group.
+        """Check `condition` after each step or event until it holds. This uses no timer, so a mock
+        clock can jump to the group's own deadlines.
         """
         while not condition():
             await self._changed.wait()
@@ -325,7 +325,7 @@ class FakeGroup:
         self._changed = trio.Event()
 
     def install(self, at: EntryId) -> None:
-        """The leader's snapshot takes the place of the log."""
+        """Replace the log with the leader's snapshot."""
         self.core.snapshot = at
         self.taker.saved(at)
         self.applier.restore(at)
@@ -368,7 +368,7 @@ class FakeGroup:
 
 @asynccontextmanager
 async def running(*groups: FakeGroup) -> AsyncIterator[None]:
-    """The groups' turns, until the end of the block. They are stopped then, as a node would."""
+    """Run the groups for the duration of the block, then stop them as a node would."""
     async with trio.open_nursery() as nursery:
         for group in groups:
             nursery.start_soon(group.run)
@@ -377,14 +377,14 @@ async def running(*groups: FakeGroup) -> AsyncIterator[None]:
 
 
 async def until(condition: Callable[[], Any]) -> None:
-    """Wait for what a thread brings about."""
+    """Poll until another thread has made `condition` true."""
     while not condition():
         await trio.sleep(0.001)
 
 
 class Gate:
-    """Holds up a thread until it is opened; opens by itself at the end of a `with` block, so that
-    no thread is left behind.
+    """Blocks a thread until opened. It opens automatically at the end of a `with` block, so that no
+    thread leaks.
     """
 
     def __init__(self) -> None:

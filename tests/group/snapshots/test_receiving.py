@@ -55,7 +55,7 @@ async def feed(end: End, *pieces: SnapshotPiece) -> None:
 
 
 async def settle() -> None:
-    """Let everything happen that does not take time."""
+    """Run all tasks until they block, without advancing the clock."""
     await trio.testing.wait_all_tasks_blocked()
 
 
@@ -79,7 +79,7 @@ class TestWhole:
             )
             assert_nothing_left(end)
 
-    async def test_the_file_is_checked_before_it_has_its_name_and_installed_after(
+    async def test_the_snapshot_is_installed_only_after_its_file_is_committed(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -89,13 +89,13 @@ class TestWhole:
             await settle()
             assert (end.files.whole, end.installs, end.answers) == ({}, [], [])
             await feed(end, OFFER)
-            # it is there; nothing is promised yet
+            # All data has arrived, but it is not durable yet.
             assert end.take_answers() == [("CONTINUE", len(DATA))]
             end.files.blocked["commit"].set()
             await settle()
             assert end.take_answers() == [("ARRIVED", 0)]
 
-    async def test_an_answer_that_was_lost_is_given_again(
+    async def test_a_lost_response_is_repeated(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -121,7 +121,7 @@ class TestWhole:
 
 
 class TestOrder:
-    async def test_a_piece_that_was_lost_is_asked_for_once_and_the_rest_holds_up_nothing(
+    async def test_a_lost_chunk_is_requested_once_and_later_chunks_do_not_block(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -136,7 +136,7 @@ class TestOrder:
             await settle()
             assert end.take_answers() == [("ARRIVED", 0)]
 
-    async def test_another_piece_that_is_lost_later_is_asked_for_too(
+    async def test_a_second_lost_chunk_is_requested_too(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -144,7 +144,7 @@ class TestOrder:
             await feed(end, OFFER, PIECES[0], PIECES[2], PIECES[1], PIECES[3])
             assert end.take_answers()[1:] == [("CONTINUE", PIECE), ("CONTINUE", 2 * PIECE)]
 
-    async def test_what_comes_twice_or_overlaps_is_left_out(
+    async def test_duplicate_and_overlapping_chunks_are_ignored(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -157,7 +157,7 @@ class TestOrder:
             assert end.files.whole == {AT: DATA}
             assert end.answers[-1] == ("ARRIVED", 0)
 
-    async def test_no_piece_waits_in_memory_for_an_earlier_one(
+    async def test_out_of_order_chunks_are_not_buffered(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -179,7 +179,7 @@ class TestOrder:
     async def test_any_order_over_several_connections(
         self, autojump_clock: trio.testing.MockClock, number: int
     ) -> None:
-        """Each connection keeps its order; what gets lost is asked for."""
+        """Each connection preserves order, and lost chunks are requested again."""
         chance = random.Random(number)
         end = End(FOLLOWER)
         async with running(end):
@@ -204,7 +204,7 @@ class TestOrder:
                     await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_a_slow_disk_holds_up_the_connection(
+    async def test_a_slow_disk_applies_backpressure(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -216,7 +216,7 @@ class TestOrder:
 
 
 class TestRefused:
-    """What is not even looked at."""
+    """Chunks that are rejected without being stored."""
 
     @pytest.mark.parametrize(
         ("changes", "reason"),
@@ -232,7 +232,7 @@ class TestRefused:
             ({"at": EntryId(0, 100)}, "malformed"),
         ],
     )
-    async def test_a_piece_that_is_not_for_this_replica_or_makes_no_sense(
+    async def test_a_misaddressed_or_malformed_chunk_is_dropped(
         self, autojump_clock: trio.testing.MockClock, changes: dict[str, Any], reason: str
     ) -> None:
         end = End(FOLLOWER)
@@ -242,17 +242,19 @@ class TestRefused:
             assert end.core.dropped == {reason: 1}
             assert (end.replies, end.files.calls, end.events) == ([], [], [])
 
-    async def test_a_former_life_of_a_member(self, autojump_clock: trio.testing.MockClock) -> None:
+    async def test_a_chunk_from_a_former_replica_is_dropped(
+        self, autojump_clock: trio.testing.MockClock
+    ) -> None:
         end = End(FOLLOWER)
         end.core.members.add(Member(4, EntryId(1, 9)))
         async with running(end):
             await feed(end, attrs.evolve(OFFER, source=Member(4, EntryId(1, 8))))
             assert end.core.dropped == {"former replica": 1}
 
-    async def test_a_leader_that_this_replica_does_not_know_yet_is_listened_to(
+    async def test_a_snapshot_from_an_unknown_leader_is_accepted(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
-        """It was added by an entry that is in the snapshot, and not in this log."""
+        """The entry that added the leader is in the snapshot, but not in this replica's log."""
         end, stranger = End(FOLLOWER), Member(9, EntryId(2, 90))
         async with running(end):
             await feed(end, *cut(DATA, attrs.evolve(OFFER, source=stranger)))
@@ -268,7 +270,7 @@ class TestRefused:
             {"term": TERM + TERM_GAP_MAX + 1},
         ],
     )
-    async def test_what_comes_too_late_or_cannot_be_is_answered_by_the_core_and_nothing_is_stored(
+    async def test_a_stale_or_implausible_snapshot_goes_to_the_core_and_is_not_stored(
         self, autojump_clock: trio.testing.MockClock, changes: dict[str, Any]
     ) -> None:
         end = End(FOLLOWER)
@@ -280,17 +282,17 @@ class TestRefused:
             await settle()
             assert end.take_answers() == [("ARRIVED", 0)] * 3
             message = InstallSnapshot(LEADER, FOLLOWER, late.term, late.at, CONFIGURATION)
-            assert end.installs == [message]  # one that the core has not seen is enough
+            assert end.installs == [message]  # one pending message for the core is enough
             end.receiver.stepped(end.installs[0], installed=False)
             await feed(end, late)
             await settle()
             assert end.installs == [message, message]
             assert end.files.calls == []
 
-    async def test_the_snapshot_of_the_replica_itself_is_not_taken_for_a_useless_file(
+    async def test_an_offer_of_the_current_snapshot_does_not_delete_it(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
-        """The leader offers what this replica has, and its log relies on."""
+        """The leader offers the snapshot that this replica already has, and that its log needs."""
         end = End(FOLLOWER)
         end.files.whole[AT] = DATA
         end.core.snapshot, end.core.commit_index = AT, AT.index
@@ -300,7 +302,7 @@ class TestRefused:
             assert end.files.whole == {AT: DATA}
             assert "remove" not in end.files.calls
 
-    async def test_nothing_is_taken_by_a_group_that_has_stopped(
+    async def test_a_stopped_group_ignores_chunks(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -315,7 +317,7 @@ class TestOneAtATime:
         "better",
         [offer(make_file(NEWER), NEWER), offer(make_file(seed=1), term=TERM + 1, source=Member(3))],
     )
-    async def test_a_better_snapshot_takes_the_place_of_the_one_under_way(
+    async def test_a_newer_snapshot_replaces_the_one_in_flight(
         self, autojump_clock: trio.testing.MockClock, better: SnapshotPiece
     ) -> None:
         data = make_file(better.at, seed=1 if better.at == AT else 0)
@@ -333,7 +335,7 @@ class TestOneAtATime:
             await settle()
             assert end.files.whole == {better.at: data}
 
-    async def test_a_later_leader_goes_on_with_the_same_snapshot(
+    async def test_a_new_leader_resumes_the_same_snapshot(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end, later = End(FOLLOWER), Member(3)
@@ -344,7 +346,7 @@ class TestOneAtATime:
             await feed(end, same)
             assert end.take_answers() == [("CONTINUE", 3 * PIECE)]
             await feed(end, PIECES[3])
-            assert end.take_answers() == [("BUSY", 0)]  # the earlier leader
+            assert end.take_answers() == [("BUSY", 0)]  # the previous leader's chunk
             await feed(end, *cut(DATA, same)[3:])
             await settle()
             assert [(message.source, message.term) for message in end.installs] == [
@@ -379,8 +381,8 @@ class TestOneAtATime:
     async def test_a_term_that_ends_while_the_file_is_synced(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
-        """The core refuses it; the file stays, since a snapshot of this replica may
-        be about to get that name.
+        """The core rejects the snapshot. The file stays, because a local snapshot may be about to
+        use the same name.
         """
         end = End(FOLLOWER)
         end.files.blocked["commit"] = trio.Event()
@@ -409,9 +411,9 @@ class TestOneAtATime:
             assert end.files.whole == {AT: DATA}
             end.core.commit_index = 0
             await feed(end, OFFER)
-            assert end.take_answers()[-1] == ("CONTINUE", 0)  # ready for another
+            assert end.take_answers()[-1] == ("CONTINUE", 0)  # ready for another transfer
 
-    async def test_what_is_being_finished_is_not_replaced(
+    async def test_a_snapshot_that_is_being_committed_is_not_replaced(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -424,7 +426,7 @@ class TestOneAtATime:
             await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_a_flood_of_offers_takes_one_place_and_no_file(
+    async def test_a_flood_of_offers_uses_one_slot_and_no_file(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -434,7 +436,7 @@ class TestOneAtATime:
             assert end.traffic.incoming_now == 1
             assert end.files.calls == []
 
-    async def test_a_flood_of_first_pieces_has_one_file_at_a_time(
+    async def test_a_flood_of_first_chunks_uses_one_file_at_a_time(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -445,7 +447,7 @@ class TestOneAtATime:
 
 
 class TestPlaces:
-    async def test_without_a_place_the_sender_is_told_to_come_again(
+    async def test_without_a_free_slot_the_response_is_busy(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -457,7 +459,7 @@ class TestPlaces:
             await feed(end, OFFER)
             assert end.take_answers() == [("CONTINUE", 0)]
 
-    async def test_a_stream_that_stands_still_gives_its_place_back_and_keeps_its_file_for_a_while(
+    async def test_a_stalled_stream_releases_its_slot_but_keeps_its_file(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -478,12 +480,12 @@ class TestPlaces:
             assert end.take_answers() == [("CONTINUE", 3 * PIECE)]
             assert end.traffic.incoming_now == 1
             await trio.sleep(4.9 * E)
-            assert end.traffic.incoming_now == 1  # from its return on
+            assert end.traffic.incoming_now == 1  # the idle timer restarted when the sender resumed
             await feed(end, *PIECES[3:])
             await settle()
             assert end.files.whole == {AT: DATA}
 
-    async def test_a_stream_whose_sender_does_not_come_back_is_discarded(
+    async def test_an_abandoned_stream_is_discarded(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -496,7 +498,7 @@ class TestPlaces:
             await feed(end, PIECES[3])
             assert end.take_answers() == [("CONTINUE", 0)]
 
-    async def test_one_that_stands_still_makes_room_for_any_other(
+    async def test_any_offer_replaces_a_stalled_stream(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end, older = End(FOLLOWER), EntryId(2, 90)
@@ -507,7 +509,7 @@ class TestPlaces:
             assert end.answers[-1] == ("CONTINUE", 0)
             assert end.files.partial == set()
 
-    async def test_a_receiver_that_was_restarted_begins_anew(
+    async def test_a_restarted_receiver_requests_offset_zero(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -515,7 +517,7 @@ class TestPlaces:
             start = trio.current_time()
             await feed(end, *PIECES[2:])
             assert end.take_answers() == [("CONTINUE", 0)]
-            assert trio.current_time() == start  # nothing waits for what cannot be under way
+            assert trio.current_time() == start  # no wait for chunks that cannot be in flight
             await feed(end, *PIECES)
             await settle()
             assert end.files.whole == {AT: DATA}
@@ -523,7 +525,7 @@ class TestPlaces:
 
 class TestBadFiles:
     @pytest.mark.parametrize("offset", [0, 20, 1500, len(DATA) - 60, len(DATA) - 1])
-    async def test_damage_is_refused_with_its_place_and_nothing_stays(
+    async def test_corruption_is_rejected_with_its_offset_and_leaves_no_file(
         self, autojump_clock: trio.testing.MockClock, offset: int
     ) -> None:
         end = End(FOLLOWER)
@@ -550,7 +552,7 @@ class TestBadFiles:
             make_file(EntryId(1, 100)),
         ],
     )
-    async def test_a_whole_snapshot_of_something_else(
+    async def test_a_snapshot_of_another_group_or_entry_is_rejected(
         self, autojump_clock: trio.testing.MockClock, data: bytes
     ) -> None:
         end = End(FOLLOWER)
@@ -562,7 +564,9 @@ class TestBadFiles:
             assert (end.files.whole, end.installs) == ({}, [])
             assert_nothing_left(end)
 
-    async def test_another_sum_than_announced(self, autojump_clock: trio.testing.MockClock) -> None:
+    async def test_a_checksum_mismatch_is_rejected(
+        self, autojump_clock: trio.testing.MockClock
+    ) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, *cut(DATA, attrs.evolve(OFFER, sha256=bytes(32))))
@@ -570,7 +574,7 @@ class TestBadFiles:
             assert end.answers == [("REFUSED", 0)]
             assert end.files.whole == {}
 
-    async def test_one_that_was_refused_is_turned_away_for_a_while_without_being_sent_again(
+    async def test_a_rejected_snapshot_is_not_accepted_again_for_a_while(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = End(FOLLOWER)
@@ -584,7 +588,7 @@ class TestBadFiles:
             assert [reply.text for reply in end.replies] == [text, text]
             assert end.take_answers() == [("REFUSED", 0)] * 2
             await feed(end, OFFER)
-            assert end.take_answers() == [("CONTINUE", 0)]  # another one is welcome
+            assert end.take_answers() == [("CONTINUE", 0)]  # a different snapshot is accepted
             await feed(end, *PIECES[:1])
             await trio.sleep(10 * E)
             await feed(end, bad)
@@ -592,7 +596,7 @@ class TestBadFiles:
 
 
 class TestTrouble:
-    """The disk, and code that is broken: it concerns this snapshot only."""
+    """Disk errors and bugs affect only the current snapshot."""
 
     @pytest.mark.parametrize("call", ["create", "append", "commit"])
     @pytest.mark.parametrize(
@@ -604,7 +608,7 @@ class TestTrouble:
             (RuntimeError("bug"), "REFUSED"),
         ],
     )
-    async def test_an_error_is_told_on_both_sides_and_nothing_half_stays(
+    async def test_an_error_is_reported_on_both_sides_and_leaves_no_partial_file(
         self, autojump_clock: trio.testing.MockClock, call: str, error: Exception, answer: str
     ) -> None:
         end = End(FOLLOWER)
@@ -642,10 +646,10 @@ class TestTrouble:
 
 class TestCancellation:
     @pytest.mark.parametrize("call", ["create", "append", None])
-    async def test_a_connection_that_ends_leaves_the_stream_where_it_is(
+    async def test_a_stream_can_resume_after_its_connection_closes(
         self, autojump_clock: trio.testing.MockClock, call: str | None
     ) -> None:
-        """In the hands of the disk, or waiting for another piece."""
+        """The connection closes while a chunk waits for the disk, or for an earlier chunk."""
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, OFFER)
@@ -669,7 +673,7 @@ class TestCancellation:
             assert end.files.whole == {AT: DATA}
 
     @pytest.mark.parametrize("call", ["create", "append", "commit", "discard", None])
-    async def test_a_group_that_stops_leaves_no_file_no_place_and_no_task(
+    async def test_stopping_a_group_leaks_no_file_slot_or_task(
         self, autojump_clock: trio.testing.MockClock, call: str | None
     ) -> None:
         end = End(FOLLOWER)
@@ -741,7 +745,9 @@ class TestCancellation:
             await settle()
             assert_nothing_left(end)
 
-    async def test_what_was_installed_stays(self, autojump_clock: trio.testing.MockClock) -> None:
+    async def test_an_installed_snapshot_survives_a_stop(
+        self, autojump_clock: trio.testing.MockClock
+    ) -> None:
         end = End(FOLLOWER)
         async with running(end):
             await feed(end, *PIECES)
@@ -749,5 +755,5 @@ class TestCancellation:
         assert end.files.whole == {AT: DATA}
 
 
-def test_the_sum_names_the_bytes() -> None:
+def test_the_checksum_depends_on_the_content() -> None:
     assert sha256_of(DATA) != sha256_of(make_file(seed=1))

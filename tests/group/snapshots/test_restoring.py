@@ -23,8 +23,8 @@ RECORDS = [[1, "one"], [2, "two"], [9, {"nine": [None, True, 9.5, b"9"]}]]
 
 
 class Transactional(StateMachine):
-    """Takes over a new state in one go, after the last record; and nothing if an exception
-    comes out of the iterator.
+    """Replaces its state atomically after the last record, and keeps the old state if the iterator
+    raises.
     """
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ async def test_a_snapshot_without_records_is_an_empty_state() -> None:
     assert machine.state == []
 
 
-async def test_sn_13_a_state_larger_than_memory_allows_goes_through_in_pieces() -> None:
+async def test_sn_13_a_large_state_is_restored_in_bounded_memory() -> None:
     class Counting(StateMachine):
         count = size = 0
 
@@ -90,7 +90,7 @@ async def test_sn_13_a_state_larger_than_memory_allows_goes_through_in_pieces() 
     assert peak < 4 << 20
 
 
-async def test_every_flipped_byte_is_a_refusal_that_names_path_and_offset() -> None:
+async def test_every_flipped_byte_is_rejected_with_path_and_offset() -> None:
     data = encoded(RECORDS, AT)
     for offset in range(len(data)):
         machine = Transactional()
@@ -104,7 +104,7 @@ async def test_every_flipped_byte_is_a_refusal_that_names_path_and_offset() -> N
         assert machine.state == ["old"], f"a state was taken over with a flipped byte at {offset}"
 
 
-async def test_every_length_but_the_whole_is_a_refusal() -> None:
+async def test_a_truncated_or_extended_file_is_rejected() -> None:
     data = encoded(RECORDS, AT)
     for size in range(len(data)):
         machine = Transactional()
@@ -116,13 +116,13 @@ async def test_every_length_but_the_whole_is_a_refusal() -> None:
 
 
 def damaged_late() -> bytes:
-    """A first record that is fine, and damage behind it."""
+    """Return a snapshot that is corrupt after a valid first record."""
     data = bytearray(encoded([b"x" * (300 << 10), b"y" * (300 << 10)], AT))
     data[400 << 10] ^= 1
     return bytes(data)
 
 
-async def test_damage_behind_what_the_machine_took_counts_too() -> None:
+async def test_corruption_in_unconsumed_records_is_detected() -> None:
     class Early(Transactional):
         def restore(self, records: Iterator[Any]) -> None:
             self.state = [next(records)]
@@ -134,7 +134,7 @@ async def test_damage_behind_what_the_machine_took_counts_too() -> None:
     await restore(Early(), Shelf({AT: encoded(RECORDS, AT)}))
 
 
-async def test_a_machine_that_makes_light_of_damage_is_not_restored() -> None:
+async def test_restore_fails_even_if_the_state_machine_swallows_corruption() -> None:
     class Careless(Transactional):
         def restore(self, records: Iterator[Any]) -> None:
             self.state = []
@@ -153,7 +153,7 @@ async def test_a_machine_that_makes_light_of_damage_is_not_restored() -> None:
     [(GroupKey(8, 2), AT), (GroupKey(7, 1), AT), (KEY, EntryId(2, 11)), (KEY, EntryId(3, 10))],
     ids=str,
 )
-async def test_a_foreign_snapshot_is_refused_with_both_names_before_anything_is_touched(
+async def test_a_foreign_snapshot_is_rejected_before_the_state_changes(
     key: GroupKey, at: EntryId
 ) -> None:
     machine = Transactional()
@@ -165,13 +165,13 @@ async def test_a_foreign_snapshot_is_refused_with_both_names_before_anything_is_
     assert machine.state == ["old"]
 
 
-async def test_a_missing_snapshot_is_named() -> None:
+async def test_a_missing_snapshot_raises_a_storage_error() -> None:
     with pytest.raises(StorageError) as caught:
         await restore(Transactional(), Shelf())
     assert caught.value.kind == "missing"
 
 
-async def test_a_disk_that_cannot_be_read_is_no_end_of_the_records() -> None:
+async def test_a_read_error_is_not_mistaken_for_the_end_of_the_records() -> None:
     shelf = Shelf({AT: encoded([b"x" * (300 << 10), b"y" * (300 << 10)], AT)})
     machine = Transactional()
     reads = 0
@@ -179,7 +179,7 @@ async def test_a_disk_that_cannot_be_read_is_no_end_of_the_records() -> None:
     def trouble(operation: str) -> None:
         nonlocal reads
         reads += operation == "read"
-        if reads > 2:  # the first one is of the manifest
+        if reads > 2:  # the first read fetches the manifest
             raise StorageError("io", "shelf", "no")
 
     shelf.trouble = trouble
@@ -193,7 +193,7 @@ class Mute(StateMachine):
     pass
 
 
-async def test_a_machine_that_cannot_restore_is_told_what_to_define() -> None:
+async def test_a_missing_restore_method_is_reported() -> None:
     with pytest.raises(SnapshotError, match=r"Mute must define restore\(\)"):
         await restore(Mute(), Shelf({AT: encoded(RECORDS, AT)}))
 
@@ -203,7 +203,7 @@ async def test_a_machine_that_cannot_restore_is_told_what_to_define() -> None:
     [RuntimeError("a bug"), SystemExit(3), StopIteration(), KeyError("x")],
     ids=lambda error: type(error).__name__,
 )
-async def test_what_restore_raises_names_the_snapshot(error: BaseException) -> None:
+async def test_an_error_in_restore_names_the_snapshot(error: BaseException) -> None:
     class Failing(StateMachine):
         def restore(self, records: Iterator[Any]) -> None:
             next(records)
@@ -219,9 +219,7 @@ async def test_what_restore_raises_names_the_snapshot(error: BaseException) -> N
 
 class TestCancelled:
     @pytest.mark.parametrize("swallows", [False, True])
-    async def test_the_machine_is_stopped_at_its_next_record_and_nothing_counts(
-        self, swallows: bool
-    ) -> None:
+    async def test_cancellation_stops_the_restore_at_the_next_record(self, swallows: bool) -> None:
         with Gate() as gate:
 
             class Dogged(StateMachine):
@@ -254,7 +252,7 @@ class TestCancelled:
                     nursery.start_soon(task)
                     await gate.reached()
                     nursery.cancel_scope.cancel()
-                    # After the task has heard of it, which it does first.
+                    # Open the gate only after the task has seen the cancellation.
                     trio.lowlevel.current_trio_token().run_sync_soon(
                         lambda: trio.lowlevel.current_trio_token().run_sync_soon(gate.open)
                     )
@@ -262,7 +260,7 @@ class TestCancelled:
             assert machine.taken == 2
             assert machine.outcome == "_StoppedError"
 
-    async def test_a_machine_that_hangs_is_left_to_itself_after_a_while(self) -> None:
+    async def test_a_hung_restore_is_abandoned_after_a_timeout(self) -> None:
         with Gate() as gate:
 
             class Hanging(StateMachine):
@@ -288,7 +286,7 @@ class TestCancelled:
             assert not returned
             assert (limiter.borrowed_tokens, shelf.open_readers) == (0, 0)
 
-    async def test_a_file_is_not_closed_while_a_read_that_hangs_is_at_it(self) -> None:
+    async def test_a_file_stays_open_during_a_hung_read(self) -> None:
         shelf, released = Shelf({AT: encoded(RECORDS, AT)}), trio.Event()
         reads = 0
 
@@ -319,7 +317,7 @@ class TestCancelled:
             await until(lambda: shelf.open_readers == 0)
         assert machine.state == ["old"]
 
-    async def test_waiting_for_a_thread_is_left_at_once(self) -> None:
+    async def test_waiting_for_a_thread_is_cancellable(self) -> None:
         limiter, machine = trio.CapacityLimiter(1), Recorder()
         shelf = Shelf({AT: encoded([[1, "x"]], AT)})
         async with limiter:

@@ -35,7 +35,7 @@ DATA = make_file()
 NEWER = EntryId(3, 200)
 REPLY_TIMEOUT = 3.0
 COUNT = -(-len(DATA) // PIECE)
-"""Of pieces."""
+"""The number of chunks in `DATA`."""
 
 
 @pytest.fixture(autouse=True)
@@ -44,7 +44,7 @@ def _inline(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def leader_alone() -> End:
-    """With a snapshot, and a wire on which everything gets lost."""
+    """Return a leader that has a snapshot, on a network that drops everything."""
     end = End(LEADER, role=Role.LEADER)
     end.files.whole[AT] = DATA
     end.core.snapshot = AT
@@ -58,8 +58,8 @@ def answer(what: SnapshotAnswer, offset: int = 0, text: str = "") -> SnapshotRep
 def answering(
     end: End, *answers: SnapshotAnswer | None
 ) -> Callable[[SnapshotPiece], Awaitable[None]]:
-    """A follower that says these, one for each offer and for each last piece;
-    then the last one for ever.
+    """Fake a follower that sends the next of `answers` for each offer and each final chunk. The
+    last response repeats forever.
     """
     left = list(answers)
 
@@ -98,7 +98,7 @@ def failing(
 
 
 class TestTogether:
-    async def test_a_snapshot_arrives_and_each_byte_goes_once(
+    async def test_a_snapshot_arrives_and_each_byte_is_sent_once(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         leader, follower = pair()
@@ -113,7 +113,7 @@ class TestTogether:
             assert_nothing_left(follower)
 
     @pytest.mark.parametrize("number", range(COUNT + 1))
-    async def test_a_connection_that_breaks_at_any_piece_costs_that_piece(
+    async def test_a_broken_connection_resends_only_the_lost_chunk(
         self, autojump_clock: trio.testing.MockClock, number: int
     ) -> None:
         leader, follower = pair()
@@ -127,11 +127,11 @@ class TestTogether:
             assert follower.files.calls.count("create") == 1
 
     @pytest.mark.parametrize("number", range(COUNT + 1))
-    async def test_a_piece_that_is_lost_without_a_word_is_sent_again(
+    async def test_a_silently_lost_chunk_is_resent(
         self, autojump_clock: trio.testing.MockClock, number: int
     ) -> None:
-        """Written to a connection that was dead already. What was sent behind it in the
-        meantime comes again too.
+        """The chunk was written to a connection that was already dead. The chunks sent after it are
+        resent too.
         """
         leader, follower = pair()
         leader.traffic.deliver = failing(leader.traffic.deliver, number, lost=True)
@@ -144,7 +144,7 @@ class TestTogether:
             assert leader.traffic.data_sent <= len(DATA) + 2 * PIECE
 
     @pytest.mark.parametrize("number", [0, 1])
-    async def test_an_answer_that_is_lost(
+    async def test_a_lost_response_repeats_only_the_offer(
         self, autojump_clock: trio.testing.MockClock, number: int
     ) -> None:
         leader, follower = pair()
@@ -164,12 +164,10 @@ class TestTogether:
             assert leader.traffic.data_sent == len(DATA)
 
     @pytest.mark.parametrize("number", range(25))
-    async def test_a_network_in_which_everything_happens(
+    async def test_a_snapshot_arrives_over_a_faulty_network(
         self, autojump_clock: trio.testing.MockClock, number: int
     ) -> None:
-        """Pieces and answers are lost, come late, come twice, overtake each
-        other; connections break.
-        """
+        """Messages are lost, delayed, duplicated and reordered, and connections break."""
         chance = random.Random(number)
         leader, follower = pair()
 
@@ -202,7 +200,7 @@ class TestTogether:
         async with running(leader, follower), trio.open_nursery() as wire:
             leader.send()
             sent = await leader.wait_sent()
-            while not sent[-1].arrived:  # it may run out of patience; the core asks again
+            while not sent[-1].arrived:  # the sender may give up, and then the core retries
                 leader.send()
                 sent = await leader.wait_sent(len(sent) + 1)
             assert follower.files.whole == {AT: DATA}
@@ -230,8 +228,8 @@ class TestTogether:
     async def test_two_leaders_of_different_terms(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
-        """The old one has not heard that it is deposed; the follower takes the new one's, and tells
-        the old one nothing wrong.
+        """The old leader does not know that it is deposed. The follower installs the new leader's
+        snapshot, and does not mislead the old one.
         """
         old, follower = pair()
         new = End(Member(3), role=Role.LEADER)
@@ -253,13 +251,13 @@ class TestTogether:
             assert await new.wait_sent() == [SnapshotSent(FOLLOWER, NEWER, True)]
             assert (await old.wait_sent())[
                 0
-            ].arrived  # of no use now: the core's answer tells it the higher term
+            ].arrived  # obsolete: the core's response carries the higher term
             assert follower.files.whole == {NEWER: make_file(NEWER)}
             assert [message.term for message in follower.installs if message.at == NEWER] == [
                 TERM + 1
             ]
 
-    async def test_a_refused_file_is_known_on_both_sides(
+    async def test_a_rejected_file_is_reported_on_both_sides(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         rotten = bytearray(DATA)
@@ -285,7 +283,7 @@ class TestTogether:
             follower.files.errors.clear()
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, AT, True)]
 
-    async def test_more_streams_than_places(self, autojump_clock: trio.testing.MockClock) -> None:
+    async def test_more_streams_than_slots(self, autojump_clock: trio.testing.MockClock) -> None:
         leader, follower = pair()
         other = End(Member(3))
         other.traffic.streams_max = 0
@@ -300,14 +298,14 @@ class TestTogether:
         async with running(leader, follower, other):
             leader.send(target=Member(3))
             leader.send()
-            # a stream that waits for a busy peer holds up no other stream
+            # A stream that waits for a busy peer does not block other streams.
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, AT, True)]
             other.traffic.streams_max = 1
             assert (await leader.wait_sent(2))[1] == SnapshotSent(Member(3), AT, True)
 
 
 class TestPatience:
-    async def test_a_silent_member_is_given_up(
+    async def test_a_transfer_to_an_unresponsive_member_times_out(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = leader_alone()
@@ -322,7 +320,7 @@ class TestPatience:
             assert (failure.what, failure.error.kind) == ("sending to node 2", "silent")
             assert_nothing_left(end)
 
-    async def test_a_peer_that_is_away_is_given_up_with_the_reason(
+    async def test_a_transfer_to_an_unreachable_peer_fails_with_the_cause(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = leader_alone()
@@ -340,7 +338,7 @@ class TestPatience:
             assert [failure.error for failure in end.log.failures] == [away]
 
     @pytest.mark.parametrize("liveness", [{}, {2: 0}])
-    async def test_a_node_that_is_not_live_is_given_up_at_once(
+    async def test_a_transfer_to_a_node_that_is_not_live_is_not_retried(
         self, autojump_clock: trio.testing.MockClock, liveness: dict[int, int]
     ) -> None:
         leader, follower = pair()
@@ -353,13 +351,13 @@ class TestPatience:
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, AT, False)]
             assert trio.current_time() - start < 1
             assert len(leader.traffic.sent) == 4
-            # As long as nothing goes wrong, it does not matter: a node may be slow because of the
-            # stream. What has arrived stays.
+            # Liveness matters only after an error, because the stream itself may slow the node
+            # down. The receiver keeps the chunks that have arrived.
             leader.send()
             assert (await leader.wait_sent(2))[1].arrived
             assert leader.traffic.data_sent == len(DATA) + PIECE
 
-    async def test_a_busy_member_is_waited_for_longer_and_no_place_nor_file_is_held(
+    async def test_a_busy_member_is_retried_longer_without_holding_a_slot_or_file(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = leader_alone()
@@ -373,7 +371,7 @@ class TestPatience:
             assert end.traffic.busy == [2] * 64
             assert "no capacity" in str(end.log.failures[0].error)
 
-    async def test_a_member_that_is_busy_and_then_is_not(
+    async def test_a_transfer_succeeds_once_the_member_is_no_longer_busy(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = leader_alone()
@@ -384,11 +382,11 @@ class TestPatience:
             end.send()
             assert await end.wait_sent() == [SnapshotSent(FOLLOWER, AT, True)]
 
-    async def test_progress_gives_patience_anew(
+    async def test_progress_resets_the_retry_limit(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
-        """Each connection brings one piece through: seven silences in a row between two of them,
-        more than eight altogether.
+        """Each working connection delivers one chunk, with seven failures in between. The total
+        exceeds the limit of eight.
         """
         leader, follower = pair()
         whole, count = leader.traffic.deliver, 0
@@ -406,10 +404,10 @@ class TestPatience:
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, AT, True)]
             assert count > 40
 
-    async def test_a_member_that_never_comes_forward_is_given_up(
+    async def test_a_transfer_without_progress_is_abandoned(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
-        """It asks for the beginning, for ever."""
+        """The follower keeps requesting offset 0."""
         end = leader_alone()
         end.traffic.deliver = answering(end, SnapshotAnswer.CONTINUE)
         async with running(end):
@@ -417,7 +415,7 @@ class TestPatience:
             assert await end.wait_sent() == [SnapshotSent(FOLLOWER, AT, False)]
             assert end.traffic.data_sent <= 64 * len(DATA)
 
-    async def test_a_member_that_takes_its_time_to_sync(
+    async def test_a_slow_sync_does_not_abort_the_transfer(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         leader, follower = pair()
@@ -430,10 +428,10 @@ class TestPatience:
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, AT, True)]
             assert leader.traffic.data_sent == len(DATA)
 
-    async def test_a_refusal_is_told_later_each_time(
+    async def test_repeated_rejections_back_off_exponentially(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
-        """Or the core would ask for the same at once."""
+        """Without a backoff, the core would request the same transfer again at once."""
         end = leader_alone()
         end.traffic.deliver = answering(end, SnapshotAnswer.REFUSED)
         async with running(end):
@@ -455,7 +453,7 @@ class TestPatience:
 
 
 class TestAnswers:
-    async def test_a_member_that_misses_something_in_the_middle_is_sent_that(
+    async def test_the_sender_rewinds_to_the_requested_offset(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = leader_alone()
@@ -494,7 +492,7 @@ class TestAnswers:
             {"offset": len(DATA) + 1},
         ],
     )
-    async def test_an_answer_to_something_else_is_dropped(
+    async def test_a_mismatched_response_is_dropped(
         self, autojump_clock: trio.testing.MockClock, changes: dict[str, object]
     ) -> None:
         end = leader_alone()
@@ -507,7 +505,7 @@ class TestAnswers:
             end.sender.replied(answer(SnapshotAnswer.ARRIVED))
             await end.wait_sent()
 
-    async def test_answers_when_nothing_is_under_way(
+    async def test_a_response_without_a_transfer_is_ignored(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = leader_alone()
@@ -516,7 +514,7 @@ class TestAnswers:
             await trio.testing.wait_all_tasks_blocked()
             assert end.sent == []
 
-    async def test_of_no_use_in_the_middle_ends_the_stream(
+    async def test_an_early_arrived_response_ends_the_stream(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         end = leader_alone()
@@ -532,15 +530,15 @@ class TestAnswers:
         async with running(end):
             end.send()
             assert (await end.wait_sent())[0].arrived
-            assert end.counters.snapshots_sent == 0  # the other side did not take it whole
+            assert end.counters.snapshots_sent == 0  # the follower did not receive the whole file
 
 
 class TestEnd:
-    """The reason why a stream ends that is no longer needed."""
+    """A stream ends when it is no longer needed."""
 
     @pytest.mark.parametrize("why", ["follower", "term", "member"])
     @pytest.mark.parametrize("number", [0, 3])
-    async def test_in_mid_stream(
+    async def test_a_role_term_or_membership_change_ends_the_stream(
         self, autojump_clock: trio.testing.MockClock, why: str, number: int
     ) -> None:
         leader, follower = pair()
@@ -564,12 +562,10 @@ class TestEnd:
             assert leader.log.events == []
             assert_nothing_left(leader)
 
-    async def test_a_leader_that_is_deposed_after_a_refusal_waits_no_longer(
+    async def test_a_deposed_leader_cancels_its_backoff(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
-        """It may lead again soon, and the core asks for another stream only
-        when this one has ended.
-        """
+        """It may be re-elected soon, and the core starts no new stream until this one ends."""
         end = leader_alone()
         end.traffic.deliver = answering(end, SnapshotAnswer.REFUSED)
         async with running(end):
@@ -583,7 +579,7 @@ class TestEnd:
             assert len(await end.wait_sent(5)) == 5
             assert trio.current_time() - start < 2 * REPLY_TIMEOUT  # and not 80 s
 
-    async def test_a_log_that_is_cut_behind_the_snapshot_ends_it(
+    async def test_compaction_past_the_snapshot_ends_the_stream(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         leader, follower = pair()
@@ -599,13 +595,13 @@ class TestEnd:
             start = trio.current_time()
             leader.send()
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, AT, False)]
-            assert trio.current_time() - start < 1  # the core asks for a newer one at once
+            assert trio.current_time() - start < 1  # the core requests a newer snapshot at once
             (failure,) = leader.log.failures
             assert isinstance(failure.error, TransportError)
             assert failure.error.kind == "overtaken"
 
     @pytest.mark.parametrize("phase", ["place", "open", "read", "reply", "send", "wait", "pause"])
-    async def test_a_group_that_stops_in_any_phase_answers_and_leaves_nothing(
+    async def test_a_stop_in_any_phase_reports_failure_and_leaks_nothing(
         self, autojump_clock: trio.testing.MockClock, phase: str
     ) -> None:
         end = leader_alone()
@@ -649,7 +645,7 @@ class TestFiles:
             leader.send(AT)
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, NEWER, True)]
 
-    async def test_one_that_was_removed_while_it_was_looked_for(
+    async def test_a_snapshot_replaced_while_opening_is_skipped(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         leader, follower = pair()
@@ -662,7 +658,7 @@ class TestFiles:
             leader.files.blocked["open"].set()
             assert await leader.wait_sent() == [SnapshotSent(FOLLOWER, NEWER, True)]
 
-    async def test_one_that_is_pruned_on_its_way_is_finished_over_broken_connections(
+    async def test_a_snapshot_pruned_in_flight_completes_despite_reconnects(
         self, autojump_clock: trio.testing.MockClock
     ) -> None:
         leader, follower = pair()
@@ -690,7 +686,7 @@ class TestFiles:
             (make_file(NEWER), "corrupt"),
         ],
     )
-    async def test_one_that_cannot_be_sent_is_told_and_does_not_make_a_storm(
+    async def test_a_missing_or_corrupt_snapshot_is_reported_and_backs_off(
         self, autojump_clock: trio.testing.MockClock, data: bytes | None, kind: str
     ) -> None:
         end = leader_alone()
@@ -707,7 +703,7 @@ class TestFiles:
             assert_nothing_left(end)
 
     @pytest.mark.parametrize("error", [StorageError("io", "x.snap", "broken"), RuntimeError("bug")])
-    async def test_one_that_cannot_be_read(
+    async def test_a_read_error_is_reported(
         self, autojump_clock: trio.testing.MockClock, error: Exception
     ) -> None:
         end = leader_alone()
@@ -717,7 +713,9 @@ class TestFiles:
             assert await end.wait_sent() == [SnapshotSent(FOLLOWER, AT, False)]
             assert [failure.error for failure in end.log.failures] == [error]
 
-    async def test_one_that_became_shorter(self, autojump_clock: trio.testing.MockClock) -> None:
+    async def test_a_file_truncated_in_flight_is_corrupt(
+        self, autojump_clock: trio.testing.MockClock
+    ) -> None:
         leader, follower = pair()
         whole = leader.traffic.deliver
 

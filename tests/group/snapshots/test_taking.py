@@ -44,7 +44,7 @@ from .taking_kit import (
 )
 
 NO_SESSIONS = 0
-"""Before the machine's records: how many sessions there are, and then each."""
+"""The session count, which precedes the sessions and the state machine's records."""
 
 
 @pytest.fixture
@@ -58,7 +58,7 @@ class Mute(StateMachine):
 
 
 class Viewed(Recorder):
-    """Its views pass through a function."""
+    """A state machine that passes its snapshot views through a function."""
 
     def __init__(self, through: Callable[[Iterator[Any]], Iterable[Any]]) -> None:
         super().__init__()
@@ -103,7 +103,7 @@ class TestWhen:
         assert group.shelf.unfinished == 0
         assert group.taker.running_since is None
 
-    async def test_or_enough_bytes(self) -> None:
+    async def test_a_snapshot_is_taken_when_enough_bytes_were_applied(self) -> None:
         group = FakeGroup(Recorder(), config=GroupConfig(snapshot_bytes=1000))
         async with running(group):
             await group.apply(1, "x" * 900)
@@ -115,7 +115,7 @@ class TestWhen:
             await trio.testing.wait_all_tasks_blocked(0.01)
             assert len(group.taken) == 1, "counted from the last snapshot"
 
-    async def test_what_is_applied_while_one_is_taken_counts_for_the_next(self) -> None:
+    async def test_entries_applied_during_a_snapshot_count_toward_the_next(self) -> None:
         with Gate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
@@ -132,7 +132,7 @@ class TestWhen:
                 gate.open()
                 await group.until(lambda: len(group.taken) == 2)
 
-    async def test_the_count_goes_on_from_the_snapshot_that_is_there_at_the_start(self) -> None:
+    async def test_the_entry_count_starts_at_the_existing_snapshot(self) -> None:
         group = FakeGroup(Recorder(), core=FakeCore(EntryId(1, 3)))
         group.applier.begin(3, None)
         group.next_index = 4
@@ -143,7 +143,7 @@ class TestWhen:
             await group.apply(1)
             await group.until(lambda: group.taken)
 
-    async def test_a_machine_without_snapshot_is_left_alone(self) -> None:
+    async def test_a_state_machine_without_a_snapshot_method_is_skipped(self) -> None:
         group = FakeGroup(Mute())
         async with running(group):
             await group.apply(20)
@@ -155,7 +155,7 @@ class TestWhen:
 
 class TestFrozen:
     @pytest.mark.parametrize("blocking", [False, True])
-    async def test_the_group_goes_on_and_the_view_stays(self, blocking: bool) -> None:
+    async def test_the_view_is_frozen_while_the_group_continues(self, blocking: bool) -> None:
         with Gate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
@@ -198,8 +198,8 @@ class TestFrozen:
         assert group.shelf.largest_append < 1 << 20
         assert peak < 4 << 20
 
-    async def test_one_record_after_the_other_is_pulled_as_it_is_written(self) -> None:
-        """A disk that does not go on holds up the view, instead of letting records pile up."""
+    async def test_records_are_pulled_only_as_fast_as_they_are_written(self) -> None:
+        """A stalled disk applies backpressure to the view, so records do not accumulate."""
         pulled, released = 0, trio.Event()
 
         def through(_: Iterator[Any]) -> Iterator[Any]:
@@ -255,7 +255,7 @@ def yielding(bad: Any) -> Callable[[Iterator[Any]], Iterable[Any]]:
 
 
 class MuteError(Exception):
-    """Its message has a bug."""
+    """An exception whose `__str__` raises."""
 
     def __str__(self) -> str:
         raise AttributeError("bytes")
@@ -275,7 +275,7 @@ TROUBLES: dict[str, tuple[Callable[[Iterator[Any]], Iterable[Any]], type[Excepti
 class TestTrouble:
     @pytest.mark.parametrize("trouble", TROUBLES)
     @pytest.mark.parametrize("blocking", [False, True], ids=["inline", "blocking"])
-    async def test_sn_12_code_that_fails_stops_nothing_is_seen_and_is_tried_again(
+    async def test_sn_12_failing_snapshot_code_is_reported_and_retried(
         self,
         patient_clock: trio.testing.MockClock,
         trouble: str,
@@ -305,7 +305,7 @@ class TestTrouble:
             assert group.taker.failure is None
         assert group.taken == [EntryId(1, 10)]
 
-    async def test_the_pause_doubles_up_to_64_times_and_begins_anew_after_a_success(
+    async def test_the_backoff_doubles_up_to_64_times_and_resets_on_success(
         self, patient_clock: trio.testing.MockClock
     ) -> None:
         machine = Viewed(at_once(RuntimeError("no")))
@@ -323,7 +323,7 @@ class TestTrouble:
             await group.until(lambda: len(group.failures) == 12)
             assert round(group.failures[11][0] - group.failures[10][0]) == 1
 
-    async def test_without_a_thread_the_reason_is_told_as_it_is(
+    async def test_a_failure_to_start_a_thread_is_reported(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         async def refuse(*_: Any, **__: Any) -> None:
@@ -336,7 +336,7 @@ class TestTrouble:
             with pytest.raises(SnapshotError, match="RuntimeError: can't start new thread"):
                 await group.taker.take()
 
-    async def test_a_generator_function_is_refused_because_it_freezes_nothing(self) -> None:
+    async def test_a_generator_function_is_rejected_because_it_freezes_nothing(self) -> None:
         class Lazy(Recorder):
             def snapshot(self) -> Iterable[Any]:
                 yield from self.seen
@@ -381,7 +381,7 @@ class TestTrouble:
             *([index, "x"] for index in range(1, 7)),
         ]
 
-    async def test_a_failure_holds_on_to_nothing_of_the_state(self) -> None:
+    async def test_a_failure_does_not_keep_the_state_alive(self) -> None:
         class State:
             pass
 
@@ -433,7 +433,7 @@ class TestTrouble:
 
 
 class TestHanging:
-    async def test_sn_12_code_that_hangs_holds_up_only_itself(
+    async def test_sn_12_hung_snapshot_code_blocks_only_its_own_snapshot(
         self, patient_clock: trio.testing.MockClock
     ) -> None:
         with Gate() as gate:
@@ -462,7 +462,7 @@ class TestHanging:
                 assert hanging.taken[0] == EntryId(1, 5)
             assert host.snapshot_threads.borrowed_tokens == 0
 
-    async def test_a_stop_leaves_it_to_itself_within_its_bound_and_it_never_commits(self) -> None:
+    async def test_a_stop_abandons_a_hung_snapshot_without_committing_it(self) -> None:
         ended = False
         with Gate() as gate:
 
@@ -490,11 +490,11 @@ class TestHanging:
             assert (group.taken, group.shelf.files, group.shelf.unfinished) == ([], {}, 0)
             assert host.snapshot_threads.borrowed_tokens == 0
             gate.open()
-            await until(lambda: ended)  # when the thread is back, it closes the view
+            await until(lambda: ended)  # the thread closes the view when it resumes
             await trio.testing.wait_all_tasks_blocked(0.01)
             assert (group.taken, group.shelf.files) == ([], {})
 
-    async def test_a_failing_group_does_not_wait_for_it_either(self) -> None:
+    async def test_a_failing_group_abandons_a_hung_snapshot(self) -> None:
         with Gate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
@@ -510,7 +510,7 @@ class TestHanging:
                     nursery.start_soon(group.run)
                     await group.apply(5)
                     await gate.reached()
-                    # its nursery is not cancelled: the children end because they are closed
+                    # The nursery is not cancelled: its tasks exit because they are closed.
                     group.add(1, "bug")
             assert isinstance(group.failure, trioraft.StateMachineError)
 
@@ -537,7 +537,7 @@ class TestHanging:
 
 
 class TestTake:
-    async def test_it_holds_what_was_applied_and_callers_share_it(self) -> None:
+    async def test_concurrent_callers_share_one_snapshot(self) -> None:
         machine = Viewed(lambda records: records)
         group = FakeGroup(machine, config=GroupConfig())
         async with running(group):
@@ -558,7 +558,7 @@ class TestTake:
             assert await group.taker.take() == EntryId(1, 4)
         assert sorted(group.shelf.files) == [EntryId(1, 3), EntryId(1, 4)]
 
-    async def test_one_that_began_too_early_is_waited_for_and_another_taken(self) -> None:
+    async def test_a_caller_gets_a_new_snapshot_if_the_running_one_is_too_old(self) -> None:
         with Gate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
@@ -584,7 +584,7 @@ class TestTake:
             assert found == [EntryId(1, 5), EntryId(1, 6)]
             assert machine.views == 2
 
-    async def test_nothing_applied_is_nothing_to_take(self) -> None:
+    async def test_take_fails_if_nothing_was_applied(self) -> None:
         group = FakeGroup(Recorder())
         async with running(group):
             with pytest.raises(SnapshotError, match="nothing has been applied"):
@@ -593,7 +593,7 @@ class TestTake:
     @pytest.mark.parametrize(
         ("error", "text"), [(RuntimeError("no"), "RuntimeError: no"), (MuteError(), "MuteError: ")]
     )
-    async def test_a_failure_reaches_whoever_asked_and_the_next_call_does_not_wait_for_the_pause(
+    async def test_a_failure_reaches_the_caller_and_take_skips_the_backoff(
         self, error: Exception, text: str
     ) -> None:
         machine = Viewed(at_once(error))
@@ -609,7 +609,7 @@ class TestTake:
                 machine.through = lambda records: records
                 assert await group.taker.take() == EntryId(1, 5)
 
-    async def test_a_failure_of_one_that_began_earlier_is_not_that_of_a_later_caller(self) -> None:
+    async def test_an_earlier_snapshots_failure_does_not_reach_a_later_caller(self) -> None:
         with Gate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
@@ -636,7 +636,7 @@ class TestTake:
             assert found == [EntryId(1, 6)]
             assert len(group.failures) == 1
 
-    async def test_a_caller_that_leaves_is_forgotten(self) -> None:
+    async def test_a_cancelled_caller_does_not_abort_the_snapshot(self) -> None:
         with Gate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
@@ -652,7 +652,7 @@ class TestTake:
                 gate.open()
                 await group.until(lambda: group.taken)
 
-    async def test_the_end_of_the_group_reaches_whoever_waits_and_whoever_comes_later(self) -> None:
+    async def test_a_stop_fails_waiting_and_later_callers(self) -> None:
         with Gate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
@@ -680,12 +680,12 @@ class TestTake:
 
 
 class TestInstalled:
-    """The leader's snapshot comes while one is taken here."""
+    """The leader's snapshot is installed while a local one is being taken."""
 
     AT = EntryId(2, 40)
 
     @pytest.mark.parametrize("operation", ["create", "append", "commit"])
-    async def test_the_older_one_leaves_nothing_behind(self, operation: str) -> None:
+    async def test_the_superseded_snapshot_leaves_no_file(self, operation: str) -> None:
         reached, released = trio.Event(), trio.Event()
 
         def trouble(name: str) -> Any:
@@ -711,7 +711,7 @@ class TestInstalled:
         assert set(group.shelf.files) == {self.AT, EntryId(2, 45)}
         assert (group.shelf.unfinished, group.failures) == (0, [])
 
-    async def test_bytes_are_counted_from_there(self) -> None:
+    async def test_bytes_are_counted_from_the_installed_snapshot(self) -> None:
         group = FakeGroup(Recorder(), config=GroupConfig(snapshot_bytes=1000))
         group.shelf.files[self.AT] = self.leaders()
         async with running(group):
@@ -750,7 +750,7 @@ class TestInstalled:
                 0,
             )
 
-    async def test_whoever_waits_gets_the_leaders(self) -> None:
+    async def test_a_waiting_caller_gets_the_installed_snapshot(self) -> None:
         with Gate() as gate:
 
             def through(records: Iterator[Any]) -> Iterator[Any]:
