@@ -23,15 +23,15 @@ def terms(log: Log, first: Index = 1) -> list[Term]:
 
 
 def merge(log: Log, new: list[Entry]) -> None:
-    """Append what follows the entry before, as a leader's message would."""
+    """Merge entries into the log as an AppendEntries would."""
     if new:
         before = new[0].index - 1
-        # The term before a log's beginning does not matter.
+        # The term is irrelevant if the previous index precedes the log.
         log.merge(EntryId(log.outline.at(before), before), new)
 
 
 def cut(compacted_at: list[int], terms_after: list[Term], size: int = 1) -> Log:
-    """Make a log that begins behind an entry, given as [index, term]."""
+    """Create a log that is compacted up to an entry, given as [index, term]."""
     index, term = compacted_at
     known = Outline(EntryId(term, index))
     for number, of in enumerate(terms_after, index + 1):

@@ -27,12 +27,14 @@ E: Millis = 1000
 """The election timeout of these cores."""
 
 H: Millis = 100
-"""The interval of their pulses."""
+"""The interval between node heartbeats."""
 
 
 class Network:
-    """Replicas by node id. Nodes that can talk both ways count as live for each other;
-    a cut is noticed after E.
+    """Replicas by node id.
+
+    Nodes that are connected in both directions see each other as live. A partition is detected
+    after E.
     """
 
     def __init__(
@@ -51,7 +53,7 @@ class Network:
         self._cut: set[tuple[NodeId, NodeId]] = set()
         self._owed: dict[tuple[NodeId, NodeId, bool], Message] = {}
         self.loses: Callable[[Message], bool] = lambda message: False
-        """Which messages are lost although there is a way."""
+        """Selects messages to drop even though their link is up."""
         self.delivered: list[Message] = []
         """Every message that has arrived, in order."""
 
@@ -79,7 +81,7 @@ class Network:
                 self.cut(node_id, replica.me)
 
     def heal(self) -> None:
-        """Everybody can talk again, and the pulses that now arrive say so."""
+        """Restore all links, notify the nodes, and deliver the pending heartbeat lines."""
         mended, self._cut = sorted(self._cut), set()
         for here, there in mended:
             self[here].liveness[there] = NEVER
@@ -91,11 +93,10 @@ class Network:
         self.deliver()
 
     def depose(self, node_id: NodeId) -> None:
-        """Keep a leader from all others until it has stepped down and no replica sticks to it. Then
-        let it back.
+        """Isolate a leader until it steps down and stickiness expires, then reconnect it.
 
-        Call this first where the tables let another replica win at once: a leader that is heard
-        cannot be voted out here.
+        Call this first where a table has another replica win immediately, because trioraft never
+        votes out a reachable leader.
         """
         before = set(self._cut)
         self.isolate(node_id)
@@ -105,7 +106,7 @@ class Network:
         for one, other in before:
             self.cut(one, other)
 
-    # Going on
+    # Running
 
     def deliver(self) -> None:
         """Deliver until no replica has anything to send."""
@@ -121,7 +122,7 @@ class Network:
             self._stream(replica)
 
     def _stream(self, replica: Replica) -> None:
-        """Let a snapshot arrive whole, or not at all, and say so."""
+        """Deliver or drop each snapshot as a whole, and report the outcome to the sender."""
         while replica.streams:
             send = replica.streams.pop()
             target = self[send.target.node_id]
@@ -149,9 +150,7 @@ class Network:
         self.deliver()
 
     def advance(self, duration: Millis, *, only: Iterable[NodeId] | None = None) -> None:
-        """Let time pass: each core hears of its deadlines, and of peers whose liveness
-        runs out, when they come.
-        """
+        """Advance time, firing each core's deadlines and liveness expiries on schedule."""
         ids = list(self._replicas if only is None else only)
         end = max(self[node_id].now for node_id in ids) + duration
         while True:

@@ -40,10 +40,10 @@ Kind = TypeVar("Kind", bound=Message)
 
 
 class Replica:
-    """A core that a test can bring into any role, and whose every output it sees.
+    """A core that a test can put into any role, with all of its output recorded.
 
-    What the core says is in `sent`, in the order in which it leaves. Its disk is prompt unless
-    `holds_writes`: then nothing becomes durable, and nothing leaves that promises so, until `sync`.
+    Outgoing messages are in `sent`, in order. Writes are durable immediately, unless `holds_writes`
+    is set. In that case they, and the messages that depend on them, wait for `sync`.
     """
 
     def __init__(
@@ -99,11 +99,11 @@ class Replica:
         )
         self._turn = Stepper(self.raft, self._noted)
 
-    # Going on
+    # Running
 
     @property
     def sequence(self) -> int:
-        """The number of the last Ready; a write has the number of its own."""
+        """The sequence number of the last Ready, which also identifies its write."""
         return self._noted.sequence
 
     def step(self, event: Event) -> None:
@@ -130,9 +130,7 @@ class Replica:
                 self.sync()
 
     def sync(self, sequence: int | None = None) -> None:
-        """Make what was handed out to be written durable, up to a write or all of it; then
-        what waited for that leaves.
-        """
+        """Complete the writes up to `sequence` (default: all), and send what waited for them."""
         done = self.sequence if sequence is None else sequence
         if self._synced < done:
             self._synced = done
@@ -140,7 +138,7 @@ class Replica:
             self.sent += self._noted.take().messages
             self.settle()
 
-    # What comes in
+    # Input
 
     def hear(
         self, kind: type[Message], *, source: NodeId = 2, term: Term | None = None, **fields: Any
@@ -174,10 +172,10 @@ class Replica:
     def propose(self, payload: bytes = b"x") -> None:
         self.step(Propose(object(), payload))
 
-    # What goes out
+    # Output
 
     def take(self, kind: type[Kind]) -> list[Kind]:
-        """The messages of a kind since the last such call; all others since then are forgotten."""
+        """Return the sent messages of one type, and clear `sent` entirely."""
         found: list[Kind] = [message for message in self.sent if isinstance(message, kind)]
         self.sent.clear()
         return found
@@ -194,7 +192,7 @@ class Replica:
         assert {message.target.node_id for message in self.take(PreVote)} <= set(self.others)
 
     def become_candidate(self) -> None:
-        """One term up from the present one."""
+        """Become a candidate in the next term."""
         self.become_pre_candidate()
         for other in self.others:
             if self.raft.role is Role.PRE_CANDIDATE:
@@ -203,11 +201,11 @@ class Replica:
         assert self.holds_writes or self.take(RequestVote)
 
     def become_leader(self) -> None:
-        """One term up from the present one; its no-op is in its log."""
+        """Become the leader of the next term, with the no-op appended."""
         if self.others:
             self.become_candidate()
         else:
-            # A sole voter does not wait for others: its first deadline has passed when it starts.
+            # A sole voter elects itself, since its first deadline is already due at startup.
             self.step(TimePassed())
         for other in self.others:
             if self.raft.role is Role.CANDIDATE:
@@ -215,7 +213,7 @@ class Replica:
         assert self.raft.role is Role.LEADER
 
     def become(self, role: str) -> None:
-        """Go into a role by its name in the tables."""
+        """Enter a role, named as in the tables."""
         {
             "follower": lambda: None,
             "pre_candidate": self.become_pre_candidate,
@@ -225,10 +223,10 @@ class Replica:
 
     @property
     def role(self) -> str:
-        """The role by its name in the tables."""
+        """The current role, named as in the tables."""
         return self.raft.role.value.replace("-", "_")
 
-    # What it has become
+    # State
 
     @property
     def terms(self) -> list[Term]:
@@ -236,5 +234,5 @@ class Replica:
 
     @property
     def written(self) -> list[Term]:
-        """The terms of all entries that were handed out to be written, in that order."""
+        """The terms of all entries submitted for writing, in order."""
         return [entry.term for ready in self.writes for entry in ready.entries]

@@ -22,12 +22,12 @@ Case = dict[str, Any]
 Test = TypeVar("Test", bound=Callable[..., object])
 
 TAKEN: dict[tuple[str, str], dict[int, str]] = {}
-"""(file, group) taken by a test -> the cases left out, by number, and why."""
+"""For each (file, group) that a test runs, the skipped case numbers and their reasons."""
 
 
 @attrs.frozen
 class Group:
-    """A group of cases that are read in one way."""
+    """A group of cases that share one format."""
 
     file: str
     name: str
@@ -52,7 +52,7 @@ def files() -> list[str]:
 def table(
     file: str, group: str, *, leaves_out: Mapping[int, str] | None = None
 ) -> Callable[[Test], Test]:
-    """Run a test once for each case of a group, but for those left out with a reason."""
+    """Run a test once for each case of a group, except those in `leaves_out`."""
     left_out = dict(leaves_out or {})
     TAKEN[file, group] = left_out
     numbered = [
@@ -66,9 +66,7 @@ def table(
 
 
 def _identifier(number: int, case: Case) -> str:
-    """Make a name that finds the row in the file: its number, and its name or the
-    beginning of its content.
-    """
+    """Build a test id from the case's number and its name, or else the start of its content."""
     if "name" in case:
         return f"{number} {case['name']}"
     text = " ".join(

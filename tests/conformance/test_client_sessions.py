@@ -11,7 +11,7 @@ from trioraft.wire import decode_value, encode_value
 
 
 class Client:
-    """One session of a table, and how often the machine was asked."""
+    """One session in a session table, with the commands that reached the state machine."""
 
     def __init__(self) -> None:
         self.table = SessionTable(())
@@ -54,7 +54,7 @@ def test_forget_answers(case: Case) -> None:
     client = Client()
     for sequence in case["history_ids"]:
         client.call(sequence, sequence)
-    # The next command says what the client is done with; it is kept like the others.
+    # The next command carries the client's acknowledgement. Its own result is cached too.
     client.call(100, 100, acknowledged=case["client_says_done_up_to"])
     cached = client.cached.keys() - {100}
     assert len(cached) == case["cached_left"]

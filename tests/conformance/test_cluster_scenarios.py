@@ -91,8 +91,8 @@ def _(case: Case) -> None:
 
 @script("dueling candidates with pre-vote")
 def _(case: Case) -> None:
-    """Two differences: a refusal tells the term at once, and a leader that hears of a member
-    again sends it what it lacks.
+    """Two differences from the table: a rejection carries the term, and a leader catches a member
+    up as soon as it is reachable again.
     """
     network = Network()
     network.cut(1, 3)
@@ -124,7 +124,7 @@ def _(case: Case) -> None:
 @script("proposal with peers up,up,down")
 @script("proposal with peers up,down,down,up")
 def _(case: Case) -> None:
-    """Without a majority the table's candidate goes to term 1 and ours asks on in term 0."""
+    """Without a majority, the table's candidate moves to term 1, but ours stays in term 0."""
     network = Network(range(1, len(case["setup"]["peers"]) + 1))
     for node_id, state in enumerate(case["setup"]["peers"], 1):
         if state == "down":
@@ -139,7 +139,7 @@ def _(case: Case) -> None:
 
 @script("proposal at a follower, peers up,up,up")
 def _(case: Case) -> None:
-    """The core names the leader; passing on is the business of the group around it."""
+    """The core only names the leader. Forwarding is done by the group layer."""
     network = Network()
     network.campaign(1)
     network.propose(2)
@@ -204,9 +204,7 @@ def _(case: Case) -> None:
 
 @script("stuck candidate is freed")
 def _(case: Case) -> None:
-    """Pre-votes that were granted before anybody had heard the leader bring node
-    3 into terms of its own.
-    """
+    """Pre-votes granted before anyone heard from the leader take node 3 to higher terms."""
     network = Network()
     network.campaign(1)
     network.isolate(1)
@@ -269,8 +267,8 @@ def _(case: Case) -> None:
 
 @script("pre-vote + check-quorum script")
 def _(case: Case) -> None:
-    """A leader that is asked for a pre-vote tells the asker at once who leads, so node 3
-    cannot be heard at the end.
+    """A leader asserts itself as soon as it gets a pre-vote, so node 3 is isolated for the last
+    election.
     """
     network = Network()
     network.campaign(1)
@@ -293,7 +291,7 @@ def transfer(network: Network, target: int, *, asked_at: int = 1) -> None:
 
 
 def check_transfer_refused(network: Network, *kinds: str) -> None:
-    """Node 1 leads on, and is free to lead or to hand over as before."""
+    """Check that the transfers failed, node 1 still leads, and no transfer is pending."""
     assert [
         error.kind for error in network[1].refused if isinstance(error, TransferRefusedError)
     ] == list(kinds)
@@ -304,7 +302,7 @@ def check_transfer_refused(network: Network, *kinds: str) -> None:
 
 @script("transfer asked at the follower")
 def _(case: Case) -> None:
-    """The core names the leader; passing on is the business of the group around it."""
+    """The core only names the leader. Forwarding is done by the group layer."""
     network = Network()
     network.campaign(1)
     transfer(network, 2, asked_at=2)
@@ -363,8 +361,8 @@ def _(case: Case) -> None:
 
 @script("target removed")
 def _(case: Case) -> None:
-    """The change is in force when it is appended; it is the second step of one that
-    began before the transfer.
+    """The removal takes effect when appended. It stands for the second step of a change that began
+    before the transfer.
     """
     network = Network()
     network.campaign(1)
@@ -381,8 +379,8 @@ def _(case: Case) -> None:
 
 @script("transfer back to self")
 def _(case: Case) -> None:
-    """A transfer to the leader itself takes nothing back: a replica that was told to campaign may
-    still do so at any time.
+    """A transfer to the leader itself cancels nothing, because a replica that was sent TimeoutNow
+    may still campaign at any time.
     """
     network = Network()
     network.campaign(1)
@@ -409,8 +407,8 @@ def _(case: Case) -> None:
 
 @script("lagging commit")
 def _(case: Case) -> None:
-    """A group has no periodic heartbeat: an answer that did not come is asked for again after E /
-    2, and the commit told after H.
+    """Groups have no periodic heartbeat. An unacknowledged append is resent after E / 2, and the
+    commit index is sent after H.
     """
     network = Network()
     network.campaign(1)
@@ -432,8 +430,8 @@ def _(case: Case) -> None:
 
 @script("async append ABA")
 def _(case: Case) -> None:
-    """Completions are told by write, so none can vouch for another; and each answer carries the
-    term that it was given in.
+    """Completions identify their write, so one cannot count for another. Each response carries the
+    term in which it was created.
     """
     replica = Replica([1] * 11, voters=case["setup"]["voters"])
     replica.holds_writes = True
@@ -484,7 +482,7 @@ def _(case: Case) -> None:
 
 @script("promoted learner can lead")
 def _(case: Case) -> None:
-    """A leader that is heard is deposed first, and a learner does not even ask."""
+    """A learner never campaigns. After its promotion, the current leader is deposed first."""
     (leader,), (learner,) = case["setup"]["voters"], case["setup"]["learners"]
     network = harness.Network([leader], learners=[learner])
     network.wait(E)
@@ -504,9 +502,7 @@ def _(case: Case) -> None:
 
 @pytest.mark.parametrize("node_id", [1, 2, 3])
 def test_the_network_is_fair(node_id: int) -> None:
-    """The scripts' own tool: any node can win an election in it, and a deposed
-    leader is back as a follower.
-    """
+    """Test the harness: any node can win an election, and `depose` makes a leader step down."""
     network = Network()
     network.campaign(node_id)
     assert network.leaders == [node_id]

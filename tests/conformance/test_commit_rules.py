@@ -11,8 +11,9 @@ from trioraft.core._roles import Leader
 
 
 def leader_of(term: int, log_terms: list[int], *, group_size: int = 3) -> Replica:
-    """Make a leader whose log is as given: what has its term or a higher one is its own,
-    beginning with its no-op.
+    """Create a leader of `term` with the given log.
+
+    Entries with that term or a higher one become the leader's own, starting with its no-op.
     """
     older = [each for each in log_terms if each < term]
     leader = Replica(older, term=term - 1, voters=range(1, group_size + 1))
@@ -24,9 +25,7 @@ def leader_of(term: int, log_terms: list[int], *, group_size: int = 3) -> Replic
 
 @table("commit_rules", "own_term_only")
 def test_own_term_only(case: Case) -> None:
-    """In the rows where the table's leader has an entry above its own term, that entry
-    is of its own term here.
-    """
+    """Where the table gives the leader an entry above its term, ours uses the leader's term."""
     leader = leader_of(
         case["leader_term"], case["log_terms"], group_size=len(case["match_indexes"])
     )
@@ -55,9 +54,9 @@ def test_majority_ack(case: Case) -> None:
     assert (leader.raft.commit_index == 2) == case["committed"]
 
 
-def test_the_own_disk_counts_like_any_other() -> None:
-    """Dissertation 10.2.1: a majority may have an entry before its leader has it, and the
-    leader alone is no majority.
+def test_the_leaders_disk_counts_like_any_other() -> None:
+    """Dissertation 10.2.1: an entry can commit before it is durable on the leader, and the leader
+    alone is not a majority.
     """
     leader = leader_of(1, [1])
     leader.hear_ack(2, 1)
@@ -102,9 +101,7 @@ def test_heartbeat_commit(case: Case) -> None:
 
 @table("commit_rules", "heartbeat_commit_is_clipped")
 def test_heartbeat_commit_is_clipped(case: Case) -> None:
-    """A heartbeat goes on demand only: here to a member that does not seem to
-    know that there is a leader.
-    """
+    """Heartbeats are sent only on demand. Here, a member's pre-vote triggers one."""
     leader = leader_of(2, [1] * (case["leader_committed"] - 1) + [2])
     leader.hear_ack(3, case["leader_committed"])
     leader.hear_ack(2, case["match"])
@@ -116,8 +113,8 @@ def test_heartbeat_commit_is_clipped(case: Case) -> None:
 
 @table("commit_rules", "match_tracker_scripts")
 def test_match_tracker_script(case: Case) -> None:
-    """The first voter is the leader: its match is what its disk has, and that is never
-    less than its first entry.
+    """The first voter is the leader. Its match index is its durable index, which is never below its
+    first entry.
     """
     first, *others = ids(case["voters"])
     leader = leader_of(2, [1] * (case["start_index"] - 1) + [2], group_size=1 + len(others))

@@ -31,11 +31,10 @@ def configuration(sets: dict[str, Any]) -> Configuration:
 
 @table("confchange_raft_level", "change_to_config")
 def test_change_to_config(case: Case) -> None:
-    """The table's transitions: ``auto`` is what `next_configuration` picks, the two joint ones are
-    its second kind of step.
+    """The table's ``auto`` maps to `next_configuration`, and its joint modes to `enter_joint`.
 
-    Joint is always left by the leader, so ``joint_explicit`` differs from ``joint_implicit`` in
-    nothing; `auto_leave` is not kept.
+    The leader always leaves joint consensus automatically, so ``joint_explicit`` and
+    ``joint_implicit`` are equivalent, and there is no `auto_leave` field.
     """
     before = Configuration.bootstrap([1])
     target = target_after(before, case["changes"])
@@ -43,7 +42,7 @@ def test_change_to_config(case: Case) -> None:
         after = next_configuration(before, target, ADDED_BY)
     else:
         after = enter_joint(before, target, ADDED_BY)
-    # Compared by their sets: what is added has a replica number, of which the table knows nothing.
+    # Compare only the member sets, since the table has no replica numbers.
     assert attrs.evolve(after, replicas={}) == configuration(case["expect_after_apply"])
     assert after.is_joint == (case["left"] is not None)
     if case["left"] is not None:
@@ -71,8 +70,8 @@ def test_restore_round_trip(case: Case) -> None:
     },
 )
 def test_config_equality(case: Case) -> None:
-    # A learner-to-be votes in the outgoing half; in the table it is in no half at all,
-    # which we do not let pass.
+    # A future learner must be an outgoing voter. The table omits it from both halves, which
+    # trioraft rejects.
     one, other = (
         configuration(sets | {"outgoing": sets["outgoing"] + sets["learners_next"]})
         for sets in (case["a"], case["b"])
@@ -87,7 +86,7 @@ def sets_of(made: Configuration) -> dict[str, list[int]]:
 
 
 def told_configurations(case: Case) -> list[dict[str, Any]]:
-    """The configurations that a story goes through."""
+    """Return the configurations that a scenario passes through."""
     return [{name: step[1][name] for name in SETS} for step in case["steps"] if step[0] == "config"]
 
 
@@ -104,7 +103,7 @@ def refusals(replica: Replica) -> list[str]:
 
 
 def tell_add(case: Case) -> None:
-    """A learner on the way, which the table knows nothing of."""
+    """Unlike in the table, the new voter is first added as a learner."""
     replica = Replica(voters=case["voters"])
     replica.become_leader()
     change(replica, *proposals(case))
@@ -210,7 +209,7 @@ STORIES = {
     },
 )
 def test_flows(case: Case) -> None:
-    """The table's stories, but for two differences: each step is in force when appended, and
-    a new voter learns first.
+    """Run the table's scenarios, with two differences: each step takes effect when appended, and a
+    new voter starts as a learner.
     """
     STORIES[case["name"]](case)

@@ -21,7 +21,7 @@ SETS = ("voters", "outgoing", "learners", "learners_next")
 
 
 def target_after(configuration: Configuration, changes: Iterable[str]) -> Target:
-    """Translate change tokens, in order, into who votes and who learns in the end."""
+    """Apply the change tokens in order, and return the resulting voters and learners."""
     target = Target.of(configuration)
     voters, learners = set(target.voters), set(target.learners)
     for token in changes:
@@ -58,7 +58,7 @@ def test_sequence(case: Case) -> None:
         assert {name: sorted(getattr(configuration, name)) for name in SETS} == {
             name: expect[name] for name in SETS
         }, step
-        # The table's "a member that stays keeps its progress": its life goes on, so its replica
-        # number stays; only new lives get one.
+        # Our equivalent of the table's "a member that stays keeps its progress": it keeps its
+        # replica number, and only new members get a new one.
         for node_id in configuration.members():
             assert configuration.replicas[node_id] == before.replicas.get(node_id, added_by), step

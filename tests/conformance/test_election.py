@@ -43,8 +43,8 @@ def test_a_pre_vote_compares_logs_too(case: Case) -> None:
 
 @table("election", "voter_denies_stale_log")
 def test_voter_denies_stale_log(case: Case) -> None:
-    """The table's voter is at term 0; ours is at the term of its last entry, because no
-    log is newer than its term.
+    """The table's voter is at term 0. Ours is at the term of its last entry, because a log is never
+    ahead of the current term.
     """
     voter = Replica(case["voter_terms"], voters=(1, 2))
     assert ask(voter, term=case["request_term"], last=candidate_last(case)) == case["granted"]
@@ -84,9 +84,7 @@ def test_may_grant(case: Case) -> None:
 
 @table("election", "request_from_any_role")
 def test_request_from_any_role(case: Case) -> None:
-    """A leader with a quorum gives way only to an election that it has asked for itself: so
-    that row carries the mark.
-    """
+    """A leader with a quorum yields only to a transfer, so its case sets the transfer flag."""
     in_next_term = case["state"] in {"candidate", "leader"}
     replica = Replica(term=case["term_before"] - in_next_term)
     replica.become(case["state"])
@@ -108,26 +106,26 @@ def test_request_from_any_role(case: Case) -> None:
 @pytest.mark.parametrize("state", ["follower", "pre_candidate", "candidate", "leader"])
 @pytest.mark.parametrize("ahead", [-1, 0, 1, 100])
 def test_pv_4_a_pre_vote_changes_nothing(state: str, ahead: int) -> None:
-    """PV-4, and the text of the group above: term, vote, role, timer and disk stay, for any term in
-    the request.
+    """PV-4, and the description of the table above: a pre-vote of any term leaves the term, vote,
+    role, timer and disk unchanged.
     """
     replica = Replica([1, 1], term=4)
     replica.become(state)
     before, deadline, writes = replica.raft.status(), replica.raft.deadline, len(replica.writes)
     replica.sent.clear()
     replica.hear(PreVote, term=replica.raft.term + ahead, last=EntryId(9, 99))
-    # A leader now wants to hear from the asker, who may not hear it; that is all it remembers.
+    # A leader only notes that it must contact the sender, which may not be hearing it.
     assert replica.raft.status() == before
     assert state == "leader" or replica.raft.deadline == deadline
     assert len(replica.writes) == writes
     granted = replica.take_one(PreVoteReply).granted
-    # In the present term it depends on the vote, as it would for the vote itself.
+    # In the current term, the result depends on the vote already cast, as for a real vote.
     assert ahead == 0 or granted == (state != "leader" and ahead > 0)
 
 
 @table("election", "one_round_outcome")
 def test_one_round_outcome(case: Case) -> None:
-    """The pre-vote before it is won: these are the answers to the vote itself."""
+    """The pre-vote is already won. The table's responses are to the real vote."""
     replica = Replica(voters=range(1, case["group_size"] + 1))
     if case["group_size"] == 1:
         replica.become_leader()
@@ -179,8 +177,8 @@ def test_vote_durability(case: Case) -> None:
     assert ask(replica, term=request["term"], last=last, source=request["from"]) == case["granted"]
 
 
-def test_a_granted_vote_leaves_after_it_is_durable() -> None:
-    """What makes the rows above true after a crash at any moment (EL-1)."""
+def test_a_granted_vote_is_sent_only_once_it_is_durable() -> None:
+    """EL-1: this is why the cases above hold after a crash at any point."""
     voter = Replica()
     voter.holds_writes = True
     voter.hear(RequestVote, term=1, last=NOTHING)
@@ -193,10 +191,8 @@ def test_a_granted_vote_leaves_after_it_is_durable() -> None:
 
 
 @pytest.mark.parametrize("stranger", [Member(9), Member(3, EntryId(1, 7))], ids=str)
-def test_el_9_a_grant_of_a_stranger_is_not_counted(stranger: Member) -> None:
-    """EL-9: neither of a node that is no member, nor of a member in another life;
-    for pre-votes and votes.
-    """
+def test_el_9_a_vote_from_a_non_member_is_not_counted(stranger: Member) -> None:
+    """EL-9: pre-votes and votes from a non-member or from the wrong replica are ignored."""
     replica = Replica()
     replica.become_pre_candidate()
     replica.step(PreVoteReply(stranger, Member(1), 1, granted=True))

@@ -71,13 +71,13 @@ def test_commit_to(case: Case) -> None:
     assert log.commit_index == after
 
 
-def test_nothing_is_older_than_the_first_entry() -> None:
+def test_an_empty_log_holds_the_zero_entry_id() -> None:
     assert Log().last == NOTHING
     assert Log().holds(NOTHING)
 
 
 def follower_with(log_terms: list[int], committed: int, *, term: int) -> Replica:
-    """Make a follower of node 2 that knows the beginning of its log to be committed."""
+    """Create a follower of node 2 with the given log and commit index."""
     follower = Replica(log_terms, term=term)
     follower.hear_append(
         EntryId(follower.raft.log.outline.at(committed), committed), commit=committed
@@ -108,8 +108,8 @@ def test_maybe_append(case: Case) -> None:
 
 @table("log_append", "handle_append")
 def test_handle_append(case: Case) -> None:
-    """The first row has an entry of a term above the message's; such a message is refused unseen,
-    so it is of that term here.
+    """The first case has an entry with a term above the message's. Such a message would be dropped
+    as malformed, so the message uses the entry's term here.
     """
     expect = case["expect"]
     follower = Replica(case["log_terms"], term=case["term"])
@@ -125,9 +125,7 @@ def test_handle_append(case: Case) -> None:
 
 @table("log_append", "reply_and_hint")
 def test_reply_and_hint(case: Case) -> None:
-    """The commit index, which the table's reply carries where it is the higher one, has
-    a field of its own here.
-    """
+    """The table's reply carries the higher of match and commit index. Ours has a field for each."""
     follower = follower_with(case["log_terms"], case["committed"], term=3)
     follower.hear_append(EntryId(case["prev_term"], case["prev_index"]))
     reply = follower.take_one(AppendEntriesReply)
@@ -148,9 +146,7 @@ def test_follower_log_after(case: Case) -> None:
 
 @table("log_append", "figure_7")
 def test_figure_7(case: Case) -> None:
-    """LR-1: node 1 leads, node 2 has the follower's log, and node 3, with an
-    empty one, votes for anybody.
-    """
+    """LR-1: node 1 leads, node 2 has the case's log, and node 3 is empty, so it always votes."""
     leader_terms = case["leader_terms"]
     network = Network(
         logs={1: leader_terms, 2: case["follower_terms"]}, term=case["leader_new_term"] - 1
@@ -173,7 +169,7 @@ def test_figure_7(case: Case) -> None:
         if type(reply) is AppendEntriesReply and reply.source.node_id == 2
     ]
     assert sum(reply.rejected > 0 for reply in replies) <= 1
-    # Each rejection leads further down, so the lowest place that was tried is the one that matched.
+    # Each rejection moves the probe back, so the lowest index tried is the one that matched.
     tried = [
         append.previous.index
         for append in network.delivered
@@ -183,7 +179,7 @@ def test_figure_7(case: Case) -> None:
 
 
 def exchange(leader: Replica, follower: Replica) -> tuple[AppendEntries, AppendEntriesReply]:
-    """Carry the leader's next append to the follower, and the answer back."""
+    """Deliver the leader's next append to the follower, and its response to the leader."""
     append = next(
         message for message in leader.take(AppendEntries) if message.target.node_id == follower.me
     )
@@ -250,8 +246,8 @@ def test_fast_rejection(case: Case) -> None:
 
 
 @table("log_append", "append_message_validity")
-def test_lr_12_an_invalid_append_is_dropped_unseen(case: Case) -> None:
-    """LR-12: the append is not answered either: no node that keeps the rules has sent it."""
+def test_lr_12_an_invalid_append_is_dropped(case: Case) -> None:
+    """LR-12: there is no response either, since no correct node sends such an append."""
     if case["message_term"] == 0:
         return
     index, term = case["prev"]
@@ -268,8 +264,8 @@ def test_lr_12_an_invalid_append_is_dropped_unseen(case: Case) -> None:
 
 
 def test_lr_3_a_conflict_below_the_commit_index_is_fatal() -> None:
-    """LR-3, and the text of `find_conflict`: the error names both entries,
-    and nothing has been cut.
+    """LR-3, and the description of `find_conflict`: the error names both entries, and the log is
+    not truncated.
     """
     follower = follower_with([1, 1, 1, 1, 1], 4, term=2)
     with pytest.raises(InvariantError, match=r"3@1.*3@2"):

@@ -24,14 +24,14 @@ from trioraft.core._configuration import next_configuration
 
 
 def roles(members: list[list[str]]) -> tuple[set[int], set[int]]:
-    """Who votes and who learns; a node that is staged to be a voter learns."""
+    """Return the voters and the learners. A staging node counts as a learner."""
     by_id = {int(name.removeprefix("id")): role for name, role, _ in members}
     voters = {node_id for node_id, role in by_id.items() if role == "voter"}
     return voters, by_id.keys() - voters
 
 
 def target_of(voters: set[int], learners: set[int], command: str, node_id: int) -> Target:
-    """Translate a command: here a node is told what to be, in one step."""
+    """Translate a command from the table into a target, which sets the node's final role."""
     voters, learners = set(voters), set(learners)
     is_there = node_id in voters | learners
     if command in ("demote", "promote_staged") and not is_there:
@@ -75,8 +75,8 @@ def test_config_validity(case: Case) -> None:
 
 @table("membership_admin", "optimistic_concurrency")
 def test_optimistic_concurrency(case: Case) -> None:
-    """What the table calls 0, no expectation, is None here: 0 is the index of a
-    group's first configuration.
+    """The table uses 0 for no expectation. We use None, since 0 is the index of a group's initial
+    configuration.
     """
     replica = Replica()
     replica.become_leader()
@@ -94,7 +94,7 @@ def test_optimistic_concurrency(case: Case) -> None:
 
 @table("membership_admin", "removed_ids")
 def test_removed_ids(case: Case) -> None:
-    """The table's ids are our replica numbers: a node may come back, a number never does."""
+    """The table's ids map to replica numbers: a node id can be reused, but a number cannot."""
     (removed,) = case["removed"]
     me, called = Member(7, EntryId(1, removed)), Member(7, EntryId(1, case["node"]))
     raft = Raft(

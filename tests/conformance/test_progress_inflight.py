@@ -22,10 +22,10 @@ def progress(
     pending_snapshot: int = 0,
     start: int = 0,
 ) -> Progress:
-    """Bring a follower's progress into a state in the middle of its life.
+    """Create a follower's progress in the given state.
 
     Args:
-        start: where the leader's log begins; the log ends far behind all indexes of the tables.
+        start: the start of the leader's log, which ends well beyond any index in the tables.
     """
     made = make_progress(1000, start=start, messages=256, size=0)
     made.next = next_index
@@ -75,8 +75,8 @@ def test_acknowledge_and_waiting(case: Case) -> None:
     )
 
 
-def test_a_fresh_acknowledgement_ends_the_waiting_and_a_stale_one_does_not() -> None:
-    """What the group's text says beyond its rows."""
+def test_only_a_fresh_acknowledgement_unpauses_a_probe() -> None:
+    """A rule from the table's description that its cases do not cover."""
     made = progress(match=10, next_index=20)
     made.sent(19, 100, 0)
     assert made.waiting
@@ -102,7 +102,7 @@ def test_reject_more(case: Case) -> None:
 
 @table("progress_inflight", "ack_moves_state")
 def test_acknowledgement_moves_state(case: Case) -> None:
-    """Our leader goes from a snapshot to a probe only if its log no longer has the next entry."""
+    """Our leader goes from snapshot to probe only if the next entry has been compacted."""
     made = progress(
         case["state"],
         match=case["match"] - 1,
@@ -133,8 +133,8 @@ def test_snapshot_progress(case: Case) -> None:
     if case["event"] == "reported failed":
         made.snapshot_failed(0)
     else:
-        # Also from a snapshot that came by another way, below the one on its way: an answer that
-        # proves agreement is enough.
+        # Any response that proves a match suffices, even if it stems from an older snapshot than
+        # the one in flight.
         assert made.acknowledged(11)
         made.sent(before["leader_last"], 1, 0)
     seen = {
@@ -150,8 +150,8 @@ def test_snapshot_progress(case: Case) -> None:
 
 @table("progress_inflight", "leader_on_reply")
 def test_leader_on_reply(case: Case) -> None:
-    """Of the table's messages, the one to the other follower only tells the commit index; ours
-    follows within a heartbeat interval.
+    """The table's message to the other follower carries only the commit index. We send that with
+    the next node heartbeat.
     """
     leader = Replica()
     leader.become_leader()

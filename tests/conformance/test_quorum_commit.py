@@ -24,8 +24,8 @@ def test_joint(case: Case) -> None:
         joint_index(Configuration(case["voters"], outgoing=case["outgoing"]), acked)
         == case["committed"]
     )
-    # An empty half bounds nothing, on either side; a configuration's incoming half is never empty,
-    # so that is asked of the halves.
+    # An empty half is no constraint, on either side. A configuration's incoming half cannot be
+    # empty, so check the halves directly.
     halves = case["outgoing"], case["voters"]
     assert min(majority_index(half, acked) for half in halves) == case["committed"]
     if case["outgoing"]:

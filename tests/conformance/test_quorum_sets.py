@@ -12,7 +12,7 @@ from trioraft.core._configuration import VoteResult, next_configuration, vote_re
 
 
 def configuration(halves: list[list[int]]) -> Configuration:
-    """Read a list of majorities, the newest last."""
+    """Build a configuration from a list of voter sets, with the newest last."""
     return Configuration(halves[-1], outgoing=halves[0] if len(halves) == 2 else ())
 
 
@@ -36,9 +36,7 @@ def quorums(config: Configuration) -> list[frozenset[int]]:
 
 @table("quorum_sets", "direct_step_is_safe")
 def test_direct_step_is_safe(case: Case) -> None:
-    """What the table calls safe is what the rule is for: any two quorums, one of each
-    configuration, have a node in common.
-    """
+    """A step is safe exactly if every old quorum intersects every new quorum."""
     before, after = configuration(case["from"]), configuration(case["to"])
     overlap = all(one & other for one in quorums(before) for other in quorums(after))
     assert overlap == case["safe_direct_step"]
@@ -67,7 +65,7 @@ def test_next_step_to_target(case: Case) -> None:
 
 @table("quorum_sets", "end_to_end_change")
 def test_end_to_end_change(case: Case) -> None:
-    """The table's nodes count from 0, ours from 1. Nodes that are to be added wait to join."""
+    """The table numbers nodes from 0, and we do from 1. New nodes start empty and join."""
     before, named, after = (
         {node_id + 1 for node_id in case[key]} for key in ("voters", "arg", "final_voters")
     )

@@ -11,7 +11,7 @@ from trioraft.core import AppendEntriesReply, GroupConfig, Heartbeat, HeartbeatR
 
 
 def read_index(network: Network, asked_at: int, token: str) -> int:
-    """Ask a node, as a group would: itself if it leads, else the leader that it names."""
+    """Request a read index from a node, following its redirect to the leader as a group would."""
     asked = network[asked_at]
     asked.step(Read([token]))
     network.deliver()
@@ -27,8 +27,8 @@ def read_index(network: Network, asked_at: int, token: str) -> int:
 
 @table("read_index", "answers")
 def test_answer(case: Case) -> None:
-    """The rows are one run: so the ones before are run first. With a lease the answer needs
-    no round, and is the same.
+    """The cases are consecutive steps of one run, so replay the earlier ones first. A lease gives
+    the same index without a round.
     """
     mode = case["mode"]
     network = Network(case["nodes"], config=GroupConfig(lease_reads=mode.startswith("lease")))
@@ -44,7 +44,7 @@ def test_answer(case: Case) -> None:
             read_index(network, asked_at, f"read {number}") == 1 + number * case["proposals_before"]
         )
         assert (leader.lease_until > network[case["leader"]].now) == mode.startswith("lease")
-        # This is what a lease is for: until then the commit index is the read index.
+        # While the lease holds, the commit index serves as the read index.
         assert leader.commit_index == 1 + number * case["proposals_before"]
 
 
@@ -59,8 +59,11 @@ def test_answer(case: Case) -> None:
     },
 )
 def test_request_queue(case: Case) -> None:
-    """The table counts two acknowledgements beside the leader: that is a quorum of five. Reads that
-    wait together are one round, here named like in the table by the read that it was sent for."""
+    """The table needs two acknowledgements besides the leader's, so the group has five voters.
+
+    Reads that wait together share a round. As in the table, it is named after the read that
+    triggered it.
+    """
     leader = Replica(voters=range(1, 6), me=5)
     leader.become_leader()
     reads = [operands[0] for op, *operands in case["ops"] if op == "add"]
@@ -71,7 +74,7 @@ def test_request_queue(case: Case) -> None:
     for op, *operands in case["ops"]:
         match op, operands:
             case "add", [read]:
-                # NB: past `settle`, so that the round leaves when all that it is for are there.
+                # NB: bypass `settle`, so that the round is sent only once all its reads are queued.
                 for source in (1, 2, 3):
                     leader.raft.step(
                         AppendEntriesReply(Member(source), leader.raft.me, 1, read["index"]),

@@ -39,13 +39,13 @@ def taken() -> dict[tuple[str, str], dict[int, str]]:
     return tables.TAKEN
 
 
-def test_every_group_is_taken_or_listed() -> None:
+def test_every_group_is_run_or_listed() -> None:
     groups = {(file, name) for file in tables.files() for name in tables.load(file)}
     assert taken().keys() | NOT_TAKEN.keys() == groups
     assert not taken().keys() & NOT_TAKEN.keys()
 
 
-def test_what_is_left_out_exists_and_has_a_reason() -> None:
+def test_skipped_cases_exist_and_have_a_reason() -> None:
     for (file, name), left_out in taken().items():
         assert left_out.keys() < set(range(len(tables.load(file)[name].cases))), (
             f"{file}/{name}: nothing is left, or no such case"
@@ -54,8 +54,8 @@ def test_what_is_left_out_exists_and_has_a_reason() -> None:
     assert all(reason.endswith(".") for reason in NOT_TAKEN.values())
 
 
-def test_the_copy_is_whole() -> None:
-    """A stranger's clone has the copy only: its own text says how many cases there are."""
+def test_the_tables_are_complete() -> None:
+    """The number of cases must match the README, since a clone has only this copy of the tables."""
     count = sum(len(group.cases) for file in tables.files() for group in tables.load(file).values())
     assert f"\n{count} cases as data" in (tables.DATA / "README.md").read_text()
     assert len(tables.files()) == 16

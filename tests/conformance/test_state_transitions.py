@@ -57,8 +57,8 @@ MOVES: dict[tuple[str, str], Callable[[Replica], None]] = {
 
 @table("state_transitions", "role_change_matrix")
 def test_role_change(case: Case) -> None:
-    """The table forces roles at term 0; here events lead there, so its terms are what the change
-    adds to the term before.
+    """The table forces roles at term 0. We reach them through events, so its terms are treated as
+    increments.
     """
     replica = Replica()
     replica.become(case["from"])
@@ -73,9 +73,7 @@ def test_role_change(case: Case) -> None:
 
 @table("state_transitions", "higher_term_message")
 def test_higher_term_message(case: Case) -> None:
-    """The leader's row carries the mark of an election that the leader has asked for: a leader with
-    a quorum heeds no other.
-    """
+    """A leader with a quorum yields only to a transfer, so its case sets the transfer flag."""
     replica = Replica()
     replica.become(case["state"])
     transfer = case["state"] == "leader"
@@ -113,16 +111,14 @@ def test_candidate_yields_to_leader(case: Case) -> None:
 
 @pytest.fixture(scope="module")
 def timeouts() -> list[int]:
-    """What the three replicas of a group draw, each from a range of its own."""
+    """Election timeouts drawn by the three replicas of a group, each from its own range."""
     replicas = [Replica(me=node_id) for node_id in (1, 2, 3)]
     return [replica.raft.draw_timeout() for replica in replicas for _ in range(3334)]
 
 
 @table("state_transitions", "randomised_timeout")
 def test_randomised_timeout(case: Case, timeouts: list[int]) -> None:
-    """The table's tick is a tenth of E here. At tick 13 of 10, replicas that have drawn less than
-    14 ticks campaign.
-    """
+    """A tick is E / 10. At tick 13, the replicas that drew fewer than 14 ticks campaign."""
     tick = Replica().raft.timing.election_timeout / case["election_timeout"]
     share = sum(timeout < (case["elapsed_ticks"] + 1) * tick for timeout in timeouts) / len(
         timeouts
@@ -131,7 +127,7 @@ def test_randomised_timeout(case: Case, timeouts: list[int]) -> None:
 
 
 def test_every_timeout_from_e_to_2e_is_drawn(timeouts: list[int]) -> None:
-    """What the group's text says beyond its rows."""
+    """A rule from the table's description that its cases do not cover."""
     assert min(timeouts) >= 1000
     assert max(timeouts) < 2000
     assert {timeout // 100 for timeout in timeouts} == set(range(10, 20))
@@ -147,7 +143,7 @@ def test_promotable(case: Case) -> None:
 
 
 def test_a_learner_never_campaigns() -> None:
-    """What the group's text says beyond its rows."""
+    """A rule from the table's description that its cases do not cover."""
     learner = Replica(me=4, learners=[4])
     assert learner.raft.deadline == NEVER
     learner.now = 10_000
@@ -181,8 +177,8 @@ def late_self_vote_after_losing(replica: Replica) -> None:
 
 
 def votes_before_the_own_is_durable(replica: Replica) -> None:
-    """A pre-vote for itself is never late: it is written nowhere, so it counts at once. An older
-    write does not vouch for the vote.
+    """A node's own pre-vote needs no write, so it is never late. Its own vote counts only when that
+    write completes, not an earlier one.
     """
     replica.hear_append(NOTHING, [1], term=1)
     older = replica.sequence

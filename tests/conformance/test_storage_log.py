@@ -89,8 +89,8 @@ def test_compaction_counts(case: Case) -> None:
     leaves_out={0: "Does not apply: without a snapshot nothing asks for a cut."},
 )
 def test_purge_point(case: Case) -> None:
-    """The table's log begins with an entry 0; ours behind it. To cut up to there, or up to where it
-    was cut, is to cut nothing.
+    """The table's log starts with an entry 0, and ours after it. Compacting to 0, or to the current
+    start, is a no-op.
     """
     log_terms = [int(pair.split(":")[1]) for pair in case["log"].split()[2:]]
     first = case["last_purged"] or [0, 0]
@@ -108,9 +108,7 @@ def test_purge_point(case: Case) -> None:
 
 @table("storage_log", "apply_snapshot")
 def test_apply_snapshot(case: Case) -> None:
-    """A snapshot at 0 is none: a group's first configuration is part of
-    its birth certificate here.
-    """
+    """A snapshot at index 0 is invalid, since the initial configuration comes from bootstrap."""
     replica = Replica([], term=4)
     for term, index in case["apply"]:
         replica.hear(
@@ -125,8 +123,8 @@ def test_apply_snapshot(case: Case) -> None:
 
 @table("storage_log", "pending_part_queries")
 def test_pending_part_queries(case: Case) -> None:
-    """The table's "ask the durable store" stands for what the terms of the whole log know without
-    asking; so only its answers count.
+    """The table's "ask the durable store" does not arise, because the outline knows the terms of
+    the whole log. Only the results are compared.
     """
     log = cut([case["offset"] - 1, 1], [])
     if case["pending_snapshot"] is not None:
@@ -155,10 +153,9 @@ def test_append_overlap(case: Case) -> None:
 
 @table("storage_log", "durable_ack")
 def test_durable_ack(case: Case) -> None:
-    """The table's completions name an entry; ours name a write. So: the write that
-    carried that entry completes.
+    """The table's completions name an entry and ours name a write, so complete that entry's write.
 
-    A received snapshot that is on its way to the disk is a write like others.
+    A received snapshot that is not yet durable is a write like any other.
     """
     offset, pending = case["offset"], case["pending"]["terms"]
     index, term = case["durable_ack"]
@@ -167,7 +164,7 @@ def test_durable_ack(case: Case) -> None:
         at, of = case["pending_snapshot"]
         log = Log()
         log.install(EntryId(of, at), log.outline.configurations[-1][1])
-        # It went to the disk before.
+        # The snapshot was written earlier.
         log.take_unwritten(0)
         log.persisted(0)
     if index >= offset > 0 and pending[index - offset] != term:
@@ -188,9 +185,9 @@ def test_durable_ack(case: Case) -> None:
     )[: len(pending)]
 
 
-def test_position_and_term_return_and_the_first_write_does_not_vouch_for_the_third() -> None:
-    """What no completion by index and term can tell: 2@1 is written, replaced by 2@2, and written
-    again by a re-elected leader.
+def test_a_rewritten_entry_is_durable_only_after_its_latest_write() -> None:
+    """A completion by index and term would be ambiguous: 2@1 is written, replaced by 2@2, and
+    written again by a re-elected leader.
     """
     log = Log(entries(1, [1]))
     for sequence, term in enumerate([1, 2, 1], 1):
@@ -230,9 +227,7 @@ def test_replace_pending(case: Case) -> None:
     },
 )
 def test_hand_to_apply(case: Case) -> None:
-    """Where the table has more on its way than is durable (it may apply before its disk), we
-    take that to be durable.
-    """
+    """The table may apply entries before they are durable. We treat those entries as durable."""
     log = Log(entries(1, [1] * case["snapshot_at"]))
     durable_to = max(case["durable_to"], case["being_applied_to"])
     merge(log, entries(case["snapshot_at"] + 1, [1] * (durable_to - case["snapshot_at"])))
@@ -259,7 +254,7 @@ def test_hand_to_apply(case: Case) -> None:
     },
 )
 def test_apply_pause(case: Case) -> None:
-    """The table's pause stands for: nothing is handed out although more is there."""
+    """The table's "paused" means that entries are available, but none are passed on to apply."""
     log = Log(
         [
             *entries(1, [1], case["accepted_bytes"] - case["accepted_to"] + 1),
@@ -324,7 +319,7 @@ def test_uncommitted_limit(case: Case) -> None:
     commit_all()
     assert not is_refused(bytes(size))
 
-    # The empty entry that the table always accepts is the leader's own.
+    # The empty entry that the table always accepts corresponds to the leader's no-op.
     heir = Replica([1] * (limit + 1), config=GroupConfig(uncommitted_bytes_max=limit))
     heir.become_leader()
     assert heir.terms[-1] == 2
@@ -334,8 +329,8 @@ def test_uncommitted_limit(case: Case) -> None:
 
 @table("storage_log", "apply_paging")
 def test_apply_paging(case: Case) -> None:
-    """The commit index is not on disk here: a sole voter learns it anew from its own no-op, which
-    follows the table's entries.
+    """The commit index is not persisted here. A sole voter recovers it by committing its no-op,
+    which follows the table's entries.
     """
     count, persisted = case["entries"], case["persisted"]
     size_of_ten = persisted["commit"]

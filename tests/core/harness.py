@@ -75,7 +75,7 @@ H = TIMING.heartbeat_interval
 
 
 def entries_of(terms: Iterable[int], first: int = 1) -> tuple[Entry, ...]:
-    """Entries with these terms, from index `first` on."""
+    """Return entries with the given terms, starting at index `first`."""
     return tuple(
         Entry(index, term, EntryKind.COMMAND, b"") for index, term in enumerate(terms, first)
     )
@@ -100,8 +100,9 @@ def make_raft(
     group_id: GroupId = 0,
     bound_until: int = 0,
 ) -> Raft:
-    """A bare core of node `node_id` in a group of (1 2 3), with a log of these terms
-    (or entries) on its disk.
+    """Create a standalone core, by default in group (1 2 3), with `log` already on disk.
+
+    `log` holds either entries or just their terms.
     """
     configuration = configuration or voters_of(1, 2, 3)
     entries = tuple(
@@ -111,7 +112,7 @@ def make_raft(
     if term is None:
         term = entries[-1].term if entries else 0
     me = configuration.member(node_id) if node_id in configuration.members() else Member(node_id)
-    # The members may have any replica numbers now. All of them were there when the group began.
+    # The members may have any replica numbers, but all of them count as initial voters.
     founders = attrs.evolve(configuration, replicas={})
     outline = outline_of(entries)
     outline.configurations = ((0, configuration), *outline.configurations)
@@ -134,25 +135,23 @@ def make_raft(
 
 
 def greeting(source: Member, target: Member, term: int) -> HeartbeatReply:
-    """What a follower with the default limits tells its leader before it has anything."""
+    """Return a follower's first message to its leader, which reports the default limits."""
     return HeartbeatReply(source, target, term, 0, entry_bytes_max=GroupConfig().entry_bytes_max)
 
 
 class Turns:
-    """Takes Readys from one bare core, and numbers them."""
+    """Takes Readys from a standalone core and assigns their write sequence numbers."""
 
     def __init__(self, raft: Raft, first: int = 1) -> None:
         self.raft, self.sequence = raft, first - 1
 
     def take(self) -> Ready:
-        """One Ready; its write, if any, stays on its way to the disk."""
+        """Take one Ready. Its write, if any, is left pending."""
         self.sequence += 1
         return self.raft.take_ready(self.sequence)
 
     def settle(self, now: int) -> list[Message]:
-        """Take Readys until there are no more, all written and applied at once;
-        return all messages, in order.
-        """
+        """Drain all Readys, persisting and applying each at once. Return the messages in order."""
         messages: list[Message] = []
         while self.raft.has_ready:
             ready = self.take()
@@ -173,8 +172,9 @@ def make_leader(
     is_settled: bool = True,
     **options: object,
 ) -> tuple[Raft, Turns]:
-    """A core that all others have just elected; `is_settled`: its no-op is on all disks,
-    committed and known to all.
+    """Create a core that has just been elected unanimously.
+
+    With `is_settled`, its no-op is durable on every member, and all know that it is committed.
     """
     raft = make_raft(node_id, configuration, now=now, **options)  # type: ignore[arg-type]  # of any type
     turns = Turns(raft)
@@ -206,7 +206,7 @@ def make_leader(
 def make_progress(
     last_index: Index, *, start: Index = 0, messages: int = 4, size: int = 1000
 ) -> Progress:
-    """What a leader with the log ``(start, last_index]`` knows at first of n2, whose node is up."""
+    """Return a new leader's progress for a live n2, given the log ``(start, last_index]``."""
     first = EntryId(1, start) if start else NOTHING
     outline = Outline(first, [(1, 1)] if last_index and not start else [], last_index)
     window = Window(messages, size)
@@ -214,7 +214,7 @@ def make_progress(
 
 
 def cut(entries: Sequence[Entry], load: LoadEntries) -> tuple[Entry, ...]:
-    """What a disk with these entries answers to a load."""
+    """Return the entries that a disk holding `entries` would read for `load`."""
     if not entries or not entries[0].index <= load.first <= entries[-1].index:
         return ()
     taken: list[Entry] = []
@@ -229,10 +229,10 @@ def cut(entries: Sequence[Entry], load: LoadEntries) -> tuple[Entry, ...]:
 
 @attrs.define
 class Disk:
-    """What one node has written; a crash keeps the durable part."""
+    """One node's simulated storage. A crash discards the pending writes."""
 
     configuration: Configuration
-    """The one where the log begins."""
+    """The configuration at the start of the log."""
     me: Member
     awaits_number: bool = False
     hard_state: HardState = HardState()
@@ -241,9 +241,9 @@ class Disk:
     commit: Index = 0
     snapshot: EntryId = NOTHING
     snapshots: dict[EntryId, Configuration] = attrs.Factory(dict)
-    """Whole snapshots, each with the configuration at its index."""
+    """Complete snapshots, each with the configuration at its index."""
     pending: deque[Ready | Compaction] = attrs.Factory(deque)
-    """Writes and cuts on their way."""
+    """Writes and compactions that are not yet durable."""
     is_stalled: bool = False
 
     @property
@@ -257,7 +257,7 @@ class Disk:
 
     @property
     def durable(self) -> Durable:
-        """What a start finds; its entries are to be read when they are needed."""
+        """The state recovered at startup. Entries are loaded on demand."""
         return Durable(
             hard_state=self.hard_state,
             outline=self.outline,
@@ -315,7 +315,7 @@ class Disk:
 
 
 class Network:
-    """Some nodes with one replica each of one group."""
+    """A set of nodes, each hosting one replica of the same group."""
 
     def __init__(
         self,
@@ -332,8 +332,8 @@ class Network:
         """Start all nodes.
 
         Args:
-            logs: the terms of what is in a node's log already.
-            terms: the durable terms; by default that of the last entry.
+            logs: the terms of the entries initially in each node's log.
+            terms: each node's durable term; defaults to the term of its last entry.
         """
         self.configuration = configuration or voters_of(*voters, learners=learners)
         self.config, self.timing = config or GroupConfig(), timing
@@ -342,30 +342,30 @@ class Network:
         self.nodes: dict[NodeId, Raft] = {}
         self.disks: dict[NodeId, Disk] = {}
         self.applied: dict[NodeId, list[Entry]] = {}
-        """What each node's state machine has been given since its last start or restore."""
+        """The entries passed to each node's state machine since its last start or restore."""
         self.restored: dict[NodeId, EntryId] = {}
         """The snapshot that each state machine has been restored from."""
         self.hung: dict[NodeId, Index] = {}
-        """Machines that do nothing, and how far each would be by now."""
+        """Hung state machines, each with the index that it would have applied by now."""
         self.reliefs: list[tuple[NodeId, Relief]] = []
         self.holds_loads = False
-        """What is to be read waits in `loads`, until `read`."""
+        """If set, disk reads wait in `loads` until `read` is called."""
         self.loads: deque[tuple[NodeId, LoadEntries]] = deque()
         self.holds_streams = False
-        """Snapshots on their way wait in `streams`, until `end_stream`."""
+        """If set, snapshot transfers wait in `streams` until `end_stream` is called."""
         self.streams: deque[tuple[NodeId, SendSnapshot]] = deque()
         self.accepted: list[object] = []
         self.answered: list[tuple[object, object]] = []
         self.refused: list[tuple[object, Exception]] = []
         self.trace: list[str] = []
         self.sent: list[Message] = []
-        """Every message that has left a node, lost ones included."""
+        """Every message sent, including those that were lost."""
         self._in_flight: deque[Message] = deque()
         self._cuts: set[tuple[NodeId, NodeId]] = set()
         self._liveness: dict[NodeId, dict[NodeId, int]] = {
             node_id: {} for node_id in self.configuration.members()
         }
-        # The last attach or detach line from one node to another, and those that are lost so far.
+        # The last Attach or Detach on each link, and the links on which it is still undelivered.
         self._lines: dict[tuple[NodeId, NodeId], Attach | Detach] = {}
         self._lost_lines: set[tuple[NodeId, NodeId]] = set()
         self._lost_commits: dict[tuple[NodeId, NodeId], Committed] = {}
@@ -386,29 +386,27 @@ class Network:
         self._refresh_liveness()
 
     def add_node(self, node_id: NodeId) -> None:
-        """Let there be another node, with a replica that joins whenever a leader calls it."""
+        """Add a node with an empty replica, which joins when a leader contacts it."""
         for view in self._liveness.values():
             view[node_id] = 0
         self._liveness[node_id] = dict.fromkeys(self._liveness, 0)
         self._join(Member(node_id))
 
     def replace(self, node_id: NodeId) -> None:
-        """Remove a node's replica with all that it had, and let a new one join; the number of the
-        old one never comes again.
-        """
+        """Wipe a node's replica and start an empty one, which gets a new replica number."""
         if node_id in self.nodes:
             self.crash(node_id)
         self._join(self.disks[node_id].me)
 
     @property
     def members(self) -> dict[NodeId, Member]:
-        """The present life of each node in the group, as its disk has it."""
+        """Each node's member identity, as stored on its disk."""
         return {node_id: disk.me for node_id, disk in self.disks.items()}
 
     # Faults
 
     def cut(self, one: NodeId, other: NodeId, *, both_ways: bool = True) -> None:
-        """Lose what `one` says to `other`, and the other way round."""
+        """Drop messages from `one` to `other`, and by default in the reverse direction too."""
         self._cuts.add((one, other))
         if both_ways:
             self._cuts.add((other, one))
@@ -420,7 +418,7 @@ class Network:
                 self.cut(node_id, other)
 
     def heal(self) -> None:
-        """Mend every link."""
+        """Restore all links."""
         self._cuts.clear()
         for pair in sorted(self._lost_lines):
             self._in_flight.append(self._lines[pair])
@@ -430,7 +428,7 @@ class Network:
         self._refresh_liveness()
 
     def crash(self, node_id: NodeId) -> None:
-        """Stop a node; what is not durable is gone."""
+        """Stop a node and discard everything that is not durable."""
         del self.nodes[node_id]
         self.hung.pop(node_id, None)
         self.disks[node_id].pending.clear()
@@ -440,13 +438,13 @@ class Network:
         self._refresh_liveness()
 
     def restart(self, node_id: NodeId) -> None:
-        """Start a node again from its disk."""
+        """Restart a node from its disk."""
         if node_id in self.nodes:
             self.crash(node_id)
         self._start(node_id)
         for (source, target), line in sorted(self._lines.items()):
             if source == node_id:
-                # What a new process does not list, it does not stand for.
+                # Attachments that the restarted node no longer lists are implicitly detached.
                 del self._lines[source, target]
                 self._lost_lines.discard((source, target))
                 if isinstance(line, Attach):
@@ -459,38 +457,38 @@ class Network:
                 self.step(other, PeerUp(node_id))
 
     def stall(self, node_id: NodeId) -> None:
-        """Let a disk finish no more writes until `sync`."""
+        """Stop a disk from completing writes until `sync`."""
         self.disks[node_id].is_stalled = True
 
     def sync(self, node_id: NodeId) -> None:
-        """Let a stalled disk finish everything, and go on as before."""
+        """Complete a stalled disk's pending writes and end the stall."""
         disk = self.disks[node_id]
         disk.is_stalled = False
         while disk.pending:
             self._finish_write(node_id)
 
     def hang(self, node_id: NodeId) -> None:
-        """Let a machine do nothing until `go_on`. What it is given is still
-        noted as applied at once.
+        """Hang a node's state machine until `go_on`.
+
+        Entries passed to it are still recorded in `applied` immediately.
         """
         self.hung[node_id] = self.nodes[node_id].applied_index
 
     def go_on(self, node_id: NodeId) -> None:
-        """Let a machine that hangs catch up at once."""
+        """Resume a hung state machine, which catches up immediately."""
         self.step(node_id, Applied(self.hung.pop(node_id)))
 
-    # What users do
+    # User actions
 
     def campaign(self, node_id: NodeId) -> None:
-        """Let one node start an election now."""
+        """Make a node start an election now."""
         self.step(node_id, Campaign())
 
     def elect(self, node_id: NodeId) -> None:
-        """Let one node win an election now, even if another one leads: the others forget their
-        leader.
+        """Make a node win an election now, by first detaching followers from any current leader.
 
         Raises:
-            AssertionError: it did not win.
+            AssertionError: the node did not win.
         """
         for other in sorted(self.nodes):
             raft = self.nodes[other]
@@ -522,9 +520,7 @@ class Network:
         self.step(node_id, TransferLeadership("transfer", target))
 
     def snapshot(self, node_id: NodeId) -> EntryId:
-        """Take a snapshot of what one node's machine has applied, unless it
-        waits to be restored itself.
-        """
+        """Snapshot a node's state machine at its applied index, unless a restore is pending."""
         raft = self.nodes[node_id]
         index = raft.applied_index
         if raft.applying.is_restoring:
@@ -536,13 +532,13 @@ class Network:
         return at
 
     def read(self) -> None:
-        """Answer everything that is to be read, from what is durable."""
+        """Complete all pending loads from the durable entries."""
         while self.loads:
             node_id, load = self.loads.popleft()
             self.step(node_id, EntriesLoaded(load, cut(self.disks[node_id].entries, load)))
 
     def end_stream(self, *, arrives: bool = True) -> None:
-        """Let the oldest snapshot on its way arrive, or be lost."""
+        """Deliver or drop the oldest snapshot in flight."""
         source, send = self.streams.popleft()
         target = send.target.node_id
         at = self.disks[source].snapshot
@@ -579,7 +575,7 @@ class Network:
         self._post(self._noted[node_id].take().messages)
 
     def turn(self, node_id: NodeId) -> None:
-        """Finish one turn of one node's driver, and do what it has asked for."""
+        """Finish one step of a node's driver and perform the I/O that it requested."""
         self._turns[node_id].finish()
         noted, disk = self._noted[node_id].take(), self.disks[node_id]
         self._post(noted.messages)
@@ -608,7 +604,7 @@ class Network:
         self._tell(node_id, noted)
 
     def _tell(self, node_id: NodeId, noted: Noted) -> None:
-        """Note the answers to callers, and what observers would hear."""
+        """Record the results for callers and the events for observers."""
         self.accepted += [token for token, _ in noted.accepted_at]
         self.answered += noted.answers
         self.trace += [f"n{node_id} answers {token!r}: {value}" for token, value in noted.answers]
@@ -630,7 +626,7 @@ class Network:
             self.trace.append(f"n{node_id} is {change.role.value}{of} in term {change.term}")
 
     def deliver(self, steps_max: int = 100_000) -> None:
-        """Run until no node has anything to do at this moment."""
+        """Run until all nodes are idle, without advancing time."""
         for _ in range(steps_max):
             if (
                 not self._run_ready()
@@ -647,15 +643,13 @@ class Network:
         return self._deliver_one()
 
     def drop_all(self) -> None:
-        """Lose everything that is on its way."""
+        """Drop all messages in flight."""
         while self._run_ready():
             pass
         self._in_flight.clear()
 
     def wait(self, milliseconds: int) -> None:
-        """Let time pass: every deadline is met on time, and everything
-        said is delivered at once.
-        """
+        """Advance time, firing every deadline on schedule and delivering messages immediately."""
         end = self.now + milliseconds
         self.deliver()
         while (point := self._next_point()) <= end:
@@ -671,7 +665,7 @@ class Network:
             self.deliver()
         self.now = end
 
-    # Looking
+    # Inspection
 
     @property
     def leaders(self) -> list[NodeId]:
@@ -679,7 +673,7 @@ class Network:
 
     @property
     def leader(self) -> NodeId | None:
-        """Who leads the highest term."""
+        """The leader with the highest term, if any."""
         leading = [(self.nodes[node_id].term, node_id) for node_id in self.leaders]
         return max(leading)[1] if leading else None
 
@@ -701,7 +695,7 @@ class Network:
             f" {status.commit_index}, applied {node.applied_index}, {rest}"
         )
 
-    # Inside
+    # Internals
 
     def _start(self, node_id: NodeId) -> None:
         disk = self.disks[node_id]

@@ -19,8 +19,10 @@ ACTIONS = (
 
 @attrs.define
 class Schedule:
-    """The events on nodes 1 to 5. After each step there is one leader a term and one entry an
-    index, on all nodes that apply it.
+    """Runs random events on nodes 1 to 5.
+
+    After each step it checks that there is at most one leader per term, and that all nodes apply
+    the same entry at each index.
     """
 
     network: Network
@@ -29,8 +31,9 @@ class Schedule:
     _history: dict[int, bytes] = attrs.Factory(dict)
 
     def run(self, steps: int, actions: str, *, deliveries_max: int) -> None:
-        """Take so many steps, each one of the `actions` (words of `ACTIONS`) and then
-        up to so many deliveries.
+        """Run `steps` random `actions`, each followed by up to `deliveries_max` deliveries.
+
+        `actions` is a space-separated selection from `ACTIONS`.
         """
         words = actions.split()
         assert set(words) <= set(ACTIONS.split())
@@ -42,7 +45,7 @@ class Schedule:
             self._check_safety()
 
     def settle(self) -> NodeId:
-        """Mend everything, let time pass and propose ``end``; return the leader."""
+        """Clear all faults, wait for recovery and propose ``end``. Return the leader."""
         network = self.network
         network.heal()
         network.holds_loads = network.holds_streams = False
@@ -59,7 +62,7 @@ class Schedule:
         return leader
 
     def _act(self, action: str, node_id: NodeId, payload: bytes) -> None:
-        """What cannot be done to this node now is a proposal instead."""
+        """Perform an action, or propose a command if the action is not possible right now."""
         network, generator, is_up = self.network, self.generator, node_id in self.network.nodes
         match action:
             case "cut":

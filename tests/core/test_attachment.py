@@ -71,10 +71,8 @@ WORK: dict[str, Event] = {
 
 
 @pytest.mark.parametrize("work", WORK)
-def test_MG_5_a_leader_does_not_sleep_over_what_it_has_begun(work: str) -> None:
-    """All nodes are live, and nothing of this group gets through: it goes on asking, or
-    says that it has given up.
-    """
+def test_MG_5_a_leader_keeps_a_deadline_while_work_is_pending(work: str) -> None:
+    """All nodes are live, but this group's messages are lost: the leader must retry or time out."""
     raft, turns = make_leader(
         configuration=voters_of(1, 2, 3, 4), liveness=dict.fromkeys((2, 3, 4, 5), NEVER)
     )
@@ -101,7 +99,8 @@ def test_an_attached_follower_is_as_sticky_as_its_leaders_node_is_live() -> None
     raft.step(RequestVote(N3, N1, 2, NOTHING), 49 * E)
     assert raft.term == 1
     raft.step(PeerDown(2), 50 * E)
-    # Silent for E already: a part of E more, so that many groups do not start at once.
+    # The leader has already been silent for E. The extra random delay staggers the groups'
+    # elections.
     assert 50 * E <= raft.deadline < 51 * E
     deadline = raft.deadline
     raft.step(TimePassed(), deadline - 1)
@@ -111,7 +110,7 @@ def test_an_attached_follower_is_as_sticky_as_its_leaders_node_is_live() -> None
     assert turns.settle(deadline)[0] == Detach(N1, N2, 1)
 
 
-def test_a_node_that_returns_in_time_is_followed_on() -> None:
+def test_follower_stays_attached_if_the_leaders_node_returns_in_time() -> None:
     liveness = {2: 50 * E}
     raft, turns = attached(liveness)
     raft.step(PeerDown(2), 50 * E)
@@ -124,8 +123,8 @@ def test_a_node_that_returns_in_time_is_followed_on() -> None:
     assert turns.settle(60 * E) == []
 
 
-def test_a_leader_that_was_heard_is_given_its_timeout() -> None:
-    """Its node's disk may hang while its messages flow."""
+def test_a_recent_heartbeat_gives_the_leader_a_full_timeout() -> None:
+    """The leader's node may count as down because its disk hangs, yet still send messages."""
     liveness = {2: 10 * E}
     raft, _ = attached(liveness)
     raft.step(Heartbeat(N2, N1, 1, 0), 10 * E - 1)
@@ -157,7 +156,7 @@ def test_an_attach_of_an_older_term_is_refused() -> None:
     assert leader.role is Role.LEADER
     leader.step(AttachRefused(N2, N1, 5), 0)
     assert (leader.role, leader.term) == (Role.FOLLOWER, 5)
-    # The old term, so that no follower counts on a leader that does not lead.
+    # It detaches in the old term, so that no follower keeps relying on a deposed leader.
     assert turns.settle(0) == [Detach(N1, N2, 4), Detach(N1, N3, 4)]
 
 
@@ -165,7 +164,7 @@ def test_a_repeated_attach_is_not_greeted_again() -> None:
     raft, turns = attached({2: NEVER})
     raft.step(Attach(N2, N1, 1), 5)
     assert turns.settle(5) == []
-    # Unless the greeting may be lost.
+    # The greeting is repeated only if it may have been lost.
     raft.step(Unreachable(3), 5)
     assert turns.settle(5) == []
     raft.step(Unreachable(2), 5)
@@ -189,7 +188,7 @@ def test_a_follower_that_learns_of_a_higher_term_detaches() -> None:
     raft, turns = attached({2: NEVER})
     raft.step(Heartbeat(N3, N1, 2, 0), 10)
     ready = turns.take()
-    # The term told has ended and is durable: it need not wait for the new one.
+    # The Detach carries the old term, which is durable, so it need not wait for the write.
     assert ready.messages == (Detach(N1, N2, 1),)
     assert raft.leader == 3
 
@@ -200,7 +199,7 @@ def test_a_follower_does_not_detach_from_a_leader_that_leads_again() -> None:
     assert turns.take().messages == ()
 
 
-def test_a_leader_counts_a_detached_member_only_while_it_speaks() -> None:
+def test_a_detached_member_counts_for_quorum_only_while_it_responds() -> None:
     liveness = {2: NEVER, 3: NEVER}
     raft, turns = make_leader(liveness=liveness)
     assert raft.deadline == NEVER
@@ -210,7 +209,7 @@ def test_a_leader_counts_a_detached_member_only_while_it_speaks() -> None:
     assert raft.deadline == 11 * E + 5
     raft.step(Detach(Member(9, EntryId(1, 1)), N1, 1), 10 * E + 5)
     assert raft.dropped == {"stranger": 1}
-    # It speaks again, in this term: it is called back, and counts again.
+    # When the member responds again in this term, it is reattached and counts toward the quorum.
     raft.step(HeartbeatReply(N2, N1, 1, 1), 11 * E)
     assert turns.settle(11 * E) == [Attach(N1, N2, 1), Heartbeat(N1, N2, 1, 1)]
     assert raft.deadline == NEVER
@@ -222,22 +221,20 @@ def test_a_leader_counts_a_detached_member_only_while_it_speaks() -> None:
     assert turns.settle(21 * E) == [Detach(N1, N2, 1), Detach(N1, N3, 1)]
 
 
-def test_a_detached_member_whose_node_returns_is_called_back() -> None:
+def test_a_detached_member_is_reattached_when_its_node_returns() -> None:
     liveness = {2: NEVER, 3: NEVER}
     raft, turns = make_leader(liveness=liveness)
     raft.step(Detach(N2, N1, 1), 10 * E)
     raft.step(PeerUp(2, restarted=False), 10 * E)
     assert turns.settle(10 * E) == [Attach(N1, N2, 1), Heartbeat(N1, N2, 1, 1)]
-    # Not for nodes that host no member.
+    # Events for nodes that host no member are ignored.
     raft.step(PeerUp(9), 10 * E)
     raft.step(PeerDown(9), 10 * E)
     assert turns.settle(10 * E) == []
 
 
-def test_check_quorum_comes_before_what_relies_on_it() -> None:
-    """The process stood still for three seconds: on resume it must not answer
-    anything as the leader it was.
-    """
+def test_check_quorum_runs_before_a_proposal_is_accepted() -> None:
+    """After a three-second pause, the process must not serve any request as the leader."""
     raft, turns = make_leader(liveness={2: E, 3: E})
     raft.step(Propose("late", b"x"), 3 * E)
     ready = turns.take()
@@ -246,7 +243,7 @@ def test_check_quorum_comes_before_what_relies_on_it() -> None:
     assert ready.accepted == ()
 
 
-def test_live_members_are_the_nodes_business_until_they_go_down() -> None:
+def test_leader_needs_no_timer_while_a_quorum_of_nodes_is_live() -> None:
     liveness = {2: 5 * E, 3: 7 * E}
     raft, _ = make_leader(liveness=liveness)
     assert raft.deadline == NEVER
@@ -256,8 +253,8 @@ def test_live_members_are_the_nodes_business_until_they_go_down() -> None:
     assert raft.role is Role.FOLLOWER
 
 
-def test_a_node_that_is_found_dead_before_its_time_counts_no_more() -> None:
-    """Its disk hangs, say: the node moves the point back, and says so."""
+def test_a_node_declared_down_early_stops_counting_for_quorum() -> None:
+    """For example, the peer's disk hangs: the node shortens its liveness and reports PeerDown."""
     liveness = {2: NEVER, 3: NEVER}
     raft, _ = make_leader(liveness=liveness)
     raft.step(TimePassed(), 5 * E)
@@ -267,7 +264,7 @@ def test_a_node_that_is_found_dead_before_its_time_counts_no_more() -> None:
     assert raft.role is Role.FOLLOWER
 
 
-def test_contact_counts_without_any_pulse() -> None:
+def test_responses_count_for_quorum_without_node_heartbeats() -> None:
     raft, turns = make_leader()
     assert raft.deadline == E
     raft.step(HeartbeatReply(N2, N1, 1, 1), E - 1)
@@ -279,9 +276,9 @@ def test_contact_counts_without_any_pulse() -> None:
     assert len(turns.settle(2 * E)) == 2
 
 
-def test_questions_are_no_contact() -> None:
-    """If no follower hears a leader, they ask it for votes all the time. That must not keep it in
-    office.
+def test_pre_votes_do_not_count_for_check_quorum() -> None:
+    """Followers that cannot hear the leader keep sending it pre-votes. These must not satisfy
+    CheckQuorum.
     """
     raft, turns = make_leader()
     raft.step(PreVote(N2, N1, 2, EntryId(1, 1)), E - 1)
@@ -290,10 +287,8 @@ def test_questions_are_no_contact() -> None:
     assert turns.settle(E)
 
 
-def test_whoever_follows_a_former_leader_is_told() -> None:
-    """If an attach line was overtaken by its detach line, a follower must not stay attached to a
-    node that does not lead.
-    """
+def test_a_former_leader_detaches_remaining_followers() -> None:
+    """If a Detach overtakes its Attach, the follower must not stay attached to a former leader."""
     raft, turns = make_leader()
     raft.step(TimePassed(), E)
     turns.settle(E)
@@ -323,8 +318,8 @@ def test_MG_7_leader_restarts_while_followers_sleep(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_follower_restarts_so_quickly_that_nobody_missed_it(seed: int) -> None:
-    """It has forgotten what is committed, and the group is quiet: the leader must tell it."""
+def test_a_quickly_restarted_follower_relearns_the_commit_index(seed: int) -> None:
+    """The follower lost its commit index and the group is idle, so the leader must resend it."""
     network = Network(seed=seed)
     network.elect(1)
     network.propose(1, b"a", b"b")
@@ -336,19 +331,19 @@ def test_a_follower_restarts_so_quickly_that_nobody_missed_it(seed: int) -> None
     assert network.nodes[1].deadline == NEVER
 
 
-def test_a_restart_is_noticed_by_what_it_has_forgotten() -> None:
-    """No event of the node, only the greeting of the new process."""
+def test_a_restart_is_detected_from_a_lower_commit_index() -> None:
+    """There is no PeerUp event, only the greeting from the restarted process."""
     liveness = {2: NEVER, 3: NEVER}
     raft, turns = make_leader(liveness=liveness)
     assert raft.deadline == NEVER
     raft.step(HeartbeatReply(N2, N1, 1, 0), 10 * E)
-    # Again, as fast as it likes: it is told once, by the next pulse.
+    # However often it repeats, the follower is notified once, with the next node heartbeat.
     raft.step(HeartbeatReply(N2, N1, 1, 0), 10 * E + 1)
     assert raft.tell_commits(10 * E + H) == [Committed(N1, N2, 1, 1)]
     assert not raft.has_commit_to_tell
 
 
-def test_an_append_speaks_for_the_leader_too() -> None:
+def test_an_append_resets_the_election_timer() -> None:
     raft = make_raft(term=1)
     now = raft.deadline - 1
     raft.step(AppendEntries(N2, N1, 1, NOTHING, 0), now)
@@ -369,10 +364,8 @@ SPOKEN = {
 
 @pytest.mark.parametrize("is_attached", [False, True])
 @pytest.mark.parametrize("name", SPOKEN)
-def test_whatever_a_leader_says_puts_off_the_next_election(name: str, is_attached: bool) -> None:
-    """Also what a follower refuses: it takes a leader many messages to find
-    where the two logs part.
-    """
+def test_any_leader_message_resets_the_election_timer(name: str, is_attached: bool) -> None:
+    """Rejected messages count too, since finding where two logs diverge can take many of them."""
     raft = make_raft(log=[1, 1], term=3, liveness={2: 0})
     raft.step(Heartbeat(N2, N1, 3, commit=1), 0)
     if is_attached:
@@ -383,7 +376,7 @@ def test_whatever_a_leader_says_puts_off_the_next_election(name: str, is_attache
     raft.step(SPOKEN[name], now)
     raft.step(TimePassed(), now)
     assert now + E <= raft.deadline < now + 2 * E
-    # Nor does it help others before that.
+    # Nor does it grant pre-votes before that timeout.
     turns = Turns(raft, first=1000)
     turns.settle(now)
     raft.step(PreVote(N3, N1, 4, EntryId(9, 99)), now + E - 1)
@@ -406,7 +399,7 @@ def test_whatever_a_leader_says_puts_off_the_next_election(name: str, is_attache
     ],
     ids=lambda message: f"{type(message).__name__} of {message.source} in {message.term}",
 )
-def test_what_others_say_does_not_put_it_off(message: Message) -> None:
+def test_messages_from_non_leaders_do_not_reset_the_timer(message: Message) -> None:
     raft = make_raft(log=[1, 1], term=3)
     raft.step(Heartbeat(N2, N1, 3, 0), 0)
     Turns(raft).settle(0)
@@ -415,9 +408,9 @@ def test_what_others_say_does_not_put_it_off(message: Message) -> None:
     assert (raft.deadline, raft.leader) == (deadline, 2)
 
 
-def test_a_leader_whose_disk_hangs_leads_no_longer() -> None:
-    """Its peers count its node as dead by then; but it would call everybody back who asks,
-    and never apply anything.
+def test_a_leader_whose_disk_hangs_steps_down() -> None:
+    """Its peers consider its node down, but it would keep reattaching followers that campaign, and
+    never apply anything.
     """
     liveness = {1: NEVER, 2: NEVER, 3: NEVER}
     raft, turns = make_leader(liveness=liveness)
@@ -437,7 +430,7 @@ def test_nobody_campaigns_while_its_disk_hangs() -> None:
         raft.step(TimePassed(), now)
         assert (raft.role, raft.term) == (Role.FOLLOWER, 0)
         assert E <= raft.deadline - now < 2 * E
-    # In the middle of an election: it waits for its disk, and does not run through terms.
+    # If the disk hangs during an election, the candidate waits instead of incrementing its term.
     liveness[1] = NEVER
     raft.step(TimePassed(), raft.deadline)
     raft.step(PreVoteReply(N2, N1, 1, granted=True), raft.deadline - 1)

@@ -11,7 +11,7 @@ from trioraft.core import GroupConfig
 
 @pytest.mark.parametrize("name", [field.name for field in attrs.fields(GroupConfig)])
 @pytest.mark.parametrize("value", [-1, 1 << 60, 1.5, True, "1", None])
-def test_a_limit_out_of_range_is_named(name: str, value: object) -> None:
+def test_an_out_of_range_limit_is_rejected_by_name(name: str, value: object) -> None:
     if name == "lease_reads" and value is True:
         return
     with pytest.raises(ConfigError, match=name):
@@ -30,12 +30,12 @@ MAY_BE_NOTHING = {
 @pytest.mark.parametrize(
     "name", sorted({field.name for field in attrs.fields(GroupConfig)} - MAY_BE_NOTHING)
 )
-def test_a_limit_of_nothing_is_named(name: str) -> None:
+def test_a_zero_limit_is_rejected_by_name(name: str) -> None:
     with pytest.raises(ConfigError, match=name):
         GroupConfig(**{name: 0})
 
 
-def test_nothing_need_be_kept() -> None:
+def test_retention_limits_may_be_zero() -> None:
     assert GroupConfig(**dict.fromkeys(MAY_BE_NOTHING, 0)).keep_entries == 0
 
 

@@ -32,7 +32,7 @@ NODE_IDS = st.integers(1, 7)
 
 @st.composite
 def settled(draw: st.DrawFn) -> Configuration:
-    """Any configuration that is not joint, with members of several lives."""
+    """Generate a non-joint configuration whose members have various replica numbers."""
     voters = draw(st.frozensets(NODE_IDS, min_size=1, max_size=5))
     learners = draw(st.frozensets(NODE_IDS, max_size=3)) - voters
     replicas = {
@@ -72,7 +72,7 @@ def test_members_and_voters_come_in_id_order() -> None:
     assert str(Configuration.bootstrap([2, 1])) == "(1 2)"
 
 
-def test_a_member_is_a_node_in_its_present_life() -> None:
+def test_a_member_is_a_node_id_and_a_replica_number() -> None:
     configuration = Configuration({1, 2}, replicas={2: ADDED_BY})
     assert configuration.member(1) == Member(1, NOTHING)
     assert configuration.member(2) == Member(2, ADDED_BY)
@@ -80,7 +80,7 @@ def test_a_member_is_a_node_in_its_present_life() -> None:
         configuration.member(3)
 
 
-def test_the_replicas_given_are_not_shared() -> None:
+def test_the_replicas_mapping_is_copied() -> None:
     replicas = {1: ADDED_BY}
     configuration = Configuration({1}, replicas=replicas)
     replicas[1] = NOTHING
@@ -105,18 +105,18 @@ def test_the_replicas_given_are_not_shared() -> None:
     ],
     ids=str,
 )
-def test_a_contradiction_is_refused(sets: dict[str, Any]) -> None:
+def test_an_invalid_configuration_is_rejected(sets: dict[str, Any]) -> None:
     with pytest.raises(ConfigError):
         Configuration(**sets)
 
 
-def test_a_group_begins_with_a_voter() -> None:
+def test_bootstrap_requires_a_voter() -> None:
     with pytest.raises(ConfigError, match="at least one voter"):
         Configuration.bootstrap([])
 
 
 @for_all(settled(), targets())
-def test_a_configuration_survives_being_taken_apart(
+def test_a_configuration_round_trips_through_its_fields(
     configuration: Configuration, target: Target
 ) -> None:
     for each in (configuration, enter_joint(configuration, target, ADDED_BY)):
@@ -143,8 +143,8 @@ def test_a_target_is_reached_in_at_most_two_steps(
 
 @for_all(settled(), targets())
 def test_quorums_overlap_from_step_to_step(configuration: Configuration, target: Target) -> None:
-    """Dissertation 4.1, 4.3: at no moment can two disjoint majorities decide, with the old and the
-    new configuration in force at once.
+    """Dissertation 4.1, 4.3: there are no disjoint quorums while the old and new configurations are
+    both in use.
     """
     step = configuration
     for _ in range(2):
@@ -165,8 +165,8 @@ def quorums(configuration: Configuration) -> list[frozenset[NodeId]]:
 
 
 @for_all(settled(), targets())
-def test_a_life_has_one_replica_number(configuration: Configuration, target: Target) -> None:
-    """Who stays keeps its number through promotion and demotion; who is new gets the position of
+def test_a_member_keeps_its_replica_number(configuration: Configuration, target: Target) -> None:
+    """A member keeps its replica number through promotion and demotion. A new member gets the id of
     the entry that added it.
     """
     joint = enter_joint(configuration, target, ADDED_BY)
@@ -179,7 +179,7 @@ def test_a_life_has_one_replica_number(configuration: Configuration, target: Tar
 
 
 @for_all(settled(), targets())
-def test_a_small_change_ends_where_joint_consensus_would(
+def test_a_simple_change_has_the_same_result_as_joint_consensus(
     configuration: Configuration, target: Target
 ) -> None:
     if len(configuration.voters ^ target.voters) > 1:
@@ -193,7 +193,7 @@ def test_a_small_change_ends_where_joint_consensus_would(
 
 
 @for_all(settled(), targets())
-def test_a_voter_that_shall_learn_votes_until_the_old_half_is_dropped(
+def test_a_demoted_voter_votes_until_joint_consensus_ends(
     configuration: Configuration, target: Target
 ) -> None:
     joint = enter_joint(configuration, target, ADDED_BY)
@@ -202,7 +202,7 @@ def test_a_voter_that_shall_learn_votes_until_the_old_half_is_dropped(
     assert leave_joint(joint, LEFT_BY).learners == target.learners
 
 
-def test_a_node_added_again_begins_a_new_life() -> None:
+def test_a_re_added_node_gets_a_new_replica_number() -> None:
     alone = simple(Configuration.bootstrap([1, 2]), Target(frozenset({1})), EntryId(1, 3))
     again = simple(alone, Target(frozenset({1, 2})), EntryId(1, 4))
     assert again.member(2) == Member(2, EntryId(1, 4), alone.genesis)
@@ -234,7 +234,9 @@ NOBODY = Target(frozenset(), frozenset({1}))
         ),
     ],
 )
-def test_a_refusal_has_a_name(kind: str, change: Callable[[], Configuration]) -> None:
+def test_each_rejected_change_has_an_error_kind(
+    kind: str, change: Callable[[], Configuration]
+) -> None:
     with pytest.raises(ChangeRefusedError) as refused:
         change()
     assert refused.value.kind == kind
@@ -242,9 +244,7 @@ def test_a_refusal_has_a_name(kind: str, change: Callable[[], Configuration]) ->
 
 
 def test_mb_12_the_last_voter_cannot_be_removed_or_demoted() -> None:
-    """MB-12: refused before the log: remove the only voter, demote it, empty target,
-    demote it beside a learner.
-    """
+    """MB-12: removing or demoting the only voter is rejected, with or without other learners."""
     alone = Configuration.bootstrap([1])
     with_learner = Configuration({1}, learners={2})
     for configuration, learners in [
@@ -258,10 +258,8 @@ def test_mb_12_the_last_voter_cannot_be_removed_or_demoted() -> None:
         assert refused.value.kind == "removes_all_voters"
 
 
-def test_mb_3_a_second_change_is_refused_and_the_pending_one_unharmed() -> None:
-    """MB-3: the refusal says that a change is under way, and the same
-    target again goes on with it.
-    """
+def test_mb_3_a_second_change_is_rejected_and_the_pending_one_continues() -> None:
+    """MB-3: the error reports a change in progress, and repeating its target continues it."""
     target, other = (Target(frozenset({3, 4, last}), frozenset({1})) for last in (5, 6))
     joint = next_configuration(Configuration.bootstrap([1, 2, 3]), target, ADDED_BY)
     with pytest.raises(ChangeRefusedError, match="in progress"):

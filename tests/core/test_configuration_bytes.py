@@ -27,7 +27,7 @@ nodes = st.sets(st.integers(1, (1 << 32) - 1), max_size=6)
 
 
 @for_all(nodes, nodes, nodes, st.data())
-def test_what_is_encoded_is_decoded(
+def test_configurations_round_trip(
     voters: set[int], outgoing: set[int], learners: set[int], data: st.DataObject
 ) -> None:
     next_learners = (
@@ -47,7 +47,7 @@ def test_what_is_encoded_is_decoded(
     assert (decoded, decoded.index) == (configuration, index)
 
 
-def test_every_cut_and_every_addition_is_refused() -> None:
+def test_truncated_or_padded_input_is_rejected() -> None:
     data = encode_configuration(JOINT)
     assert decode_configuration(data) == JOINT
     for size in range(len(data)):
@@ -57,7 +57,7 @@ def test_every_cut_and_every_addition_is_refused() -> None:
         decode_configuration(data + b"\0")
 
 
-def test_every_flipped_bit_is_refused_or_gives_another_configuration() -> None:
+def test_every_bit_flip_is_rejected_or_changes_the_configuration() -> None:
     data = encode_configuration(JOINT)
     for position in range(8 * len(data)):
         flipped = bytearray(data)
@@ -72,7 +72,8 @@ def test_every_flipped_bit_is_refused_or_gives_another_configuration() -> None:
 @pytest.mark.parametrize(
     "configuration, other",
     [
-        # Members out of order, a voter who learns too, node 0, a learner to be that does not vote.
+        # Unsorted members; a voter that is also a learner; node 0; a future learner that is not an
+        # outgoing voter.
         (
             Configuration(frozenset({1, 2})),
             b"\x02\0\2\0\0\0\1\0\0\0"
@@ -87,7 +88,7 @@ def test_every_flipped_bit_is_refused_or_gives_another_configuration() -> None:
         (Configuration(frozenset({1})), b"\1\0\1\0\0\0\0\0\0\0\1\0\1\0\0\0\1\0\0\0" + bytes(16)),
     ],
 )
-def test_other_ways_to_say_it_are_refused(configuration: Configuration, other: bytes) -> None:
+def test_non_canonical_encodings_are_rejected(configuration: Configuration, other: bytes) -> None:
     assert encode_configuration(configuration) != bytes(8) + other
     with pytest.raises(BadConfigurationError):
         decode_configuration(bytes(8) + other)

@@ -65,7 +65,7 @@ def test_EL_1_vote_survives_a_crash() -> None:
     raft.step(request(N2, 5), 0)
     ready = raft.take_ready(1)
     assert ready.hard_state == HardState(5, 2)
-    # No grant leaves before the sync: it is not among the messages that leave at once.
+    # The vote is not sent before the sync, so it is not among the immediate messages.
     assert ready.messages == ()
     assert ready.after_write == (RequestVoteReply(N1, N2, 5, granted=True),)
     # A crash after the sync: the vote is on disk, and no other candidate gets it.
@@ -144,7 +144,7 @@ def test_EL_5_a_split_vote_waits_for_no_voter_that_is_down(is_down: bool) -> Non
     assert (E < raft.deadline < 2 * E) is is_down
 
 
-def test_EL_5_the_timeout_is_drawn_anew() -> None:
+def test_EL_5_the_timeout_is_randomized_for_each_election() -> None:
     raft = make_raft()
     drawn = set()
     for _ in range(50):
@@ -163,7 +163,7 @@ def test_EL_9_vote_from_a_stranger() -> None:
     turns = Turns(raft)
     raft.step(Campaign(), 0)
     turns.settle(0)
-    # Pre-votes of a stranger and of n3's former life count as little as votes do.
+    # Pre-votes from a non-member or from n3's former replica are ignored, as are their votes.
     raft.step(PreVoteReply(Member(9, EntryId(1, 1)), N1, 1, granted=True), 0)
     raft.step(PreVoteReply(N3, N1, 1, granted=True), 0)
     assert raft.role is Role.PRE_CANDIDATE
@@ -206,7 +206,7 @@ def test_the_own_vote_counts_when_it_is_durable() -> None:
     assert raft.role is Role.LEADER
 
 
-def test_a_vote_that_becomes_durable_after_its_term_counts_for_nothing() -> None:
+def test_own_vote_is_ignored_if_durable_only_after_its_term() -> None:
     raft = make_raft(configuration=voters_of(1))
     raft.step(TimePassed(), 0)
     assert (raft.role, raft.term) == (Role.CANDIDATE, 1)
@@ -237,9 +237,7 @@ def test_a_lost_election_makes_a_follower_of_the_same_term() -> None:
 def test_MB_2_an_election_takes_both_halves_of_a_joint_configuration(
     whole: tuple[int, int], rest: tuple[int, int]
 ) -> None:
-    """Paper 6, for the pre-vote and for the vote: one half alone may be what
-    another candidate has without.
-    """
+    """Paper 6, for pre-votes and votes: another candidate could win without either single half."""
     for is_won in (True, False):
         raft = make_raft(configuration=JOINT)
         turns = Turns(raft)
@@ -273,7 +271,7 @@ def test_MB_2_a_voter_that_stays_alone_still_needs_the_old_half() -> None:
     assert raft.role is Role.PRE_CANDIDATE
 
 
-def test_a_candidate_without_answers_asks_again() -> None:
+def test_a_candidate_without_responses_retries() -> None:
     raft = make_raft()
     raft.step(Campaign(), 0)
     raft.step(PreVoteReply(N2, N1, 1, granted=True), 0)
@@ -282,8 +280,8 @@ def test_a_candidate_without_answers_asks_again() -> None:
     assert (raft.role, raft.term) == (Role.PRE_CANDIDATE, 1)
 
 
-def test_a_late_process_hears_its_leader_before_its_own_clock() -> None:
-    """Its timer has run out while the leader's words lay in the inbox: they came in time."""
+def test_a_paused_process_handles_leader_messages_before_its_timer() -> None:
+    """The election timer expired while the leader's message was queued, so it still counts."""
     for message in (
         AppendEntries(N2, N1, 1, NOTHING, 0),
         Heartbeat(N2, N1, 1, 0),
@@ -301,7 +299,7 @@ def test_a_late_process_hears_its_leader_before_its_own_clock() -> None:
         assert raft.role is Role.PRE_CANDIDATE
 
 
-def test_a_late_process_counts_votes_before_its_own_clock() -> None:
+def test_a_paused_process_counts_votes_before_its_timer() -> None:
     raft = make_raft()
     turns = Turns(raft)
     raft.step(Campaign(), 0)
@@ -314,10 +312,10 @@ def test_a_late_process_counts_votes_before_its_own_clock() -> None:
     assert raft.role is Role.LEADER
 
 
-# Who may be there to vote
+# Elections and peer liveness
 
 
-def test_nobody_is_asked_while_a_majority_is_known_to_be_down() -> None:
+def test_no_pre_votes_are_sent_while_a_majority_is_down() -> None:
     liveness = {1: NEVER, 2: 0, 3: 0}
     raft = make_raft(liveness=liveness)
     turns = Turns(raft)
@@ -334,9 +332,9 @@ def test_nobody_is_asked_while_a_majority_is_known_to_be_down() -> None:
     assert {type(message) for message in turns.settle(51 * E)} == {PreVote}
 
 
-def test_replica_without_a_leader_is_told_only_what_it_waits_for() -> None:
-    """A busy node takes others for dead and live again: its groups must not
-    make it busier each time.
+def test_leaderless_replica_subscribes_only_to_relevant_peer_events() -> None:
+    """An overloaded node sees its peers flap between down and up. Its groups must not add load on
+    each transition.
     """
     liveness = {2: NEVER, 3: NEVER}
     raft = make_raft(term=1, liveness=liveness)
@@ -381,7 +379,7 @@ def test_a_leader_is_forgotten_when_it_is_down_with_a_majority() -> None:
     assert turns.settle(2 * E) == [Detach(N1, N2, 1)]
 
 
-def test_a_round_that_brought_nothing_is_not_repeated_without_a_majority() -> None:
+def test_a_failed_pre_vote_is_not_retried_without_a_live_majority() -> None:
     liveness = {2: NEVER, 3: NEVER}
     raft = make_raft(liveness=liveness)
     raft.step(TimePassed(), raft.deadline)
@@ -404,7 +402,7 @@ def test_a_round_that_brought_nothing_is_not_repeated_without_a_majority() -> No
         (Configuration(frozenset({1, 4, 5}), frozenset({1, 2, 3})), {4, 5}, False),
     ],
 )
-def test_a_majority_is_one_of_each_half_and_whom_nothing_is_known_of_may_be_there(
+def test_campaigning_needs_both_majorities_and_unknown_peers_count_as_live(
     configuration: Configuration, down: set[int], asks: bool
 ) -> None:
     raft = make_raft(configuration=configuration, liveness=dict.fromkeys(down, 0))
@@ -412,7 +410,7 @@ def test_a_majority_is_one_of_each_half_and_whom_nothing_is_known_of_may_be_ther
     assert raft.role is (Role.PRE_CANDIDATE if asks else Role.FOLLOWER)
 
 
-def test_who_is_told_to_campaign_does_so_whoever_is_there() -> None:
+def test_an_explicit_campaign_ignores_peer_liveness() -> None:
     raft = make_raft(liveness={2: 0, 3: 0})
     raft.step(Campaign(), 0)
     assert raft.role is Role.PRE_CANDIDATE
@@ -434,7 +432,7 @@ def test_a_single_voter_elects_itself_at_once() -> None:
 
 
 @pytest.mark.parametrize("node_id", [3, 4])
-def test_learners_and_strangers_never_campaign(node_id: int) -> None:
+def test_learners_and_non_members_never_campaign(node_id: int) -> None:
     raft = make_raft(node_id, voters_of(1, 2, learners=[3]))
     assert raft.deadline == NEVER
     raft.step(Campaign(), 0)
@@ -443,7 +441,7 @@ def test_learners_and_strangers_never_campaign(node_id: int) -> None:
     assert not raft.has_ready
 
 
-def test_a_former_life_never_campaigns() -> None:
+def test_a_former_replica_never_campaigns() -> None:
     configuration = Configuration(frozenset({1, 2}), replicas={1: EntryId(3, 5), 2: NOTHING})
     raft = Raft(
         N1,
@@ -478,14 +476,14 @@ def test_a_pre_candidate_grants_a_vote_of_its_term() -> None:
     assert raft.role is Role.FOLLOWER
 
 
-def test_a_granted_vote_waits_for_its_outcome() -> None:
+def test_granting_a_vote_resets_the_election_timer() -> None:
     raft = make_raft(term=1)
     now = raft.deadline - 1
     raft.step(request(N2, 1), now)
     assert raft.deadline >= now + E
 
 
-def test_requests_of_lower_terms_are_told_the_present_one() -> None:
+def test_stale_vote_requests_are_rejected_with_the_current_term() -> None:
     raft = make_raft(term=5)
     assert ask(raft, request(N2, 4)) == [RequestVoteReply(N1, N2, 5, granted=False)]
     assert ask(raft, PreVote(N2, N1, 4, NOTHING)) == [PreVoteReply(N1, N2, 5, granted=False)]
@@ -493,7 +491,7 @@ def test_requests_of_lower_terms_are_told_the_present_one() -> None:
     assert raft.dropped == {"stale term": 2}
 
 
-def test_what_is_not_for_this_replica_is_dropped() -> None:
+def test_misaddressed_messages_are_dropped() -> None:
     raft = make_raft()
     raft.step(request(N2, 9, target=N3), 0)
     raft.step(request(N1, 9), 0)
@@ -520,7 +518,7 @@ def test_a_leader_cannot_be_a_candidate() -> None:
     assert raft.role is Role.LEADER
 
 
-def test_the_ballot_guards_itself() -> None:
+def test_the_ballot_rejects_a_repeated_term_or_second_vote() -> None:
     raft = make_raft(term=3, vote=2)
     with pytest.raises(InvariantError, match="term 3 does not follow term 3"):
         raft.ballot.enter(3)
@@ -530,15 +528,15 @@ def test_the_ballot_guards_itself() -> None:
         raft.ballot.cast(3)
 
 
-def test_a_log_without_its_term_is_refused() -> None:
-    """Term and vote are durable before any entry of the term: a node that cannot
-    read its vote does not vote.
+def test_a_log_ahead_of_the_durable_term_is_rejected() -> None:
+    """Term and vote are durable before any entry of that term. A node that has lost its vote must
+    not vote.
     """
     with pytest.raises(InvariantError, match="ends with 2@2, but the durable term is 1"):
         make_raft(log=[1, 2], term=1)
 
 
-def test_tables_must_be_complete() -> None:
+def test_handler_tables_must_be_complete() -> None:
     tables = {role: dict(table) for role, table in HANDLERS.items()}
     check_complete(tables)
     del tables[Follower][Propose]
@@ -592,7 +590,7 @@ def test_a_leader_that_nobody_hears_is_replaced(seed: int) -> None:
 def test_MB_2_a_leader_needs_a_live_majority_of_both_halves(
     dead: tuple[int, int], role: Role
 ) -> None:
-    """Without that, others may be elected, and it could not know."""
+    """Otherwise another leader could be elected without its knowledge."""
     liveness = {node_id: 0 if node_id in dead else NEVER for node_id in (2, 3, 4, 5)}
     raft, _ = make_leader(configuration=JOINT, liveness=liveness, is_settled=False)
     raft.step(TimePassed(), E - 1)
@@ -633,14 +631,14 @@ def test_a_follower_with_a_leader_refuses_to_replace_it() -> None:
     assert raft.dropped == {"sticky": 1}
     assert raft.term == 1
     assert ask(raft, PreVote(N3, N1, 2, NOTHING), E) == [PreVoteReply(N1, N3, 2, granted=True)]
-    # LT-6: the leader itself has asked for this election.
+    # LT-6: the leader itself requested this election.
     ask(raft, Heartbeat(N2, N1, 1, 0), E)
     assert ask(raft, request(N3, 2, transfer=True), E) == [
         RequestVoteReply(N1, N3, 2, granted=True)
     ]
 
 
-def test_a_leader_that_asks_to_be_elected_leads_no_longer() -> None:
+def test_a_follower_grants_a_pre_vote_to_its_own_leader() -> None:
     raft = make_raft(liveness={2: NEVER})
     raft.step(Attach(N2, N1, 1), 0)
     raft.step(Persisted(raft.take_ready(1).sequence), 0)
@@ -649,7 +647,7 @@ def test_a_leader_that_asks_to_be_elected_leads_no_longer() -> None:
     assert raft.leader == 2
 
 
-def test_a_leader_sticks_to_itself_and_calls_the_asker() -> None:
+def test_a_leader_rejects_vote_requests_and_reattaches_the_sender() -> None:
     raft, turns = make_leader(liveness={2: NEVER, 3: NEVER})
     for message in (PreVote(N2, N1, 2, EntryId(1, 1)), request(N2, 2, EntryId(1, 1))):
         raft.step(message, 0)
@@ -661,15 +659,15 @@ def test_a_leader_sticks_to_itself_and_calls_the_asker() -> None:
 
 
 def test_a_stuck_candidate_is_freed() -> None:
-    """A candidate of a higher term answers the leader of a lower one, which steps down: else it
-    would be stuck for ever.
+    """A candidate with a higher term responds to the leader, which steps down. Otherwise the
+    candidate would be stuck forever.
     """
     network = Network()
     network.elect(1)
     network.isolate(3)
     network.wait(2 * E)
     network.campaign(3)
-    # It had won a pre-vote before it was cut off.
+    # Simulate a pre-vote that it won before the partition.
     network.inject(PreVoteReply(N1, N3, 2, granted=True))
     network.deliver()
     assert network.nodes[3].term == 2
@@ -681,7 +679,7 @@ def test_a_stuck_candidate_is_freed() -> None:
     assert terms.pop() >= 2
 
 
-def test_answers_to_leaders_of_the_past() -> None:
+def test_responses_to_a_stale_leader_make_it_step_down() -> None:
     raft = make_raft(term=5)
     answers = (
         ask(raft, AppendEntries(N2, N1, 4, NOTHING, 0))
@@ -702,7 +700,7 @@ def test_answers_to_leaders_of_the_past() -> None:
         assert [message for message in turns.settle(0) if not isinstance(message, Detach)] == []
 
 
-def test_no_message_tells_a_term_that_is_not_durable() -> None:
+def test_no_message_carries_a_term_that_is_not_durable() -> None:
     raft = make_raft(term=1)
     raft.step(Heartbeat(N2, N1, 3, 0), 0)
     raft.step(PreVote(N3, N1, 2, NOTHING), 0)
@@ -716,8 +714,8 @@ def test_no_message_tells_a_term_that_is_not_durable() -> None:
     assert raft.take_ready(3).messages == (greeting(N1, N2, 3),)
 
 
-def test_refused_pre_votes_back_off() -> None:
-    """n1-n3 cut, both see n2: n3 asks less and less often, and is back at once when the link is."""
+def test_rejected_pre_votes_back_off() -> None:
+    """n1 and n3 are partitioned but both reach n2. n3 backs off until the link heals."""
     network = Network()
     network.elect(1)
     network.cut(1, 3)
@@ -733,7 +731,7 @@ def test_refused_pre_votes_back_off() -> None:
     assert network.nodes[3].refused_rounds == 0
 
 
-def test_a_refusal_counts_once_a_round_also_when_the_round_times_out() -> None:
+def test_a_rejected_round_counts_once_even_if_it_times_out() -> None:
     raft = make_raft(configuration=voters_of(1, 2, 3, 4, 5), term=3)
     raft.step(Campaign(), 0)
     raft.step(PreVoteReply(N2, N1, 2, granted=False), 0)
@@ -751,14 +749,14 @@ def test_a_refusal_counts_once_a_round_also_when_the_round_times_out() -> None:
     assert 4 * E <= raft.deadline - now < 8 * E
 
 
-def test_a_refusal_of_a_higher_term_moves_the_asker_on() -> None:
+def test_a_pre_vote_rejection_with_a_higher_term_advances_the_term() -> None:
     raft = make_raft()
     raft.step(Campaign(), 0)
     raft.step(PreVoteReply(N2, N1, 4, granted=False), 0)
     assert (raft.role, raft.term) == (Role.FOLLOWER, 4)
 
 
-def test_late_answers_find_nobody() -> None:
+def test_a_follower_ignores_late_vote_responses() -> None:
     raft = make_raft(term=2)
     for message in (
         PreVoteReply(N2, N1, 3, granted=True),
@@ -768,7 +766,7 @@ def test_late_answers_find_nobody() -> None:
     assert not raft.has_ready
 
 
-def test_PV_10_the_timing_floor() -> None:
+def test_PV_10_minimum_timing_values() -> None:
     with pytest.raises(ConfigError, match="must be at least 5 times heartbeat_interval"):
         Timing(heartbeat_interval=100, election_timeout=499)
     with pytest.raises(ConfigError, match="at least 1 ms"):
@@ -778,7 +776,7 @@ def test_PV_10_the_timing_floor() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_PV_10_a_round_trip_just_under_the_timeout_keeps_the_leader(seed: int) -> None:
-    """Answers take 0.9 E: slow, but no replica campaigns, and everything commits."""
+    """Responses take 0.9 E. No replica campaigns, and everything commits."""
     network = Network(seed=seed)
     network.elect(1)
     network.wait(E)
@@ -860,7 +858,7 @@ def test_a_vote_in_the_present_term_is_written_before_it_is_told() -> None:
 
 
 def test_only_late_votes_of_the_present_term_are_ignored() -> None:
-    """A driver drops such messages without a turn."""
+    """The driver drops such messages without running a step."""
     turns = Turns(raft := make_raft())
     raft.step(TimePassed(), 3 * E)
     turns.settle(3 * E)

@@ -59,7 +59,7 @@ FROM_NODE_3: list[Message] = [
 
 @pytest.mark.parametrize("message", FROM_NODE_3, ids=lambda message: type(message).__name__)
 @pytest.mark.parametrize("is_leading", [True, False])
-def test_no_message_carries_such_a_term_into_the_group(message: Message, is_leading: bool) -> None:
+def test_messages_with_an_implausible_term_are_dropped(message: Message, is_leading: bool) -> None:
     raft, turns = make_leader() if is_leading else (make_raft(log=[1], term=1), None)
     term, role = raft.term, raft.role
     raft.step(message, 1)
@@ -72,7 +72,7 @@ def test_no_message_carries_such_a_term_into_the_group(message: Message, is_lead
         assert turns.take().accepted
 
 
-def test_a_group_goes_on_without_a_replica_whose_disk_holds_such_a_term() -> None:
+def test_a_group_works_despite_a_replica_with_an_implausible_term() -> None:
     network = Network(terms={3: LAST - 1})
     network.elect(1)
     network.wait(E)
@@ -82,12 +82,12 @@ def test_a_group_goes_on_without_a_replica_whose_disk_holds_such_a_term() -> Non
     network.step(1, Propose("on", b"it goes"))
     network.wait(E)
     assert one.commit_index == one.log.last_index == network.nodes[2].commit_index
-    # Both sides can say why.
+    # Both sides report the cause.
     assert "Replace the replica" in one.status().mismatches[3]
     assert "Replace the replica" in three.status().mismatches[1]
 
 
-def test_a_term_is_within_reach_up_to_the_bound() -> None:
+def test_a_term_gap_up_to_the_limit_is_accepted() -> None:
     raft = make_raft(log=[1], term=1)
     raft.step(Heartbeat(N3, N1, 1 + TERM_GAP_MAX, 0), 0)
     assert (raft.term, raft.leader, raft.status().mismatches) == (1 + TERM_GAP_MAX, 3, {})
@@ -104,8 +104,8 @@ def test_a_term_is_within_reach_up_to_the_bound() -> None:
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_no_entry_is_of_a_later_term_than_its_message(message: Message) -> None:
-    """The log of such a candidate would win each election, and may lack what is committed."""
+def test_an_entry_term_above_the_message_term_is_malformed(message: Message) -> None:
+    """Such a candidate would win every election, although it may lack committed entries."""
     raft = make_raft(log=[1], term=1)
     raft.step(message, 0)
     assert (raft.term, raft.log.last_index, raft.dropped) == (1, 1, {"malformed": 1})
@@ -127,8 +127,8 @@ def joining() -> Raft:
 
 
 @pytest.mark.parametrize("term", [1, LAST])
-def test_a_replica_that_joins_takes_no_such_term_nor_number(term: int) -> None:
-    """It could never take a lower number from the group that it is to join."""
+def test_a_joining_replica_rejects_an_implausible_term_or_number(term: int) -> None:
+    """Otherwise it could never accept the lower replica number that its real group assigns."""
     raft = joining()
     raft.step(AppendEntries(N1, Member(4, EntryId(LAST, 9)), term, NOTHING, 0), 0)
     assert (raft.term, raft.me, raft.awaits_number) == (0, Member(4), True)

@@ -50,7 +50,7 @@ def command(index: int, term: int = 1) -> Entry:
 
 
 def append(first: int, last: int, commit: int, *, term: int = 1, before: int = 1) -> AppendEntries:
-    """Entries `first` to `last` from node 2, which leads; `before` is the term before them."""
+    """Return an append of entries `first` to `last` from node 2, preceded by term `before`."""
     entries = tuple(command(index, term) for index in range(first, last + 1))
     return AppendEntries(N2, N1, term, EntryId(before, first - 1), commit, entries)
 
@@ -60,13 +60,14 @@ def acknowledge(source: Member, match: int, **fields: Any) -> AppendEntriesReply
 
 
 class Driven:
-    """A core with its turns; the disk and the machine are as quick as the test wants."""
+    """A core and its stepper. The test controls when writes and applies complete."""
 
     def __init__(self, raft: Raft, *, is_short: bool) -> None:
         self.raft, self.noted, self.is_short = raft, Noted(), is_short
         self.took_at_once: list[bool] | None = None
-        """For each event that came alone, whether it was taken without a turn. None: no event
-        is.
+        """For each single event, whether it was handled inline, without a full step.
+
+        None disables inline handling.
         """
         self._stepper = Stepper(raft, self.noted)
 
@@ -81,7 +82,7 @@ class Driven:
         self._stepper.finish()
 
     def settle(self, now: int) -> None:
-        """Write and apply everything that there is."""
+        """Persist and apply everything that is pending."""
         for _ in range(4):
             sequence, applied = self.noted.sequence, self.raft.applying.handed_index
             events: list[Event] = [Persisted(sequence)] if sequence else []
@@ -179,7 +180,7 @@ LEADING: dict[str, tuple[bool, Sequence[Event]]] = {
 
 @pytest.fixture
 def taken(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
-    """For each turn that was offered to the short way, whether all its events were taken."""
+    """For each batch of events offered to the fast path, whether it handled all of them."""
     taken: list[bool] = []
 
     def offer(raft: Raft, events: Sequence[Event], now: int) -> int:
@@ -207,7 +208,7 @@ def test_either_way_comes_to_the_same(name: str, taken: list[bool]) -> None:
     assert outcomes[0] == outcomes[1]
 
 
-def test_a_follower_that_goes_astray_between_two_turns_counts_as_far_behind() -> None:
+def test_a_follower_that_diverges_between_steps_reports_nothing_applied() -> None:
     driven = follower(is_short=True)
     driven.raft.step(WentAstray(), 40)
     driven.noted.take()
@@ -232,7 +233,7 @@ def test_nothing_is_acknowledged_before_it_is_durable() -> None:
     assert [message.match for message in driven.noted.messages] == [5]  # type: ignore[union-attr]  # replies
 
 
-def test_a_slow_member_is_told_the_commit_index_soon() -> None:
+def test_a_slow_member_gets_the_commit_index_once_it_acknowledges() -> None:
     driven = leader(is_short=True)
     now = 3 * E + 2
     driven.take(Propose("a", b"a"), now=now)
@@ -247,7 +248,7 @@ def test_a_slow_member_is_told_the_commit_index_soon() -> None:
 
 
 @pytest.mark.parametrize("name", [*FOLLOWING, *LEADING])
-def test_a_message_that_comes_alone_needs_no_turn(name: str) -> None:
+def test_a_single_message_is_handled_inline(name: str) -> None:
     make = follower if name in FOLLOWING else leader
     expects_short, events = {**FOLLOWING, **LEADING}[name]
     outcomes = []
@@ -266,7 +267,7 @@ def test_a_message_that_comes_alone_needs_no_turn(name: str) -> None:
     assert outcomes[:half] == outcomes[half:]
 
 
-def test_an_answer_that_completes_a_majority_lets_the_machine_go_on_at_once() -> None:
+def test_an_ack_that_completes_a_quorum_applies_entries_inline() -> None:
     driven = leader(is_short=True)
     driven.take(Propose("a", b"a"), now=3 * E + 2)
     driven.take(Persisted(driven.noted.sequence), now=3 * E + 2)
@@ -277,7 +278,7 @@ def test_an_answer_that_completes_a_majority_lets_the_machine_go_on_at_once() ->
     assert [entry.payload for entry in driven.noted.to_apply] == [b"a"]
 
 
-def test_an_answer_that_makes_room_sends_more_at_once() -> None:
+def test_an_ack_that_frees_the_window_sends_more_inline() -> None:
     driven = leader(is_short=True, config=GroupConfig(window_messages=1))
     for token in "ab":
         driven.take(Propose(token, b"x"), now=3 * E + 2)
@@ -291,7 +292,7 @@ def test_an_answer_that_makes_room_sends_more_at_once() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_random_events_come_to_the_same_either_way(seed: int) -> None:
+def test_fast_and_slow_paths_agree_on_random_events(seed: int) -> None:
     draw = random.Random(seed)
     make, kinds = draw.choice([(follower, FOLLOWING), (leader, LEADING)])
     chosen = [draw.choice([*kinds.values()])[1] for _ in range(12)]
@@ -304,7 +305,7 @@ def test_random_events_come_to_the_same_either_way(seed: int) -> None:
                 driven.take(*events, now=4 * E + number * 30)
                 if number % 3 == 0:
                     driven.settle(4 * E + number * 30)
-            except InvariantError as error:  # made-up leaders contradict each other
+            except InvariantError as error:  # these fake leaders can conflict
                 errors.append(str(error))
         outcomes = [outcome(driven) for driven in both]
         assert outcomes == outcomes[:1] * 3, f"after {chosen[: number + 1]}"
@@ -313,7 +314,7 @@ def test_random_events_come_to_the_same_either_way(seed: int) -> None:
             break
 
 
-def test_an_append_of_an_earlier_term_of_the_same_leader_is_refused() -> None:
+def test_a_stale_append_from_the_same_leader_is_rejected() -> None:
     outcomes = []
     for is_short in (True, False):
         driven = follower(is_short=is_short)
@@ -338,9 +339,9 @@ def test_the_short_way_is_closed_while_members_change() -> None:
     assert driven.raft.is_steady
 
 
-def test_a_write_that_commits_is_told_although_the_machine_takes_no_more() -> None:
-    """The driver has no turn after a write from which nothing follows. Without one, the next pulse
-    does not tell members what is committed.
+def test_a_commit_by_a_local_write_is_announced_while_applying_is_blocked() -> None:
+    """The driver skips the step after a write that has no effects. Here a step is needed, or the
+    next node heartbeat would not carry the new commit index.
     """
     driven = leader(is_short=True, config=GroupConfig(apply_entries_max=1))
     raft, noted, turn = driven.raft, driven.noted, driven._stepper
@@ -361,7 +362,7 @@ def test_a_member_that_is_down_does_not_close_the_short_way(taken: list[bool]) -
     outcomes = []
     for is_short in (True, False):
         driven = leader(is_short=is_short)
-        driven.raft.liveness[3] = 4 * E  # type: ignore[index]  # the node's part
+        driven.raft.liveness[3] = 4 * E  # type: ignore[index]  # normally set by the node
         driven.take(PeerDown(3), now=5 * E)
         driven.noted.take()
         taken.clear()

@@ -52,11 +52,11 @@ def joining(barred: EntryId = NOTHING) -> Raft:
     )
 
 
-def test_it_knows_nothing_and_says_nothing() -> None:
+def test_a_joining_replica_is_passive() -> None:
     raft = joining(EntryId(1, 3))
     raft.step(TimePassed(), 99 * E)
     assert (raft.deadline, raft.me.genesis, raft.status().is_removed) == (NEVER, 0, False)
-    # Its former replica may have promised anything. A message to that replica no longer counts.
+    # The former replica may have made any promise, so messages addressed to it are dropped.
     former = Member(4, EntryId(1, 3))
     for message in (
         RequestVote(N1, former, 9, EntryId(9, 9)),
@@ -65,14 +65,14 @@ def test_it_knows_nothing_and_says_nothing() -> None:
     ):
         raft.step(message, 99 * E)
     assert raft.dropped == {"removed": 3}
-    # Votes are asked of members: a number in such a question is no call.
+    # Vote requests are for members. The replica number in one does not make this replica join.
     raft.step(RequestVote(N1, FOUR, 9, EntryId(9, 9)), 99 * E)
     assert raft.dropped == {"removed": 3, "wrong target": 1}
     assert (raft.term, raft.has_ready, raft.awaits_number) == (0, False, True)
 
 
 @pytest.mark.parametrize("former", [Member(4, EntryId(1, 6)), Member(4)], ids=str)
-def test_a_commit_index_that_was_meant_for_a_former_replica_is_no_call(former: Member) -> None:
+def test_a_commit_notice_for_a_former_replica_assigns_no_number(former: Member) -> None:
     raft = joining()
     raft.step(Committed(N1, former, 1, 100), 0)
     assert (raft.me, raft.commit_index, raft.has_ready) == (Member(4), 0, False)
@@ -87,7 +87,7 @@ CALLS: list[Message] = [
 
 
 @pytest.mark.parametrize("message", CALLS, ids=lambda message: type(message).__name__)
-def test_a_leader_calls_it_by_its_number(message: Message) -> None:
+def test_a_leader_message_assigns_the_replica_number(message: Message) -> None:
     raft = joining(EntryId(1, 3))
     assert raft.status().me == Member(4, EntryId(1, 3))
     raft.step(message, 0)
@@ -100,7 +100,7 @@ def test_a_leader_calls_it_by_its_number(message: Message) -> None:
 
 
 @pytest.mark.parametrize("number", [EntryId(1, 3), EntryId(1, 2), NOTHING])
-def test_a_number_that_is_barred_never_comes_again(number: EntryId) -> None:
+def test_a_barred_replica_number_is_never_reused(number: EntryId) -> None:
     raft = joining(EntryId(1, 3))
     raft.step(Heartbeat(Member(1, genesis=9), Member(4, number, genesis=9), 2, 0), 0)
     assert (raft.awaits_number, raft.term, raft.me) == (True, 0, Member(4, EntryId(1, 3)))
@@ -109,8 +109,8 @@ def test_a_number_that_is_barred_never_comes_again(number: EntryId) -> None:
 
 
 def test_a_restart_does_not_forget_which_group_gave_the_number() -> None:
-    """The replica has entries of one group, and not yet the one that adds it. Another group of the
-    same name adds its node as well.
+    """The replica has entries from one group, but not yet the entry that adds it. Another group
+    with the same name then adds its node too.
     """
     ours, other = Configuration.bootstrap({1}), Configuration.bootstrap({2})
     number = EntryId(1, 5)
@@ -136,8 +136,8 @@ def test_a_restart_does_not_forget_which_group_gave_the_number() -> None:
     assert (again.leader, again.commit_index) == (1, 2)
 
 
-def test_a_number_is_forgotten_with_all_that_was_promised_under_it() -> None:
-    """Crash before it is durable: no promise has left."""
+def test_nothing_is_acknowledged_before_the_replica_number_is_durable() -> None:
+    """A crash before the replica number is durable is safe, since nothing was acknowledged yet."""
     network = Network((1, 2))
     network.elect(1)
     network.add_node(4)
@@ -161,7 +161,7 @@ def test_a_number_is_forgotten_with_all_that_was_promised_under_it() -> None:
     assert network.nodes[1].configuration.voters == {1, 2, 4}
 
 
-def test_a_number_alone_is_a_write() -> None:
+def test_a_new_replica_number_alone_triggers_a_write() -> None:
     raft = joining()
     raft.ballot.enter(2)
     turns = Turns(raft)
@@ -174,7 +174,7 @@ def test_a_number_alone_is_a_write() -> None:
     raft.step(Persisted(ready.sequence), 0)
 
 
-def test_it_learns_everything_from_the_leader() -> None:
+def test_a_joining_replica_learns_everything_from_the_leader() -> None:
     network = Network((1, 2))
     network.elect(1)
     network.propose(1, *[b"x"] * 8)
@@ -184,16 +184,16 @@ def test_it_learns_everything_from_the_leader() -> None:
     network.wait(E)
     assert network.nodes[3].configuration == network.nodes[1].configuration
     assert network.nodes[3].configuration.index == network.nodes[1].configuration.index == 11
-    # As good as any: it can be elected, though it does not know how the group began.
+    # It is a full member and can be elected, although it never saw the initial configuration.
     network.transfer(1, 3)
     network.wait(E)
     assert network.leaders == [3]
     assert [type(error).__name__ for _, error in network.refused] == []
 
 
-def test_it_joins_however_late_and_whatever_was_cut_off() -> None:
-    """A replica that has not answered is asked before a snapshot is sent, for only that message
-    calls it by its number.
+def test_a_replica_can_join_late_after_compaction() -> None:
+    """A replica that has never responded is probed before it is sent a snapshot, because only the
+    probe assigns its replica number.
     """
     network = Network((1, 2), config=GroupConfig(keep_entries=0))
     network.elect(1)
@@ -208,11 +208,11 @@ def test_it_joins_however_late_and_whatever_was_cut_off() -> None:
     assert network.nodes[3].me == Member(3, EntryId(1, 2))
 
 
-# The same node again
+# Re-adding the same node
 
 
-def test_a_node_that_comes_back_keeps_its_disk_and_its_promises() -> None:
-    """WHY of replica numbers: what the former life has voted, the new one has voted."""
+def test_a_re_added_node_keeps_its_disk_and_its_vote() -> None:
+    """Rationale for replica numbers: the former replica's vote also binds the new one."""
     network = Network()
     network.elect(1)
     network.change(1, 1, 2)
@@ -226,7 +226,7 @@ def test_a_node_that_comes_back_keeps_its_disk_and_its_promises() -> None:
     assert (raft.me, network.disks[3].me, raft.is_out) == (again, again, False)
     assert network.nodes[1].configuration.voters == {1, 2, 3}
     assert raft.ballot.vote == 1
-    # A candidate of before has no second vote in this term, by neither number.
+    # A stale candidate gets no second vote in this term, under either replica number.
     for target in (N3, again):
         network.inject(RequestVote(N2, target, 1, EntryId(9, 9), True))
     network.deliver()
@@ -234,8 +234,8 @@ def test_a_node_that_comes_back_keeps_its_disk_and_its_promises() -> None:
 
 
 def test_acknowledgements_of_the_former_replica_do_not_count() -> None:
-    """WHY of replica numbers: a late answer of a life that is over, and an empty
-    disk under the same node id.
+    """Rationale for replica numbers: a late response from a removed replica must not count for an
+    empty one with the same node id.
     """
     network = Network((1, 2, 3))
     network.elect(1)
@@ -255,15 +255,15 @@ def test_acknowledgements_of_the_former_replica_do_not_count() -> None:
     network.inject(AppendEntriesReply(N2, N1, leader.term - 1, last))
     network.deliver()
     assert (leader.commit_index, leader.status().match[3]) == (commit, commit)
-    # In the other direction: what the leader of before says to the former life.
+    # In the other direction, messages from an old leader to the former replica are dropped.
     network.inject(AppendEntries(N1, N3, 9, EntryId(1, 1), 1))
     network.inject(AppendEntries(N1, N3, 9, NOTHING, 0))
     assert network.nodes[3].term == leader.term
     assert network.nodes[3].dropped["wrong target"] == 2
 
 
-def test_one_that_believes_to_be_a_member_asks_before_it_goes_by_another_number() -> None:
-    """It missed both its removal and its return."""
+def test_a_member_confirms_its_removal_before_adopting_a_new_number() -> None:
+    """The replica missed both its removal and its re-addition."""
     network = Network()
     network.elect(1)
     network.wait(E)
@@ -279,7 +279,8 @@ def test_one_that_believes_to_be_a_member_asks_before_it_goes_by_another_number(
     question = PreVote(N3, N1, 2, raft.log.last)
     assert turns.settle(network.now) == [question]
     assert (raft.me, raft.dropped) == (N3, {"wrong target": 1})
-    # The pulse says a line once: it must say this one again when the replica has the number.
+    # A node heartbeat carries each Attach once. The Detach makes the leader resend it after the
+    # replica has adopted its new number.
     raft.step(Attach(N1, again, 1), network.now)
     assert turns.settle(network.now) == [question, Detach(N3, N1, raft.term)]
     network.heal()
@@ -289,7 +290,7 @@ def test_one_that_believes_to_be_a_member_asks_before_it_goes_by_another_number(
     assert network.nodes[1].configuration.voters == {1, 2, 3}
 
 
-def test_one_that_led_when_it_was_removed_comes_back_as_a_follower() -> None:
+def test_a_removed_leader_rejoins_as_a_follower() -> None:
     network = Network()
     network.elect(1)
     network.change(1, 2, 3)
@@ -304,8 +305,8 @@ def test_one_that_led_when_it_was_removed_comes_back_as_a_follower() -> None:
     assert network.nodes[1].role is Role.FOLLOWER
 
 
-def test_a_higher_term_of_before_is_told_under_the_new_number() -> None:
-    """Otherwise the leader would never learn why it gets no answer."""
+def test_a_re_added_replica_reports_its_higher_term_under_its_new_number() -> None:
+    """Otherwise the leader would never learn why it gets no response."""
     network = Network((1, 2))
     network.elect(1)
     network.change(1, 1)

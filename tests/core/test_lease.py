@@ -31,7 +31,7 @@ from trioraft.core import (
 
 LEASED = GroupConfig(lease_reads=True)
 BEGUN = 5 * E
-"""Long after the start, whose own bond is over."""
+"""A time well after startup, when the promise assumed at startup has expired."""
 LEASE = E * 9 // 10
 
 
@@ -57,7 +57,7 @@ def lead(raft: Raft, turns: Turns) -> None:
 
 
 def bound_follower(config: GroupConfig = LEASED) -> tuple[Raft, Turns]:
-    """It has confirmed node 2, the leader of term 1, at BEGUN."""
+    """Return a follower that confirmed node 2 as the leader of term 1 at time BEGUN."""
     raft = make_raft(config=config)
     turns = Turns(raft)
     raft.step(Heartbeat(N2, N1, 1, 0, 1), BEGUN)
@@ -76,7 +76,7 @@ def test_a_lease_counts_from_when_the_round_was_sent() -> None:
     raft, turns = leased_leader()
     assert raft.lease_until == 0
     ask(raft, turns, "a", now=BEGUN + 5)
-    # Sent again at + 105; the answer at + 150 may be to either.
+    # The round is resent at +105, so the response at +150 could be to either copy.
     raft.step(TimePassed(), BEGUN + 5 + H)
     assert raft.lease_until == 0
     answer(raft, N3, 1, now=BEGUN + 150)
@@ -91,12 +91,12 @@ def test_a_lease_counts_from_when_the_round_was_sent() -> None:
 
 
 @pytest.mark.parametrize(("percent", "lease"), [(1, 990), (10, 900), (50, 500)])
-def test_the_drift_of_clocks_shortens_it(percent: int, lease: int) -> None:
+def test_clock_drift_shortens_the_lease(percent: int, lease: int) -> None:
     raft, turns = make_leader(liveness=ALL_LIVE)
     assert raft.lease_until == 0
     ask(raft, turns, "a")
     answer(raft, N2, 1)
-    # Not asked for.
+    # Lease reads are disabled by default.
     assert raft.lease_until == 0
     raft.config = GroupConfig(lease_reads=True, lease_drift_percent=percent)
     ask(raft, turns, "b", now=1)
@@ -104,7 +104,7 @@ def test_the_drift_of_clocks_shortens_it(percent: int, lease: int) -> None:
     assert raft.lease_until == 1 + lease
 
 
-def test_it_is_as_long_as_a_majority_is_bound() -> None:
+def test_a_lease_lasts_as_long_as_a_majority_is_bound() -> None:
     raft = make_raft(configuration=voters_of(1, 2, 3, 4, 5), config=LEASED)
     turns = Turns(raft)
     lead(raft, turns)
@@ -113,14 +113,14 @@ def test_it_is_as_long_as_a_majority_is_bound() -> None:
     answer(raft, voters[2], 1, now=BEGUN, binds=5 * E)
     answer(raft, voters[3], 1, now=BEGUN, binds=E // 2)
     assert raft.lease_until == BEGUN + LEASE // 2
-    # What a voter said in an earlier round does not count, and one may promise nothing.
+    # Promises from earlier rounds do not count, and a voter may promise a duration of zero.
     ask(raft, turns, "b", now=BEGUN + 1)
     answer(raft, voters[4], 2, now=BEGUN + 1, binds=2 * E)
     answer(raft, voters[5], 2, now=BEGUN + 1, binds=0)
     assert raft.lease_until == BEGUN + 1
 
 
-def test_a_sole_voter_has_it_once_it_has_begun() -> None:
+def test_a_sole_voter_has_a_lease_after_its_first_commit() -> None:
     raft = make_raft(configuration=voters_of(1), config=LEASED)
     turns = Turns(raft)
     # It needs no confirmation, not even its own.
@@ -137,13 +137,13 @@ def test_a_suspended_leader_finds_its_lease_over() -> None:
     raft, turns = leased_leader(BEGUN + E)
     ask(raft, turns, "a", now=BEGUN)
     answer(raft, N2, 1, now=BEGUN)
-    # The clock has gone on: a reader compares the lease with the clock anew, and needs no event.
+    # No event is needed to expire the lease: each read compares it with the current time.
     assert raft.lease_until < BEGUN + 10 * E
     raft.step(TimePassed(), BEGUN + 10 * E)
     assert (raft.role, raft.lease_until) == (Role.FOLLOWER, 0)
 
 
-def test_it_ends_with_the_role() -> None:
+def test_a_lease_ends_when_the_leader_steps_down() -> None:
     raft, turns = leased_leader()
     ask(raft, turns, "a", now=BEGUN)
     answer(raft, N2, 1, now=BEGUN)
@@ -152,7 +152,7 @@ def test_it_ends_with_the_role() -> None:
     assert raft.lease_until == 0
 
 
-def test_it_ends_with_the_configuration_that_gave_it() -> None:
+def test_a_lease_ends_when_the_configuration_changes() -> None:
     raft, turns = leased_leader()
     ask(raft, turns, "a", now=BEGUN)
     answer(raft, N2, 1, now=BEGUN)
@@ -173,7 +173,7 @@ def test_it_ends_when_leadership_is_handed_over_and_for_the_rest_of_the_term() -
     assert raft.lease_until == 0
     raft.step(TimePassed(), BEGUN + 1 + E)
     assert [token for token, _ in turns.take().refused] == ["t"]
-    # The message may still arrive, and those votes are given in spite of any promise.
+    # The TimeoutNow may still arrive, and transfer votes override any promise.
     ask(raft, turns, "b", now=BEGUN + 2 * E)
     answer(raft, N2, 2, now=BEGUN + 2 * E)
     assert turns.take().answered == (("b", 1),)
@@ -188,18 +188,18 @@ def test_it_returns_if_nobody_was_told_to_campaign() -> None:
     answer(raft, N2, 1, now=BEGUN + 2)
     answer(raft, N3, 1, now=BEGUN + 2)
     assert raft.lease_until == 0
-    # Node 2 never has the whole log.
+    # Node 2 never catches up.
     raft.step(TimePassed(), BEGUN + 1 + E)
     assert raft.lease_until == BEGUN + 2 + LEASE
 
 
-# Those that it counts on
+# The followers that the lease relies on
 
 
 def test_RD_8_a_bound_replica_helps_nobody_to_lead() -> None:
-    """Leases without CheckQuorum cannot be configured: it is always on. Here is the other half."""
+    """The follower's side of RD-8. The leader's side is CheckQuorum, which is always enabled."""
     raft, turns = bound_follower()
-    # It forgets its leader, and moves on to a higher term: the bond stays.
+    # The promise still holds after it forgets its leader and moves to a higher term.
     raft.step(Detach(N2, N1, 1), BEGUN + 1)
     end = BEGUN + E - 1
     raft.step(Campaign(), end)
@@ -216,7 +216,7 @@ def test_RD_8_a_bound_replica_helps_nobody_to_lead() -> None:
     assert turns.settle(end) == [RequestVoteReply(N1, N3, 2, granted=False)]
     raft.step(PreVote(N3, N1, 2, EntryId(9, 9)), end)
     assert turns.settle(end) == [PreVoteReply(N1, N3, 2, granted=False)]
-    # Then it is over.
+    # The promise expires.
     raft.step(request(N3, 2), BEGUN + E)
     assert turns.settle(BEGUN + E) == [RequestVoteReply(N1, N3, 2, granted=True)]
 
@@ -233,7 +233,7 @@ def test_a_bound_replica_does_not_wake_before_it_may_campaign() -> None:
     turns.settle(raft.deadline)
 
 
-def test_a_restart_forgets_to_whom_it_is_bound_but_not_that_it_may_be() -> None:
+def test_a_restarted_replica_rejects_all_candidates_until_its_promise_expires() -> None:
     raft = make_raft(term=1, config=LEASED, now=BEGUN, bound_until=BEGUN + E)
     turns = Turns(raft)
     end = BEGUN + E - 1
@@ -246,7 +246,7 @@ def test_a_restart_forgets_to_whom_it_is_bound_but_not_that_it_may_be() -> None:
     assert turns.settle(BEGUN + E) == [PreVoteReply(N1, N2, 2, granted=True)]
 
 
-def test_a_promise_of_an_earlier_start_outlasts_a_shorter_one() -> None:
+def test_a_promise_from_before_a_restart_outlasts_a_shorter_one() -> None:
     raft = make_raft(term=1, config=LEASED, now=BEGUN, bound_until=BEGUN + 5 * E)
     turns = Turns(raft)
     raft.step(Heartbeat(N2, N1, 1, 0, 1), BEGUN)
@@ -257,7 +257,7 @@ def test_a_promise_of_an_earlier_start_outlasts_a_shorter_one() -> None:
         assert turns.settle(now) == [PreVoteReply(N1, N3, 2 if granted else 1, granted=granted)]
 
 
-def test_without_leases_a_promise_of_an_earlier_start_is_kept_too() -> None:
+def test_a_promise_from_before_a_restart_is_kept_with_leases_disabled() -> None:
     raft = make_raft(term=1, now=BEGUN, bound_until=BEGUN + 5 * E)
     turns = Turns(raft)
     raft.step(Heartbeat(N2, N1, 1, 0, 1), BEGUN)
@@ -278,7 +278,7 @@ def test_the_leader_that_has_the_lease_may_replace_itself() -> None:
 
 
 @pytest.mark.parametrize("is_higher", [False, True])
-def test_LT_6_a_transfer_goes_before_a_lease(is_higher: bool) -> None:
+def test_LT_6_a_transfer_overrides_a_lease(is_higher: bool) -> None:
     raft, turns = bound_follower()
     if not is_higher:
         raft.step(AppendEntriesReply(N3, N1, 2, 0), BEGUN)
@@ -287,12 +287,12 @@ def test_LT_6_a_transfer_goes_before_a_lease(is_higher: bool) -> None:
     assert turns.settle(BEGUN + 1)[-1] == RequestVoteReply(N1, N3, 2, granted=True)
 
 
-def test_a_bound_replica_campaigns_if_its_leader_says_so() -> None:
+def test_a_bound_replica_campaigns_on_timeout_now() -> None:
     raft, turns = bound_follower()
     raft.step(TimeoutNow(N2, N1, 1), BEGUN + 1)
     assert (raft.role, raft.term) == (Role.CANDIDATE, 2)
     turns.settle(BEGUN + 1)
-    # Once: when that has come to nothing, it waits like the others.
+    # This applies once. After losing that election, it is bound like the other followers.
     for source in (N2, N3):
         raft.step(RequestVoteReply(source, N1, 2, granted=False), BEGUN + 2)
     raft.step(Campaign(), BEGUN + 3)
@@ -317,11 +317,11 @@ def test_a_heartbeat_without_a_round_binds_nobody() -> None:
     assert raft.role is Role.PRE_CANDIDATE
 
 
-# All together
+# Whole groups
 
 
 def _walk(network: Network, steps: int) -> Iterator[None]:
-    """Do this and that to a network; yield after everything that happens."""
+    """Apply random faults and operations to a network, yielding after each event."""
     random = network.random
     ids = sorted(network.disks)
     for number in range(steps):
@@ -338,7 +338,7 @@ def _walk(network: Network, steps: int) -> Iterator[None]:
             case 5:
                 network.transfer(node_id, other)
             case 6:
-                # A replica in a higher term, for any reason: only its term counts.
+                # Simulate a replica with a higher term. The message type is irrelevant.
                 network.inject(
                     PreVoteReply(
                         Member(other),
@@ -381,9 +381,9 @@ def test_while_a_lease_counts_nobody_else_leads(seed: int) -> None:
     assert {raft.deadline for raft in network.nodes.values()} == {NEVER}
 
 
-def test_a_sole_voter_that_starts_again_waits_for_whoever_made_it_that() -> None:
-    """Node 2 has removed itself, does not know yet that this is committed, and has a
-    lease from node 1 alone.
+def test_a_restarted_sole_voter_waits_out_the_removed_leaders_lease() -> None:
+    """Node 2 has removed itself, does not yet know that this is committed, and holds a lease
+    granted by node 1 alone.
     """
     network = Network((1, 2), config=LEASED)
     network.wait(E)
@@ -397,7 +397,7 @@ def test_a_sole_voter_that_starts_again_waits_for_whoever_made_it_that() -> None
     assert network.answered == [("read", 1)]
     lease_until = network.nodes[2].lease_until
     assert lease_until > network.now
-    # The entry is durable, but word of that is lost; then the process ends.
+    # The entry becomes durable, but the acknowledgement is lost. Then node 1 restarts.
     network.cut(1, 2)
     network.sync(1)
     network.restart(1)
@@ -408,7 +408,7 @@ def test_a_sole_voter_that_starts_again_waits_for_whoever_made_it_that() -> None
     assert network.nodes[1].role is Role.LEADER
 
 
-def test_a_sole_voter_that_knows_so_waits_for_nobody() -> None:
+def test_an_established_sole_voter_leads_at_once_after_a_restart() -> None:
     network = Network((1,), config=LEASED)
     network.wait(0)
     network.restart(1)

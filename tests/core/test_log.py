@@ -41,7 +41,7 @@ def test_an_empty_log() -> None:
     assert applying.take(MIB) == ()
 
 
-def test_what_the_disk_held_is_persisted_and_not_committed() -> None:
+def test_recovered_entries_are_persisted_but_not_committed() -> None:
     log = log_of(1, 1, 2)
     assert (log.last, log.persisted_index, log.commit_index, log.has_unwritten) == (
         EntryId(2, 3),
@@ -56,7 +56,7 @@ def test_what_the_disk_held_is_persisted_and_not_committed() -> None:
     "entries",
     [entries_of([1], first=2), entries_of([2, 1]), [*entries_of([1]), *entries_of([1], first=3)]],
 )
-def test_a_damaged_log_from_disk_is_refused(entries: list[Entry]) -> None:
+def test_a_corrupt_log_from_disk_is_rejected(entries: list[Entry]) -> None:
     with pytest.raises(InvariantError, match="gap or decreasing terms"):
         Log(entries)
 
@@ -79,7 +79,7 @@ def test_a_damaged_log_from_disk_is_refused(entries: list[Entry]) -> None:
         (EntryId(0, 0), entries_of([0]), 3, False),
     ],
 )
-def test_LR_12_what_can_follow(
+def test_LR_12_append_validation(
     previous: EntryId, entries: tuple[Entry, ...], term: int, is_valid: bool
 ) -> None:
     assert is_well_formed(previous, entries, term) is is_valid
@@ -97,7 +97,7 @@ def test_LR_12_what_can_follow(
         (4, [4], 4),
     ],
 )
-def test_first_difference(first: int, terms: list[int], conflict: int) -> None:
+def test_find_conflict(first: int, terms: list[int], conflict: int) -> None:
     assert log_of(1, 2, 3).find_conflict(entries_of(terms, first)) == conflict
 
 
@@ -105,7 +105,7 @@ def test_first_difference(first: int, terms: list[int], conflict: int) -> None:
     "index, term, answer",
     [(100, 2, 100), (5, 5, 5), (5, 2, 2), (5, 4, 2), (1, 2, 1), (5, 1, 0), (0, 0, 0)],
 )
-def test_going_back_by_term(index: int, term: int, answer: int) -> None:
+def test_find_term(index: int, term: int, answer: int) -> None:
     assert log_of(2, 2, 5, 5, 5).find_term(index, term) == answer
 
 
@@ -158,9 +158,7 @@ def test_entries_are_written_once() -> None:
 
 
 def test_only_the_last_write_of_an_index_vouches_for_it() -> None:
-    """2@1, then 2@2, then 2@1 again: the first write's completion says
-    nothing of the third (ABA).
-    """
+    """ABA: 2@1, 2@2, then 2@1 again. Completing the first write must not count for the third."""
     log = log_of(1)
     log.merge(EntryId(1, 1), entries_of([1], first=2))
     log.take_unwritten(1)
@@ -174,7 +172,7 @@ def test_only_the_last_write_of_an_index_vouches_for_it() -> None:
         assert log.persisted_index == persisted
 
 
-def test_a_truncation_takes_back_what_was_persisted() -> None:
+def test_truncation_lowers_the_persisted_index() -> None:
     log = log_of(1, 1, 1)
     log.merge(EntryId(1, 1), entries_of([2], first=2))
     assert log.persisted_index == 1
@@ -203,13 +201,13 @@ def test_only_what_is_committed_and_persisted_is_handed_out() -> None:
     assert applying.applied_index == 2
 
 
-def test_portions_to_apply_are_bounded() -> None:
+def test_apply_batches_are_bounded_by_size() -> None:
     log = Log([sized(index, 10) for index in range(1, 8)])
     applying = Applying(log, 0)
     log.commit_to(7)
     assert [entry.index for entry in applying.take(25)] == [1, 2]
-    # 20 of 25 bytes are on their way: one more entry always fits, and then
-    # nothing until some are applied.
+    # 20 of 25 bytes are in flight. One more entry is always allowed, then none until some are
+    # applied.
     assert [entry.index for entry in applying.take(25)] == [3]
     assert applying.take(25) == ()
     applying.applied(1)
@@ -220,20 +218,20 @@ def test_portions_to_apply_are_bounded() -> None:
     assert [entry.index for entry in applying.take(5)] == [5]
 
 
-def test_a_slice_is_cut_by_size_but_never_empty() -> None:
+def test_a_slice_is_limited_by_size_but_never_empty() -> None:
     log = Log([sized(1, 10), sized(2, 100), sized(3, 10), sized(4, 0)])
     assert log.slice(1, 50) == ((sized(1, 10),), 10)
     assert log.slice(2, 50) == ((sized(2, 100),), 100)
     assert log.slice(3, 10) == ((sized(3, 10), sized(4, 0)), 10)
 
 
-def test_a_slice_is_cut_by_number_too() -> None:
+def test_a_slice_is_limited_by_count() -> None:
     log = Log([sized(index, 0) for index in range(1, 8)])
     assert [entry.index for entry in log.slice(2, MIB, 3)[0]] == [2, 3, 4]
     assert [entry.index for entry in log.slice(6, MIB, 3)[0]] == [6, 7]
 
 
-def test_portions_to_apply_are_bounded_in_number_too() -> None:
+def test_apply_batches_are_bounded_by_count() -> None:
     log = Log([sized(index, 0) for index in range(1, 8)])
     applying = Applying(log, 0)
     log.commit_to(7)
@@ -257,10 +255,8 @@ def test_uncommitted_bytes() -> None:
 
 
 @for_all(st.data(), examples=200)
-def test_persisted_is_what_a_disk_that_is_cut_off_anywhere_would_hold(data: st.DataObject) -> None:
-    """Against a model: a disk that executes writes in order, and loses
-    those that are not complete.
-    """
+def test_persisted_entries_survive_a_crash_at_any_point(data: st.DataObject) -> None:
+    """Check against a model disk that executes writes in order and loses incomplete ones."""
     log, disk, queue, term, sequence = Log(), [], [], 1, 0
     for _ in range(data.draw(st.integers(1, 25))):
         action = data.draw(st.sampled_from(["append", "replace", "take", "finish"]))

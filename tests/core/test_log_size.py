@@ -16,7 +16,7 @@ KIB = 1 << 10
 
 
 class Pair:
-    """A log, and how large each of its entries is."""
+    """A log, paired with the exact sizes of its entries."""
 
     def __init__(self) -> None:
         self.log = Log()
@@ -25,7 +25,7 @@ class Pair:
         self.step = _STEP
 
     def append(self, *sizes: int) -> None:
-        """Entries that are durable and committed at once."""
+        """Append entries of the given sizes, then persist and commit them."""
         log = self.log
         for size in sizes:
             log.append(Entry(log.last_index + 1, 1, EntryKind.COMMAND, bytes(size)))
@@ -48,7 +48,7 @@ class Pair:
         first = log.first_within(index, bytes_max)
         assert log.start.index <= first <= index
         assert first == log.start.index or self.between(first, index) <= bytes_max + self.step
-        # Nor is it much less than it could be: one entry more, and it would be too much.
+        # The bound is also tight: one more entry would exceed the limit, to within a step.
         assert first == log.start.index or self.between(first - 1, index) > bytes_max - self.step
 
 
@@ -64,7 +64,7 @@ steps = st.lists(
 
 
 @for_all(steps, st.floats(0, 1), st.integers(0, 3000 * KIB))
-def test_any_log_is_measured_to_a_step(
+def test_size_estimates_are_accurate_to_one_step(
     acts: list[tuple[str, object]], place: float, bytes_max: int
 ) -> None:
     pair = Pair()
@@ -87,7 +87,7 @@ def test_any_log_is_measured_to_a_step(
 
 
 def test_a_large_log_has_few_marks_and_is_still_measured_to_a_64th() -> None:
-    """Also after it has been cut, and grows anew."""
+    """This also holds when the log is compacted and grows again."""
     generator = random.Random(1)
     pair = Pair()
     log = pair.log
@@ -107,8 +107,8 @@ def test_a_large_log_has_few_marks_and_is_still_measured_to_a_64th() -> None:
         assert len(marks._marks) <= 20
 
 
-def test_a_mark_stands_on_either_side_of_a_large_entry() -> None:
-    """So that small ones next to it are not counted with it."""
+def test_a_large_entry_gets_a_mark_on_each_side() -> None:
+    """This keeps its size out of the estimates for the small entries around it."""
     pair = Pair()
     pair.append(10, 8 << 20, 10, 10)
     pair.log.evict(1)
@@ -122,7 +122,7 @@ def test_a_mark_stands_on_either_side_of_a_large_entry() -> None:
     assert pair.log.first_within(4, 1 << 20) == 2
 
 
-def test_a_log_that_never_let_go_of_an_entry_has_no_marks() -> None:
+def test_a_log_without_evictions_has_no_marks() -> None:
     pair = Pair()
     pair.append(*[100] * 1000)
     pair.log.evict(1 << 20)
@@ -130,7 +130,7 @@ def test_a_log_that_never_let_go_of_an_entry_has_no_marks() -> None:
     assert pair.log.bytes_after(990) == 1000
 
 
-def test_an_index_before_the_log_stands_for_its_start() -> None:
+def test_an_index_before_the_log_is_clamped_to_its_start() -> None:
     pair = Pair()
     pair.append(*[100] * 10)
     pair.log.compact(4)
@@ -138,7 +138,7 @@ def test_an_index_before_the_log_stands_for_its_start() -> None:
     assert pair.log.first_within(10, UNBOUNDED) == 4
 
 
-# What a start found
+# Entries recovered at startup
 
 
 def found(last: int, size: int, start: int = 0, entries: tuple[Entry, ...] = ()) -> Log:
@@ -149,7 +149,7 @@ def found(last: int, size: int, start: int = 0, entries: tuple[Entry, ...] = ())
     )
 
 
-def test_what_a_start_found_counts_as_spread_evenly() -> None:
+def test_recovered_entries_are_assumed_to_be_equal_in_size() -> None:
     log = found(110, 5000, start=10)
     assert [log.bytes_after(index) for index in (0, 10, 11, 60, 109, 110)] == [
         5000,
@@ -181,10 +181,10 @@ def test_what_a_start_found_counts_as_spread_evenly() -> None:
     st.floats(0, 1),
     st.integers(0, 1 << 31),
 )
-def test_what_fits_never_begins_behind_its_end(
+def test_first_within_never_exceeds_its_end_index(
     start: int, count: int, size: int, place: float, bytes_max: int
 ) -> None:
-    """Or more would be cut off than the snapshot holds."""
+    """Otherwise compaction would remove entries that the snapshot does not cover."""
     log = found(start + count, size, start)
     end = start + round(place * count)
     first = log.first_within(end, bytes_max)
@@ -193,15 +193,15 @@ def test_what_fits_never_begins_behind_its_end(
     assert log.bytes_after(first) >= size * (start + count - first) // count
 
 
-def test_what_is_in_memory_at_a_start_is_not_counted_twice() -> None:
+def test_entries_cached_at_startup_are_not_counted_twice() -> None:
     entries = tuple(Entry(index, 1, EntryKind.COMMAND, bytes(1000)) for index in (9, 10))
     log = found(10, 2800, entries=entries)
     assert [log.bytes_after(index) for index in (0, 4, 8, 9)] == [2800, 2400, 2000, 1000]
-    # Nor is it less than nothing: what the storage says is rough.
+    # The storage reports an approximate size, but the evicted part is never negative.
     assert found(10, 1500, entries=entries).bytes_after(0) == 2000
 
 
-def test_a_size_that_is_not_known_is_nothing() -> None:
+def test_an_unknown_size_counts_as_zero() -> None:
     log = found(100, 0)
     log.append(Entry(101, 1, EntryKind.COMMAND, bytes(70)))
     assert (
@@ -213,7 +213,7 @@ def test_a_size_that_is_not_known_is_nothing() -> None:
     assert log.first_within(100, 0) == 0
 
 
-def test_what_is_replaced_is_not_counted() -> None:
+def test_overwritten_entries_are_not_counted() -> None:
     log = found(100, 10_000)
     log.merge(EntryId(1, 50), entries_of([2], first=51))
     assert [log.bytes_after(index) for index in (0, 40, 50, 51)] == [5000, 1000, 0, 0]
@@ -224,7 +224,7 @@ def test_what_is_replaced_is_not_counted() -> None:
     assert (log.bytes_after(0), log.uncommitted_bytes) == (0, 0)
 
 
-def test_what_left_memory_goes_on_from_what_a_start_found() -> None:
+def test_evicted_sizes_add_to_the_recovered_size() -> None:
     log = found(100, 10_000)
     for index in range(101, 111):
         log.append(Entry(index, 1, EntryKind.COMMAND, bytes(100 * KIB)))
@@ -240,7 +240,7 @@ def test_what_left_memory_goes_on_from_what_a_start_found() -> None:
     ] == [110, 107, 95]
 
 
-def test_an_install_forgets_what_was_there() -> None:
+def test_an_install_resets_the_size_estimates() -> None:
     pair = Pair()
     log = pair.log
     pair.append(*[100 * KIB] * 10)

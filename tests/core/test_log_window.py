@@ -33,14 +33,14 @@ def sized(index: int, size: int, term: int = 1) -> Entry:
 
 
 def on_disk(start: EntryId, *terms: int, commit: int = 0, in_memory: int = 0) -> Log:
-    """A log whose entries are on the disk, the last few in memory too."""
+    """Return a log whose entries are on disk, with the last `in_memory` of them also cached."""
     known = Outline(start)
     for index, term in enumerate(terms, start.index + 1):
         known.extend(index, term)
     return Log(entries_of(terms, start.index + 1)[len(terms) - in_memory :], known, commit=commit)
 
 
-def test_what_is_not_in_memory_cannot_be_sliced() -> None:
+def test_evicted_entries_cannot_be_sliced() -> None:
     log = on_disk(EntryId(1, 5), 1, 1, 2, 2, in_memory=2)
     assert [entry.index for entry in log.slice(8, MIB)[0]] == [8, 9]
     for first in (5, 6, 7):
@@ -62,11 +62,11 @@ def test_terms_are_known_without_entries() -> None:
 def test_an_index_outside_the_log_is_returned_as_it_is() -> None:
     log = on_disk(EntryId(3, 10), 3, 3, 4)
     assert [log.find_term(index, 3) for index in (3, 9, 10, 13, 14)] == [3, 9, 10, 12, 14]
-    # Nothing of a lower term is left: only what was cut off can agree.
+    # No entry with a lower term remains, so only the compacted prefix can match.
     assert log.find_term(13, 2) == 10
 
 
-def test_memory_is_counted_with_what_an_entry_takes_beside_its_payload() -> None:
+def test_memory_accounting_includes_per_entry_overhead() -> None:
     log = Log()
     log.append(sized(1, 0))
     overhead = log.memory_bytes
@@ -75,7 +75,7 @@ def test_memory_is_counted_with_what_an_entry_takes_beside_its_payload() -> None
     assert log.memory_bytes == 2 * overhead + 2 * 1000
 
 
-def test_only_what_is_durable_and_committed_leaves_memory() -> None:
+def test_only_durable_committed_entries_are_evicted() -> None:
     log = Log()
     for index in range(1, 11):
         log.append(sized(index, 10))
@@ -98,7 +98,7 @@ def test_only_what_is_durable_and_committed_leaves_memory() -> None:
     assert log.uncommitted_bytes == 10
 
 
-def test_what_a_start_found_does_not_count_as_waiting() -> None:
+def test_recovered_entries_do_not_count_as_uncommitted_bytes() -> None:
     log = on_disk(EntryId(1, 5), 1, 1, 1, commit=6)
     assert log.uncommitted_bytes == 0
     log.append(sized(9, 7))
@@ -109,7 +109,7 @@ def test_what_a_start_found_does_not_count_as_waiting() -> None:
     assert log.uncommitted_bytes == 0
 
 
-def test_configurations_roll_back_with_their_entries_and_are_known_where_the_log_begins() -> None:
+def test_configurations_follow_truncation_compaction_and_install() -> None:
     log = Log(first=BASE)
     more = attrs.evolve(voters_of(1, 2, 3, 4), index=2)
     most = attrs.evolve(voters_of(1, 2, 3, 4, 5), index=4)
@@ -158,7 +158,7 @@ def test_a_configuration_that_cannot_be_read_stops_the_group() -> None:
         Log().append(other)
 
 
-def test_an_install_cannot_vouch_before_it_is_durable() -> None:
+def test_an_install_counts_as_persisted_only_after_its_write() -> None:
     log = on_disk(NOTHING, 1, 1, 1)
     log.install(EntryId(2, 9), BASE)
     assert (log.persisted_index, log.commit_index, log.has_unwritten) == (8, 9, True)
@@ -227,8 +227,8 @@ def test_against_a_plain_list(data: st.DataObject) -> None:
                 model.entries += new_entries(last + 1, 1)
                 log.append(model.entries[-1])
             case "merge":
-                # From the same leader: what is there already, and more; or
-                # from before the log begins.
+                # From the same leader: existing entries plus new ones, possibly starting before the
+                # log does.
                 first = draw(start + 1, last + 1)
                 entries = model.entries[first - start - 1 :] + new_entries(last + 1, draw(0, 3))
                 model.entries[first - start - 1 :] = entries
@@ -321,8 +321,8 @@ def test_against_a_plain_list(data: st.DataObject) -> None:
         assert log.uncommitted_bytes == sum(
             len(entry.payload) for entry in model.entries if entry.index > model.commit
         )
-        # What counts as persisted is on the disk, and no write that is still to come touches it;
-        # what left memory is persisted.
+        # Persisted entries are on disk and no pending write overwrites them. Evicted entries are
+        # persisted.
         assert log.evicted_index <= max(log.persisted_index, start)
         disk = {entry.index: entry for entry in model.disk.entries}
         for entry in model.entries:

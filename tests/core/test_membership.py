@@ -72,9 +72,7 @@ def configuration_entry(index: int, term: int, configuration: Configuration) -> 
 
 
 def commit(leader: Raft, turns: Turns, *nodes: int, now: int = 0) -> None:
-    """Everything is on the leader's disk, and on these nodes'; again and again,
-    while the leader goes on.
-    """
+    """Persist all entries on the leader and on `nodes`, repeating while the leader appends more."""
     last = 0
     while leader.role is Role.LEADER and last != leader.log.last_index:
         last = leader.log.last_index
@@ -91,10 +89,8 @@ def refusals(turns: Turns) -> list[str]:
 # The leader
 
 
-def test_CM_8_a_node_that_shall_vote_learns_first() -> None:
-    """Thesis 4.2.1: it votes once it has caught up; and each step is in force
-    as soon as it is appended.
-    """
+def test_CM_8_a_new_voter_starts_as_a_learner() -> None:
+    """Dissertation 4.2.1: it votes once it has caught up. Each step takes effect when appended."""
     leader, turns = make_leader(liveness=LIVE)
     change(leader, 1, 2, 3, 4)
     assert str(leader.configuration) == "(1 2 3) learners (4)"
@@ -105,7 +101,7 @@ def test_CM_8_a_node_that_shall_vote_learns_first() -> None:
     decoded = decode_configuration(ready.entries[0].payload)
     assert (decoded, decoded.index) == (leader.configuration, 2)
     assert Attach(N1, N4, 1) in ready.messages
-    # The new one is probed from the end; the others go on as before.
+    # The new member is probed from the end of the log. Replication to the others is unaffected.
     appends = {m.target.node_id: m for m in ready.messages if isinstance(m, AppendEntries)}
     assert {node_id: len(m.entries) for node_id, m in appends.items()} == {2: 1, 3: 1, 4: 0}
     assert appends[4].previous == EntryId(1, 2)
@@ -114,7 +110,7 @@ def test_CM_8_a_node_that_shall_vote_learns_first() -> None:
     assert leader.commit_index == 1, "a learner does not count"
     accept(leader, 2, 2)
     assert leader.commit_index == 2
-    # All is ready: the target, and from here on a majority is three of four.
+    # The learner has caught up, so the target is appended. A quorum is now three of four.
     assert leader.configuration.voters == {1, 2, 3, 4}
     assert leader.configuration.member(4) == N4
     ready = turns.take()
@@ -176,7 +172,7 @@ def test_MB_2_a_joint_configuration_takes_both_majorities_and_is_left_once_it_is
     assert {m.target for m in ready.messages if isinstance(m, Detach)} == {N2, N3}
     assert list(leader.state.members) == [4, 5]  # type: ignore[union-attr]  # it leads
     assert set(leader.status().match) == {1, 4, 5}
-    # Those who were removed are strangers now.
+    # The removed nodes are now non-members.
     leader.step(AppendEntriesReply(N2, N1, 1, 4), 0)
     assert leader.dropped == {"stranger": 1}
     leader.step(Persisted(ready.sequence), 0)
@@ -237,7 +233,7 @@ def test_MB_3_a_new_leader_counts_its_uncommitted_tail_as_pending() -> None:
     assert refusals(turns) == []
 
 
-def test_MB_12_what_makes_no_sense_is_refused_before_the_log() -> None:
+def test_MB_12_invalid_changes_are_rejected_without_an_entry() -> None:
     leader, turns = make_leader(liveness=LIVE)
     change(leader)
     change(leader, learners=(1,))
@@ -250,7 +246,7 @@ def test_MB_12_what_makes_no_sense_is_refused_before_the_log() -> None:
     assert leader.log.last_index == 1
 
 
-def test_asking_for_what_is_there_already_is_answered_with_its_index() -> None:
+def test_a_no_op_change_returns_the_current_configuration_index() -> None:
     leader, turns = make_leader(liveness=LIVE)
     change(leader, 1, 2, 3)
     assert turns.take().answered == (("change", 0),)
@@ -267,7 +263,7 @@ def test_only_leaders_change_members() -> None:
     assert refusals(Turns(raft)) == [NotLeaderError.__name__]
 
 
-def test_a_learner_gets_the_log_and_has_no_say() -> None:
+def test_a_learner_gets_the_log_but_does_not_count_for_commit() -> None:
     leader, turns = make_leader(liveness=LIVE)
     change(leader, 1, 2, 3, learners=(4,))
     leader.step(Persisted(turns.take().sequence), 0)
@@ -289,7 +285,7 @@ def test_MB_4_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
     assert leader.commit_index == 2
     assert leader.role is Role.FOLLOWER
     messages = [m for m in turns.take().messages if isinstance(m, Detach | TimeoutNow)]
-    # The voter that has most takes over at once, and hears of that before it forgets its leader.
+    # The most up-to-date voter takes over at once. It must get TimeoutNow before Detach.
     assert messages == [TimeoutNow(N1, N2, 1), Detach(N1, N2, 1), Detach(N1, N3, 1)]
     assert leader.deadline == NEVER, "it never campaigns again"
     assert leader.status().is_removed
@@ -297,7 +293,7 @@ def test_MB_4_a_leader_that_is_removed_leads_until_that_is_committed() -> None:
     assert leader.role is Role.FOLLOWER
 
 
-def test_a_member_in_a_new_life_is_another() -> None:
+def test_a_re_added_node_is_a_different_member() -> None:
     leader, turns = make_leader(liveness=LIVE)
     change(leader, 1, 2)
     commit(leader, turns, 2)
@@ -312,15 +308,13 @@ def test_a_member_in_a_new_life_is_another() -> None:
     assert leader.status().match[3] == 0
 
 
-# A change that takes its time
+# Multi-step changes
 
 
 def learner(
     *, liveness: dict[int, int] | None = None, config: GroupConfig | None = None
 ) -> tuple[Raft, Turns]:
-    """A leader of (1 2 3) with learner 4, of which nothing has been
-    heard; the step is committed.
-    """
+    """Return a leader of (1 2 3) that has committed adding learner 4, which has not responded."""
     leader, turns = make_leader(liveness=LIVE if liveness is None else liveness, config=config)
     change(leader, 1, 2, 3, learners=(4,))
     commit(leader, turns, 2)
@@ -329,14 +323,14 @@ def learner(
 
 
 def kinds(turns: Turns) -> list[str]:
-    """What has become of changes since the last Ready, in short."""
+    """Summarize the outcomes of membership changes since the last Ready."""
     ready = turns.take()
     done = [str(at) for _, at in ready.accepted]
     return done + [getattr(error, "kind", type(error).__name__) for _, error in ready.refused]
 
 
 def test_MB_11_a_dead_node_never_gets_a_vote() -> None:
-    """Thesis 4.2.1: it stays a learner, so that another node that dies does not stop the group."""
+    """Dissertation 4.2.1: it stays a learner, so that one more failure does not stop the group."""
     network = Network((1, 2, 3))
     network.elect(1)
     network.change(1, 1, 2, 3, 4)
@@ -351,7 +345,7 @@ def test_MB_11_a_dead_node_never_gets_a_vote() -> None:
     network.propose(1, b"x")
     network.wait(E)
     assert network.applied[2][-1].payload == b"x"
-    # The promotion of one that is silent is refused at once, and nothing is in the log.
+    # Promoting an unresponsive learner is rejected immediately, without appending an entry.
     last = network.nodes[1].log.last_index
     network.change(1, 1, 2, 3, 4)
     network.wait(0)
@@ -360,8 +354,8 @@ def test_MB_11_a_dead_node_never_gets_a_vote() -> None:
     assert network.nodes[1].deadline == NEVER
 
 
-def test_a_learner_that_has_said_nothing_is_behind_then_silent() -> None:
-    """The pulse of its node does not matter: the group may not be open there."""
+def test_an_unresponsive_learner_is_reported_as_behind_then_silent() -> None:
+    """Its node heartbeat is not enough, because the group may not be open on that node."""
     leader, turns = learner()
     change(leader, 1, 2, 3, 4, now=E - 1)
     assert kinds(turns) == ["learner_behind"]
@@ -370,7 +364,7 @@ def test_a_learner_that_has_said_nothing_is_behind_then_silent() -> None:
     assert leader.log.last_index == 2
 
 
-def test_a_learner_may_lag_so_much_and_no_more() -> None:
+def test_promotion_respects_promotion_lag_max() -> None:
     leader, turns = learner(config=GroupConfig(promotion_lag_max=3))
     for _ in range(4):
         leader.step(Propose(None, b""), 0)
@@ -383,7 +377,7 @@ def test_a_learner_may_lag_so_much_and_no_more() -> None:
     assert kinds(turns) == ["7@1"]
 
 
-def test_a_live_node_speaks_for_a_learner_that_has_answered_and_has_not_detached() -> None:
+def test_node_liveness_covers_a_learner_that_responded_and_is_attached() -> None:
     leader, turns = learner(liveness={2: NEVER, 3: NEVER, 4: 50 * E})
     accept(leader, 4, 2)
     for now, event, kind in [
@@ -404,7 +398,7 @@ def test_a_live_node_speaks_for_a_learner_that_has_answered_and_has_not_detached
     assert kinds(turns) == ["3@1"]
 
 
-def test_one_that_is_heard_may_take_as_long_as_it_takes() -> None:
+def test_a_responsive_learner_has_unlimited_time_to_catch_up() -> None:
     leader, turns = make_leader(liveness=LIVE, config=GroupConfig(promotion_lag_max=0))
     change(leader, 1, 2, 4)
     commit(leader, turns, 2)
@@ -413,7 +407,7 @@ def test_one_that_is_heard_may_take_as_long_as_it_takes() -> None:
         turns.settle(now)
         accept(leader, 4, leader.log.last_index - 1, now)
         assert kinds(turns) == []
-    # It falls silent, and says so in 10 E; nothing else wakes the leader for it.
+    # The learner goes silent. The leader's own timer must report that after 10 E.
     leader.liveness[4] = 0  # type: ignore[index]  # a dict, here
     leader.step(TimePassed(), now + 10 * E - 1)
     assert kinds(turns) == []
@@ -425,7 +419,7 @@ def test_one_that_is_heard_may_take_as_long_as_it_takes() -> None:
     assert kinds(turns) == ["8@1"], "the next change is free to begin"
 
 
-def test_a_snapshot_on_its_way_speaks_for_a_node_too() -> None:
+def test_a_change_does_not_time_out_during_a_snapshot_transfer() -> None:
     network = Network((1, 2), config=GroupConfig(keep_entries=0, promotion_lag_max=1))
     network.elect(1)
     network.propose(1, *[b"x"] * 9)
@@ -441,8 +435,8 @@ def test_a_snapshot_on_its_way_speaks_for_a_node_too() -> None:
     assert str(network.nodes[1].configuration) == "(1 2 3)"
 
 
-def test_a_node_that_is_back_is_looked_at_at_once() -> None:
-    """It had everything before it was gone, so it owes the leader no answer."""
+def test_a_learner_is_promoted_as_soon_as_its_node_returns() -> None:
+    """The node was up to date before it went down, so no response from it is outstanding."""
     liveness = dict(LIVE)
     leader, turns = make_leader(liveness=liveness)
     change(leader, 1, 2, 3, 4)
@@ -464,7 +458,7 @@ def test_a_node_that_is_back_is_looked_at_at_once() -> None:
     assert str(leader.configuration) == "(1 2 3 4)"
 
 
-def test_a_change_waits_for_all_that_shall_vote() -> None:
+def test_a_change_waits_for_all_new_voters_to_catch_up() -> None:
     leader, turns = make_leader(liveness=LIVE)
     change(leader, 1, 4, 5)
     commit(leader, turns, 2, 4)
@@ -473,14 +467,14 @@ def test_a_change_waits_for_all_that_shall_vote() -> None:
     assert str(leader.configuration) == "(1 4 5)"
 
 
-def test_the_configuration_that_a_change_goes_by() -> None:
+def test_a_change_checks_the_expected_configuration_index() -> None:
     leader, turns = make_leader(liveness=LIVE)
     leader.step(ChangeMembers("change", Target(frozenset({1, 2})), expect=1), 0)
     assert kinds(turns) == ["stale_expect"]
     leader.step(ChangeMembers("change", Target(frozenset({1, 2})), expect=0), 0)
     commit(leader, turns, 2)
     assert (leader.configuration.index, leader.log.last_index) == (2, 2)
-    # Where the log begins makes no difference.
+    # Compaction does not change the configuration's index.
     turns.settle(0)
     leader.step(SnapshotTaken(EntryId(1, 2)), 0)
     leader.step(ChangeMembers("change", Target(frozenset({1, 2, 3})), expect=0), 0)
@@ -490,7 +484,7 @@ def test_the_configuration_that_a_change_goes_by() -> None:
     assert leader.log.last_index == 3
 
 
-def test_MB_3_while_members_change_step_by_step_nothing_else_begins() -> None:
+def test_MB_3_a_multi_step_change_blocks_other_changes() -> None:
     leader, turns = learner()
     change(leader, 1, 2, 5, learners=(4,), token="first")
     commit(leader, turns, 2)
@@ -502,21 +496,21 @@ def test_MB_3_while_members_change_step_by_step_nothing_else_begins() -> None:
     assert str(leader.configuration) == "(1 2 5) learners (4)"
 
 
-def test_leadership_that_is_being_handed_over_changes_no_members() -> None:
+def test_changes_are_rejected_during_a_leadership_transfer() -> None:
     leader, turns = make_leader(liveness=LIVE)
     leader.step(TransferLeadership("transfer", 2), 0)
     change(leader, 1, 2)
     assert kinds(turns) == ["change_pending"]
 
 
-def test_a_leader_that_is_lost_half_way_leaves_the_outcome_open() -> None:
+def test_losing_leadership_during_a_change_reports_an_unknown_outcome() -> None:
     leader, turns = make_leader(liveness=LIVE)
     change(leader, 1, 2, 3, 4)
     turns.settle(0)
     leader.step(Heartbeat(N2, N1, 2, 0), 0)
     (refused,) = turns.take().refused
     assert (refused[0], type(refused[1])) == ("change", OutcomeUnknownError)
-    # One whose last step is in the log was answered already.
+    # A change whose last step is already in the log has already been accepted.
     leader, turns = make_leader(liveness=LIVE)
     change(leader, 1, 2)
     assert kinds(turns) == ["2@1"]
@@ -525,8 +519,8 @@ def test_a_leader_that_is_lost_half_way_leaves_the_outcome_open() -> None:
 
 
 @pytest.mark.parametrize("has_joint", [False, True])
-def test_a_leader_that_dies_half_way_leaves_what_is_in_the_log_to_the_next(has_joint: bool) -> None:
-    """A learner stays one; a joint configuration is left."""
+def test_the_next_leader_takes_over_a_partial_change(has_joint: bool) -> None:
+    """A learner remains a learner. A joint configuration is completed."""
     network = Network((1, 2, 3))
     network.add_node(4)
     network.elect(1)
@@ -568,7 +562,7 @@ def test_a_joint_configuration_that_was_found_is_left_before_anything_else() -> 
     assert kinds(turns) == ["change_pending"]
 
 
-def test_MB_1_the_bug_of_2015_cannot_be_told() -> None:
+def test_MB_1_the_membership_bug_of_2015_cannot_occur() -> None:
     """S1 adds 5 in term 1; S2 removes 1 in term 2; S1 in term 3 must not win with 4 and
     5 (raft-dev, July 2015).
     """
@@ -576,7 +570,7 @@ def test_MB_1_the_bug_of_2015_cannot_be_told() -> None:
     network.add_node(5)
     network.elect(1)
     network.wait(E)
-    # S1's step gets to S5 only.
+    # S1's configuration entry reaches only S5.
     for other in (2, 3, 4):
         network.cut(1, other)
     network.change(1, 1, 2, 3, 4, 5)
@@ -605,8 +599,8 @@ def test_MB_1_the_bug_of_2015_cannot_be_told() -> None:
 
 @pytest.mark.parametrize("begins", [False, True])
 def test_MB_1_two_leaders_that_change_one_configuration(begins: bool) -> None:
-    """Two adds and two removes: the second leader has to commit something first,
-    and that tells who is who.
+    """Two adds and two removes: the second leader must first commit an entry in its own term, which
+    rules out the first leader's change.
     """
     network = Network((1, 2, 3, 4))
     network.elect(1)
@@ -640,7 +634,7 @@ def test_a_group_of_one_grows_and_shrinks() -> None:
     assert network.nodes[3].configuration.voters == {1, 2, 3}
     network.change(1, 3)
     network.wait(E)
-    # The one that is left leads: at once, because it was told to.
+    # The remaining voter leads immediately, because it was sent TimeoutNow.
     assert network.leaders == [3]
     assert (str(network.nodes[3].configuration), network.nodes[1].is_removed) == ("(3)", True)
     network.change(3, learners=(3,))
@@ -651,7 +645,7 @@ def test_a_group_of_one_grows_and_shrinks() -> None:
     ] * 2
 
 
-def test_a_leader_that_is_removed_tells_one_that_is_there() -> None:
+def test_a_removed_leader_transfers_to_a_live_voter() -> None:
     liveness = {2: 0, 3: NEVER, 4: NEVER}
     leader, turns = make_leader(configuration=voters_of(1, 2, 3, 4), liveness=liveness)
     change(leader, 2, 3, 4)
@@ -659,7 +653,7 @@ def test_a_leader_that_is_removed_tells_one_that_is_there() -> None:
     accept(leader, 2, 2)
     accept(leader, 4, 2, 2 * E)
     assert TimeoutNow(N1, Member(4), 1) in turns.take().messages
-    # No voter is there: then the leader just leaves.
+    # If no voter is live, the leader just steps down.
     leader, turns = make_leader(liveness={})
     assert isinstance(leader.state, Leader)
     step_down(leader, leader.state, 9 * E)
@@ -669,8 +663,8 @@ def test_a_leader_that_is_removed_tells_one_that_is_there() -> None:
 # Followers
 
 
-def test_a_follower_goes_by_what_is_in_its_log_and_back_again() -> None:
-    """In force when appended, committed or not (dissertation 4.1); gone with its entry."""
+def test_a_follower_adopts_configurations_on_append_and_reverts_on_truncation() -> None:
+    """A configuration takes effect when appended (dissertation 4.1) and reverts on truncation."""
     raft = make_raft(log=[1], term=1)
     four, five = voters_of(1, 2, 3, 4), voters_of(1, 2, 3, 4, 5)
     raft.step(
@@ -705,7 +699,7 @@ def test_a_configuration_that_cannot_be_read_stops_the_group() -> None:
         )
 
 
-def test_one_that_is_not_a_voter_any_more_does_not_campaign() -> None:
+def test_a_removed_voter_does_not_campaign() -> None:
     raft = make_raft(log=[1], term=1)
     raft.step(
         AppendEntries(N2, N1, 1, EntryId(1, 1), 2, (configuration_entry(2, 1, voters_of(2, 3)),)), 0
@@ -713,7 +707,7 @@ def test_one_that_is_not_a_voter_any_more_does_not_campaign() -> None:
     assert raft.deadline == NEVER
 
 
-def test_one_that_is_not_a_voter_any_more_is_needed_until_that_is_committed() -> None:
+def test_a_removed_voter_may_campaign_until_its_removal_commits() -> None:
     """Dissertation 4.2.2: it may be the only replica with that entry, so no other one could be
     elected. Its own vote does not count.
     """
@@ -733,10 +727,8 @@ def test_one_that_is_not_a_voter_any_more_is_needed_until_that_is_committed() ->
     assert roles == [Role.PRE_CANDIDATE, Role.CANDIDATE, Role.LEADER]
 
 
-def test_one_that_has_joined_and_removed_itself_is_needed_too_after_a_restart() -> None:
-    """It knows of no entry then that it is committed, least of all of the
-    one that made it a voter.
-    """
+def test_a_joined_voter_with_an_uncommitted_removal_campaigns_after_a_restart() -> None:
+    """After the restart it knows of no committed entry, not even the one that made it a voter."""
     network = Network((2,))
     network.elect(2)
     network.add_node(1)
@@ -758,7 +750,7 @@ def test_one_that_has_joined_and_removed_itself_is_needed_too_after_a_restart() 
     assert network.nodes[1].is_removed
 
 
-# Everybody
+# Whole groups
 
 
 def test_a_new_member_catches_up_by_snapshot_and_counts() -> None:
@@ -807,8 +799,8 @@ def test_a_restarted_node_knows_the_configuration_at_each_index() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_random_changes_never_make_two_leaders(seed: int) -> None:
-    """Changes, cuts, crashes and snapshots at random: one leader a term, one entry an index, and in
-    the end all members are equal.
+    """Under random changes, partitions, crashes and snapshots, there is one leader per term and one
+    entry per index, and all members converge.
     """
     generator = random.Random(seed)
     config = GroupConfig(

@@ -15,14 +15,14 @@ GROUPS = 300
 
 
 def askers(network: Network) -> list[NodeId]:
-    """The nodes that have asked for pre-votes, in that order."""
+    """Return the nodes that have sent pre-votes, in the order of their first one."""
     return list(
         dict.fromkeys(each.source.node_id for each in network.sent if isinstance(each, PreVote))
     )
 
 
 def lead_and_die(network: Network, *lacking: NodeId) -> None:
-    """Let node 1 lead and die. One node after the other misses its commands from then on."""
+    """Elect node 1, then crash it. Each node in `lacking` misses one entry fewer than the last."""
     network.elect(1)
     for node_id in lacking:
         network.cut(1, node_id)
@@ -42,7 +42,7 @@ def wait_for_pre_vote(network: Network) -> None:
 @pytest.mark.parametrize("step", [1, 2, 3, 5, 7, 10, 12, 64, 100, 1000, 1024, 4096, 100_000])
 @pytest.mark.parametrize("nodes", [2, 3, 4, 5, 7])
 def test_each_node_comes_first_in_as_many_groups_as_any_other(nodes: int, step: int) -> None:
-    """Groups may have any numbers: programs like to count in steps."""
+    """Group ids are arbitrary, and applications often allocate them with a fixed stride."""
     orders = [order_of(step * count, range(1, nodes + 1)) for count in range(1, GROUPS + 1)]
     assert all(sorted(order) == [*range(1, nodes + 1)] for order in orders)
     firsts = Counter(order[0] for order in orders)
@@ -58,8 +58,8 @@ def test_the_groups_of_a_dead_node_are_spread_over_the_others(gone: NodeId) -> N
     assert max(seconds.values()) < 1.2 * min(seconds.values())
 
 
-def test_each_voter_draws_its_timeout_from_a_range_of_its_own() -> None:
-    """Together they are the whole interval, as for a replica that knows of no order."""
+def test_each_voter_draws_its_timeout_from_a_separate_range() -> None:
+    """Together, the ranges cover the full interval that an unordered replica would use."""
     ranges = []
     for node_id in order_of(7, (1, 2, 3)):
         raft = make_raft(node_id, group_id=7)
@@ -68,8 +68,8 @@ def test_each_voter_draws_its_timeout_from_a_range_of_its_own() -> None:
     assert ranges == [(1000, 1300), (1300, 1700), (1700, 2000)]
 
 
-def test_after_a_start_the_others_leave_the_first_voter_time() -> None:
-    """Its node may open the group later than theirs."""
+def test_the_first_voter_gets_a_head_start_at_startup() -> None:
+    """The first voter's node may open the group later than the other nodes."""
     deadlines = {
         node_id: [make_raft(node_id, seed=seed).deadline for seed in range(100)]
         for node_id in (1, 2, 3)
@@ -80,7 +80,7 @@ def test_after_a_start_the_others_leave_the_first_voter_time() -> None:
 
 
 def test_no_voter_campaigns_before_the_others_can_know_that_the_leader_is_dead() -> None:
-    """Each node counts from the last pulse that was echoed to it, and they differ by up to H."""
+    """Each node times out from its last echoed node heartbeat, and these differ by up to H."""
     drawn = [make_raft(1, seed=seed).draw_delay() for seed in range(100)]
     assert H <= min(drawn) <= max(drawn) < E / 2
 
@@ -91,7 +91,7 @@ def test_the_next_voter_campaigns_alone_when_the_leader_dies(seed: int) -> None:
     network.elect(1)
     network.sent.clear()
     network.crash(1)
-    network.wait(E + E // 2)  # it does not wait for the dead one
+    network.wait(E + E // 2)  # no delay for the dead node's slot
     assert (network.leader, askers(network)) == (2, [2])
 
 
@@ -106,7 +106,7 @@ def test_a_leader_that_gives_up_is_not_waited_for() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_voter_steps_in_for_one_that_lacks_entries(seed: int) -> None:
-    """Node 2 comes first, and cannot win. The group does not wait for the turn of node 3."""
+    """Node 2 is first in order but cannot win. Node 3 campaigns without waiting for its slot."""
     network = Network(seed=seed)
     lead_and_die(network, 2)
     wait_for_pre_vote(network)

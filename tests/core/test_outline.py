@@ -25,11 +25,11 @@ def test_an_empty_log() -> None:
     assert terms.find(0, 5) == 0
 
 
-def test_what_is_cut_off_leaves_the_position_of_its_last_entry() -> None:
+def test_compaction_keeps_the_id_of_the_last_removed_entry() -> None:
     terms = terms_of(NOTHING, 1, 1, 2, 2, 5)
     terms.compact(3)
     assert (terms.start, terms.last) == (EntryId(2, 3), EntryId(5, 5))
-    # The run goes on with the term of the start: it need not be named.
+    # A run that continues the start's term is not stored.
     assert terms.runs == ((5, 5),)
     assert [terms.at(index) for index in range(7)] == [0, 0, 0, 2, 2, 5, 0]
     terms.compact(2)
@@ -42,7 +42,7 @@ def test_what_is_cut_off_leaves_the_position_of_its_last_entry() -> None:
     assert terms.last == EntryId(7, 12)
 
 
-def test_what_cannot_be_is_refused() -> None:
+def test_invalid_operations_are_rejected() -> None:
     terms = terms_of(EntryId(2, 3), 2, 4)
     for last, term in [(5, 4), (4, 4), (6, 3)]:
         with pytest.raises(InvariantError, match="cannot follow 5@4"):
@@ -56,7 +56,7 @@ def test_what_cannot_be_is_refused() -> None:
             Outline(EntryId(2, 3), runs, 10)
 
 
-def test_equal_and_shown() -> None:
+def test_equality_and_repr() -> None:
     terms = terms_of(EntryId(2, 3), 2, 4)
     assert terms == terms.copy() == Outline(EntryId(2, 3), ((5, 4),), 5)
     assert terms != terms_of(EntryId(2, 3), 2, 4, 4)
@@ -66,7 +66,7 @@ def test_equal_and_shown() -> None:
 
 @for_all(st.data(), examples=150)
 def test_against_a_plain_list(data: st.DataObject) -> None:
-    # The model: the position before the first, and the term of each entry.
+    # The model: the id preceding the first entry, and the term of each entry.
     start, model = NOTHING, list[int]()
     terms = Outline()
     for _ in range(data.draw(st.integers(1, 20))):

@@ -33,7 +33,7 @@ from trioraft.core import (
 N1, N2, N3 = Member(1), Member(2), Member(3)
 
 
-def test_5_1_a_server_in_an_older_term_moves_on() -> None:
+def test_5_1_a_server_adopts_a_higher_term() -> None:
     """If a server's current term is smaller than the other's, it updates its term; candidates and
     leaders become followers.
     """
@@ -57,7 +57,7 @@ def test_5_1_a_server_in_an_older_term_moves_on() -> None:
             assert (raft.role, raft.term) == (Role.FOLLOWER, 7), message
 
 
-def test_5_1_requests_of_an_older_term_are_refused() -> None:
+def test_5_1_requests_of_an_older_term_are_rejected() -> None:
     raft = make_raft(log=[1], term=5)
     raft.step(AppendEntries(N2, N1, 4, EntryId(1, 1), 1, entries_of([4], first=2)), 0)
     raft.step(AppendEntriesReply(N2, N1, 4, 1), 0)
@@ -122,7 +122,7 @@ def test_5_2_a_majority_of_votes_wins(size: int, grants: list[bool], role: Role)
     turns.settle(0)
     for node_id, granted in enumerate(grants, 2):
         raft.step(RequestVoteReply(Member(node_id), N1, 1, granted=granted), 0)
-        # A second answer of the same voter counts for nothing.
+        # A second response from the same voter is ignored.
         raft.step(RequestVoteReply(Member(node_id), N1, 1, granted=not granted), 0)
     assert raft.role is role
 
@@ -198,8 +198,8 @@ def test_5_3_a_conflicting_entry_is_deleted_with_all_that_follow_it() -> None:
     assert raft.log.persisted_index == 2
 
 
-def test_5_3_nothing_is_deleted_that_agrees() -> None:
-    """An append that arrives late proves nothing about what follows it."""
+def test_5_3_matching_entries_are_never_deleted() -> None:
+    """A delayed append must not truncate the entries that follow it."""
     raft = make_raft(log=[1, 1, 1, 1], term=1)
     raft.step(AppendEntries(N2, N1, 1, EntryId(1, 1), 0, entries_of([1], first=2)), 0)
     assert raft.log.last_index == 4
@@ -262,7 +262,7 @@ def test_8_a_new_leader_appends_a_no_op() -> None:
     ]
 
 
-def test_dissertation_3_10_and_4_2_3_a_transfer_is_no_disruption() -> None:
+def test_dissertation_3_10_and_4_2_3_a_transfer_overrides_stickiness() -> None:
     raft = make_raft(liveness={2: NEVER})
     raft.step(Attach(N2, N1, 1), 0)
     raft.step(RequestVote(N3, N1, 2, NOTHING), 0)
@@ -272,9 +272,7 @@ def test_dissertation_3_10_and_4_2_3_a_transfer_is_no_disruption() -> None:
 
 
 def test_dissertation_4_1_servers_serve_leaders_and_candidates_that_they_do_not_know() -> None:
-    """Votes are granted to, and entries taken from, servers that are in no
-    configuration known here.
-    """
+    """A server grants votes to, and accepts entries from, servers outside its configuration."""
     stranger = Member(9, EntryId(3, 3))
     raft = make_raft()
     raft.step(RequestVote(stranger, N1, 1, NOTHING), 0)
@@ -298,7 +296,7 @@ def test_dissertation_6_4_the_no_op_commits_what_came_before() -> None:
     assert network.nodes[1].commit_index == 3
 
 
-def test_dissertation_9_6_a_pre_vote_is_refused_while_there_is_a_leader() -> None:
+def test_dissertation_9_6_a_pre_vote_is_rejected_while_there_is_a_leader() -> None:
     network = Network()
     network.elect(1)
     network.campaign(3)
@@ -316,7 +314,7 @@ def test_dissertation_10_2_1_the_leader_sends_before_its_own_write_is_done() -> 
     assert ready.entries
     assert len(ready.messages) == 2
     assert ready.after_write == ()
-    # And may commit by the others' disks alone.
+    # It can also commit on the followers' acknowledgements alone.
     leader.step(AppendEntriesReply(N2, N1, 1, 2), 0)
     leader.step(AppendEntriesReply(N3, N1, 1, 2), 0)
     assert leader.commit_index == 2

@@ -20,7 +20,7 @@ from trioraft.core._progress import Progress, ProgressState, Window
 
 
 def is_paused(progress: Progress) -> bool:
-    """Ask anew: a type checker takes a property that it has seen once for settled."""
+    """Read the property through a call, so that the type checker does not narrow its value."""
     return progress.is_paused
 
 
@@ -48,8 +48,8 @@ def test_a_probe_without_entries_waits_too() -> None:
     assert is_paused(progress)
 
 
-def test_replicating_hopes_for_the_best() -> None:
-    """Dissertation 10.2.1: `next` moves on with each append, and the window bounds the hope."""
+def test_replication_advances_next_optimistically() -> None:
+    """Dissertation 10.2.1: `next` advances optimistically with each append, up to the window."""
     progress = make_progress(0, messages=2)
     progress.become_replicate()
     progress.sent(3, 10, 0)
@@ -70,7 +70,7 @@ def test_replicating_hopes_for_the_best() -> None:
 
 
 def test_an_append_without_entries_passes_a_full_window() -> None:
-    """It only tells the commit index, so there is nothing that it could overfill."""
+    """An empty append carries only the commit index, so it takes no space in the window."""
     progress = make_progress(0, messages=1)
     progress.become_replicate()
     progress.sent(1, 10, 0)
@@ -94,9 +94,7 @@ def test_rs_3_the_last_append_may_overshoot_the_bytes() -> None:
 
 
 def test_lr_9_one_of_ten_appends_is_lost() -> None:
-    """LR-9: the follower rejects what follows the lost one; the leader goes back
-    once, to where it is safe.
-    """
+    """LR-9: the follower rejects the appends after the lost one. The leader backs up once."""
     progress = make_progress(100, messages=10)
     progress.become_replicate()
     for batch in range(1, 11):
@@ -111,12 +109,11 @@ def test_lr_9_one_of_ten_appends_is_lost() -> None:
     assert is_paused(progress)
     assert progress.acknowledged(40)
     assert progress.next == 41
-    # What is still under way of the first attempt is older than everything sent since: no
-    # reason to go back again.
+    # Rejections still in flight from the first attempt are stale, and cause no further backoff.
     assert not progress.rejected(90, 30)
 
 
-def test_an_answer_is_waited_for_twice_as_long_as_the_last_one_took() -> None:
+def test_the_resend_timeout_is_twice_the_last_response_time() -> None:
     progress = make_progress(0)
     progress.become_replicate()
     for index, (now, took, patience) in enumerate(
@@ -128,7 +125,7 @@ def test_an_answer_is_waited_for_twice_as_long_as_the_last_one_took() -> None:
         assert progress.patience == patience
 
 
-def test_the_time_for_which_a_member_was_down_does_not_count_as_its_answer() -> None:
+def test_downtime_does_not_count_as_response_time() -> None:
     progress, liveness = make_progress(1), dict[int, int]()
     progress._liveness = liveness
     progress.become_replicate()
@@ -143,7 +140,7 @@ def test_the_time_for_which_a_member_was_down_does_not_count_as_its_answer() -> 
 
 
 def test_a_rejection_of_what_was_acknowledged_is_late() -> None:
-    """A follower cannot take back what it has said is durable."""
+    """A follower cannot retract entries that it has acknowledged as durable."""
     progress = make_progress(5)
     progress.match = 5
     progress.waiting = True
@@ -167,7 +164,7 @@ def test_lr_6_each_genuine_rejection_gets_somewhere(first: int, hint: int) -> No
     assert not progress.rejected(0, hint)
 
 
-def test_a_snapshot_silences_the_appends() -> None:
+def test_a_snapshot_pauses_appends() -> None:
     progress = make_progress(30)
     progress.sent(11, 1, 0)
     progress.snapshot_started(20)
@@ -195,7 +192,7 @@ def test_a_lost_snapshot_leads_back_to_the_match() -> None:
     assert not is_paused(progress)
 
 
-def test_a_snapshot_is_for_who_lacks_it() -> None:
+def test_a_snapshot_requires_a_follower_that_is_behind_it() -> None:
     progress = make_progress(30)
     progress.acknowledged(20)
     with pytest.raises(InvariantError):
@@ -238,9 +235,7 @@ def test_a_window_counts_what_is_in_it(
 
 
 class AnyEvents(RuleBasedStateMachine):
-    """A leader with a log of a hundred entries does anything that it may, and hears anything that a
-    network may deliver late.
-    """
+    """A leader with 100 entries takes any legal action and receives any delayed response."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -301,7 +296,7 @@ class AnyEvents(RuleBasedStateMachine):
 
     @rule(is_up=st.booleans())
     def node(self, is_up: bool) -> None:
-        """The node goes down and is noticed, or comes back."""
+        """The follower's node is detected as down, or comes back up."""
         self.liveness[2] = NEVER if is_up else 0
         if is_up:
             self.progress.came_back(restarted=False)

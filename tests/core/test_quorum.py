@@ -25,7 +25,7 @@ EVERYBODY = dict.fromkeys(range(1, 6), True)
 
 
 def is_quorum(configuration: Configuration, nodes: Iterable[NodeId]) -> bool:
-    """The definition: more voters inside than outside, in each half that has any."""
+    """Reference definition: `nodes` include more than half of each non-empty voter set."""
     there = frozenset(nodes)
     return all(
         len(half & there) > len(half - there)
@@ -35,7 +35,7 @@ def is_quorum(configuration: Configuration, nodes: Iterable[NodeId]) -> bool:
 
 
 def majority_by_hand(voters: frozenset[NodeId], values: dict[NodeId, int]) -> int:
-    """The definition: some majority, all of which hold at least the value; the best of them."""
+    """Reference definition: the highest value that all nodes of some majority have reached."""
     majorities = [
         some
         for size in range(1, len(voters) + 1)
@@ -47,7 +47,7 @@ def majority_by_hand(voters: frozenset[NodeId], values: dict[NodeId, int]) -> in
 
 @pytest.mark.parametrize("nodes", [{3, 4, 5}, {1, 2, 3}, {1, 2, 4, 5} - {2}, set()])
 def test_mb_2_one_half_is_no_joint_quorum(nodes: set[NodeId]) -> None:
-    """MB-2: (3 4 5)&(1 2 3) with 3,4,5 or 1,2,3: no. For commits and for votes."""
+    """MB-2: in (3 4 5)&(1 2 3), neither 3,4,5 nor 1,2,3 is a quorum for commits or votes."""
     assert not is_quorum(THREE_AND_THREE, nodes)
     assert joint_index(THREE_AND_THREE, dict.fromkeys(nodes, 7)) == 0
     assert vote_result(THREE_AND_THREE, dict.fromkeys(nodes, True)) is VoteResult.PENDING
@@ -59,7 +59,7 @@ def test_mb_2_one_half_is_no_joint_quorum(nodes: set[NodeId]) -> None:
 
 @pytest.mark.parametrize("nodes", [{2, 3, 4}, {1, 2, 4, 5}, {1, 3, 5}, {1, 2, 3, 4, 5}])
 def test_mb_2_a_majority_of_both_halves_is_a_joint_quorum(nodes: set[NodeId]) -> None:
-    """MB-2: (3 4 5)&(1 2 3) with 2,3,4: yes. The node in both halves counts in both."""
+    """MB-2: in (3 4 5)&(1 2 3), 2,3,4 is a quorum. A node in both halves counts in both."""
     assert is_quorum(THREE_AND_THREE, nodes)
     assert joint_index(THREE_AND_THREE, dict.fromkeys(nodes, 7)) == 7
     assert vote_result(THREE_AND_THREE, dict.fromkeys(nodes, True)) is VoteResult.WON
@@ -85,7 +85,7 @@ def test_the_common_sizes_agree_with_sorting(voters: int, data: st.DataObject) -
 
 
 @for_all(CONFIGURATIONS, VALUES)
-def test_the_halves_of_a_joint_quorum_are_equals(
+def test_the_halves_of_a_joint_quorum_are_symmetric(
     configuration: Configuration, values: dict[NodeId, int]
 ) -> None:
     if not configuration.is_joint:
@@ -115,7 +115,7 @@ def test_a_joint_index_is_held_by_a_quorum_and_no_higher_one_is(
 
 
 @for_all(CONFIGURATIONS, VOTES)
-def test_a_vote_is_won_by_a_quorum_and_lost_when_none_can_come(
+def test_a_vote_is_won_by_a_quorum_and_lost_when_none_is_possible(
     configuration: Configuration, votes: dict[NodeId, bool]
 ) -> None:
     granted = {node for node, vote in votes.items() if vote}
@@ -149,17 +149,17 @@ def test_two_quorums_always_overlap(configuration: Configuration) -> None:
 
 
 @for_all(SOME_VOTERS, VOTES)
-def test_strangers_and_learners_have_no_say(
+def test_non_members_and_learners_do_not_count(
     voters: frozenset[NodeId], votes: dict[NodeId, bool]
 ) -> None:
-    """CM-8, EL-9: an answer of a learner or of a node that is no member changes nothing."""
+    """CM-8, EL-9: responses from learners and non-members have no effect."""
     outside = {node + 100: True for node in range(9)}
     configuration = Configuration(voters, learners={100, 101, 102})
     assert vote_result(configuration, votes | outside) is vote_result(configuration, votes)
     assert joint_index(configuration, dict.fromkeys(outside, 50)) == 0
 
 
-def test_an_empty_half_bounds_nothing_and_loses_nothing() -> None:
+def test_an_empty_voter_set_imposes_no_constraint() -> None:
     nobody = Configuration(())
     assert joint_index(nobody, {1: 5}) == NEVER
     assert vote_result(nobody, {1: False}) is VoteResult.WON

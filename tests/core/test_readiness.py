@@ -30,7 +30,7 @@ MANY = [b"x"] * (APPLY_LAG_MAX + 10)
 
 
 def replies(network: Network, source: int) -> list[int]:
-    """What a node has said of its machine."""
+    """Return the applied indexes that a node has reported."""
     said = [
         message
         for message in network.sent
@@ -39,10 +39,10 @@ def replies(network: Network, source: int) -> list[int]:
     return [message.applied for message in said if message.source.node_id == source]
 
 
-# Telling
+# Reporting the applied index
 
 
-def test_a_follower_says_how_far_its_machine_is_and_once_more_when_it_has_caught_up() -> None:
+def test_a_follower_reports_its_applied_index_again_after_catching_up() -> None:
     network = Network()
     network.elect(1)
     network.wait(E)
@@ -64,7 +64,7 @@ def test_a_follower_says_how_far_its_machine_is_and_once_more_when_it_has_caught
     assert leader.ready_voters(network.now) == [2, 3]
 
 
-def test_a_few_commands_are_not_worth_a_message() -> None:
+def test_a_small_apply_lag_triggers_no_extra_message() -> None:
     network = Network()
     network.elect(1)
     network.wait(E)
@@ -75,24 +75,24 @@ def test_a_few_commands_are_not_worth_a_message() -> None:
     assert kinds == ["AppendEntriesReply", "AppendEntriesReply"]
 
 
-def test_what_a_member_said_before_it_was_restarted_is_forgotten() -> None:
+def test_a_members_applied_index_is_reset_when_it_restarts() -> None:
     raft, turns = make_leader(liveness=ALL_LIVE)
     turns.settle(0)
     raft.step(HeartbeatReply(N2, N1, 1, 1, applied=1), 0)
-    # An answer that has waited for the disk is older than that.
+    # A response that waited for the disk carries an older applied index.
     raft.step(AppendEntriesReply(N2, N1, 1, 1, commit=1, applied=0), 0)
     assert raft.status().applied == {2: 1, 3: 0}
     raft.step(PeerUp(2), 0)
     assert raft.status().applied == {2: 0, 3: 0}
 
 
-# Handing over
+# Leadership transfer
 
 
 def leader_of(
     levels: dict[int, tuple[int, int]], configuration: Configuration | None = None
 ) -> tuple[Raft, Turns]:
-    """Node 1 leads; each other node holds so much, and has applied so much."""
+    """Make node 1 the leader. `levels` gives each other node's match index and applied index."""
     raft, turns = make_leader(
         configuration=configuration, log=[1] * 99, liveness=ALL_LIVE, is_settled=False
     )
@@ -119,7 +119,7 @@ def leader_of(
         ({2: (100, 0), 3: (100, 0)}, 2),
     ],
 )
-def test_it_goes_to_whoever_could_answer_first(
+def test_transfer_picks_the_voter_that_could_serve_soonest(
     levels: dict[int, tuple[int, int]], best: int
 ) -> None:
     raft, turns = leader_of(levels)
@@ -128,7 +128,7 @@ def test_it_goes_to_whoever_could_answer_first(
     turns.settle(0)
 
 
-def test_a_leader_that_steps_aside_calls_who_is_ready() -> None:
+def test_a_removed_leader_transfers_to_a_caught_up_voter() -> None:
     raft, turns = leader_of({2: (100, 10), 3: (100, 99)})
     put_in_force(raft, voters_of(2, 3), 1)
     turns.settle(0)
@@ -142,7 +142,7 @@ def test_a_leader_that_steps_aside_calls_who_is_ready() -> None:
 
 
 def behind(configuration: Configuration) -> Raft:
-    """A follower of node 2 whose machine has applied nothing, and whose leader falls silent."""
+    """Return a follower of node 2 that has applied nothing, and whose leader then goes silent."""
     raft = make_raft(configuration=configuration, log=[1] * 20)
     turns = Turns(raft)
     raft.step(Heartbeat(N2, N1, 1, 20), 0)
@@ -157,7 +157,7 @@ def behind(configuration: Configuration) -> Raft:
 @pytest.mark.parametrize(
     "configuration", [voters_of(1, 2, 3), Configuration({2, 3}, outgoing={1, 2})], ids=str
 )
-def test_whose_machine_is_behind_lets_others_go_first_once(configuration: Configuration) -> None:
+def test_a_voter_with_apply_lag_defers_campaigning_once(configuration: Configuration) -> None:
     raft = behind(configuration)
     first = raft.deadline
     assert E <= first < 2 * E
@@ -165,14 +165,14 @@ def test_whose_machine_is_behind_lets_others_go_first_once(configuration: Config
     assert (raft.role, raft.deadline) == (Role.FOLLOWER, first + E)
     raft.step(TimePassed(), first + E)
     assert raft.role is Role.PRE_CANDIDATE
-    # And no more, however long it takes.
+    # It defers only once, however long the election takes.
     raft.step(TimePassed(), raft.deadline)
     assert [type(message) for message in Turns(raft, 9).take().messages].count(PreVote) == 2 * (
         len(raft.other_voters())
     )
 
 
-def test_it_stands_back_again_when_it_has_heard_a_leader() -> None:
+def test_it_defers_again_after_hearing_from_a_leader() -> None:
     raft = behind(voters_of(1, 2, 3))
     raft.step(TimePassed(), raft.deadline)
     raft.step(Heartbeat(N2, N1, 1, 20), raft.now)
@@ -181,14 +181,14 @@ def test_it_stands_back_again_when_it_has_heard_a_leader() -> None:
     assert (raft.role, raft.deadline) == (Role.FOLLOWER, deadline + E)
 
 
-def test_whose_machine_is_level_does_not_wait() -> None:
+def test_a_voter_without_apply_lag_does_not_defer() -> None:
     raft = behind(voters_of(1, 2, 3))
     raft.step(Applied(20), 0)
     raft.step(TimePassed(), raft.deadline)
     assert raft.role is Role.PRE_CANDIDATE
 
 
-def test_a_ready_one_leads_after_a_crash() -> None:
+def test_a_caught_up_voter_leads_after_a_crash() -> None:
     for seed in range(10):
         network = Network(seed=seed)
         network.elect(1)
@@ -200,7 +200,7 @@ def test_a_ready_one_leads_after_a_crash() -> None:
         assert network.leaders == [3]
 
 
-def test_without_a_ready_one_an_election_takes_one_timeout_more() -> None:
+def test_an_election_takes_one_more_timeout_if_all_voters_lag() -> None:
     network = Network()
     network.elect(1)
     network.hang(2)
@@ -212,13 +212,11 @@ def test_without_a_ready_one_an_election_takes_one_timeout_more() -> None:
     assert network.leaders
 
 
-# A machine that hangs
+# Hung state machines
 
 
 def hanging(*others: int) -> Network:
-    """Node 1 leads, and its machine hangs at a command that the others
-    have applied, but for some.
-    """
+    """Make node 1 the leader, and hang the state machines of node 1 and `others` on a command."""
     network = Network()
     network.elect(1)
     network.wait(E)
@@ -229,7 +227,7 @@ def hanging(*others: int) -> Network:
     return network
 
 
-def test_a_leader_whose_machine_hangs_hands_over_to_one_that_is_ahead() -> None:
+def test_a_leader_with_a_hung_state_machine_transfers_to_a_voter_ahead() -> None:
     network = hanging(2)
     network.wait(E - 1)
     assert network.leaders == [1]
@@ -239,7 +237,7 @@ def test_a_leader_whose_machine_hangs_hands_over_to_one_that_is_ahead() -> None:
     assert (network.answered, network.refused) == ([], []), "no caller has asked for it"
 
 
-def test_if_no_machine_is_ahead_nothing_happens() -> None:
+def test_no_transfer_happens_if_no_voter_is_ahead() -> None:
     network = hanging(2, 3)
     term = network.nodes[1].term
     network.wait(30 * E)
@@ -249,7 +247,7 @@ def test_if_no_machine_is_ahead_nothing_happens() -> None:
     assert network.leaders == [3]
 
 
-def test_a_machine_that_moves_is_slow_and_does_not_hang() -> None:
+def test_a_slow_state_machine_is_not_considered_hung() -> None:
     raft, turns = make_leader(liveness=ALL_LIVE)
     for token in range(5):
         raft.step(Propose(token, b""), 0)
@@ -269,8 +267,8 @@ def test_a_machine_that_moves_is_slow_and_does_not_hang() -> None:
     assert raft.state.machine_due == NEVER  # type: ignore[union-attr]  # it leads
 
 
-def test_two_whose_machines_hang_in_turn_do_not_call_each_other_all_the_time() -> None:
-    """Each is ahead of the other whenever it does not lead."""
+def test_transfers_between_alternately_hung_nodes_are_rate_limited() -> None:
+    """Whichever node is the follower is ahead of the leader."""
     network = Network([1, 2])
     network.elect(1)
     network.wait(E)
@@ -286,7 +284,7 @@ def test_two_whose_machines_hang_in_turn_do_not_call_each_other_all_the_time() -
     assert len(network.reliefs) == 2 * (network.now - start) // (10 * E)
 
 
-def test_a_sole_voter_has_nobody_to_ask() -> None:
+def test_a_sole_voter_sets_no_timer_for_a_hung_state_machine() -> None:
     network = Network([1])
     network.wait(0)
     network.hang(1)
@@ -296,7 +294,7 @@ def test_a_sole_voter_has_nobody_to_ask() -> None:
 
 
 @pytest.mark.parametrize("end", ["timeout", "demoted", "deposed"])
-def test_a_hand_over_that_nobody_has_asked_for_ends_without_an_answer(end: str) -> None:
+def test_an_automatic_transfer_ends_without_a_result(end: str) -> None:
     raft, turns = leader_of({2: (100, 0), 3: (99, 99)})
     raft.step(Propose("x", b""), 0)
     ready = turns.take()

@@ -38,7 +38,7 @@ ALL_LIVE = {2: NEVER, 3: NEVER, 4: NEVER, 5: NEVER}
 
 
 def rounds(ready: Ready) -> list[tuple[int, int]]:
-    """Who is asked, and in which round."""
+    """Return the target node and round number of each read heartbeat."""
     return [
         (message.target.node_id, message.round)
         for message in ready.messages
@@ -69,7 +69,7 @@ def answer(
 
 
 def put_in_force(raft: Raft, configuration: Configuration, now: int = 0) -> None:
-    """Append a configuration: from then on it counts (dissertation 4.1)."""
+    """Append a configuration, which takes effect immediately (dissertation 4.1)."""
     assert isinstance(raft.state, Leader)
     append_configuration(
         raft, raft.state, attrs.evolve(configuration, index=raft.log.last_index + 1), now
@@ -86,7 +86,7 @@ def test_one_round_serves_all_that_wait() -> None:
     answer(raft, N3, 1)
     assert turns.take().answered == (("a", 1), ("b", 1), ("c", 1))
     assert (raft.deadline, raft.has_ready) == (NEVER, False)
-    # A late answer to what is done changes nothing.
+    # A late response to a completed round has no effect.
     answer(raft, N2, 1)
     assert (raft.deadline, raft.has_ready) == (NEVER, False)
 
@@ -99,7 +99,7 @@ def test_a_round_in_flight_does_not_confirm_a_read_that_comes_later() -> None:
     ready = turns.take()
     assert ready.answered == (("a", 1),)
     assert rounds(ready) == [(2, 2), (3, 2)]
-    # Answers to the round before do not confirm it either, from any node and in any number.
+    # Responses to the previous round do not confirm it either, however many arrive.
     answer(raft, N3, 1)
     answer(raft, N2, 1)
     assert not raft.has_ready
@@ -122,7 +122,7 @@ def test_a_round_has_the_commit_index_of_when_it_was_sent() -> None:
     assert turns.take().answered == (("behind", 2),)
 
 
-def test_no_number_is_used_twice_whatever_role_comes_between() -> None:
+def test_round_numbers_are_not_reused_across_role_changes() -> None:
     network = Network()
     network.elect(1)
     network.read_index(1, "a")
@@ -142,10 +142,8 @@ def test_no_number_is_used_twice_whatever_role_comes_between() -> None:
 @pytest.mark.parametrize(
     "between", ["nothing", "a commit", "another configuration", "another term"]
 )
-def test_no_late_answer_confirms_a_later_round(between: str) -> None:
-    """What a member said before the round was sent shows nothing of what
-    has happened until then.
-    """
+def test_no_late_response_confirms_a_later_round(between: str) -> None:
+    """A response that predates a round does not prove leadership at the time of that round."""
     raft, turns = make_leader(liveness=ALL_LIVE)
     seen = set()
     for number in range(1, 4):
@@ -181,15 +179,15 @@ def lead_again(raft: Raft, turns: Turns) -> None:
     assert raft.role is Role.LEADER
 
 
-def test_a_heartbeat_of_an_earlier_term_is_not_answered_with_its_round() -> None:
-    """A process that starts anew counts from one: its number comes again, in a later term."""
+def test_the_response_to_a_stale_heartbeat_omits_its_round() -> None:
+    """Round numbers restart at one after a restart, so a later term can reuse a number."""
     follower = make_raft(2, term=2)
     follower.step(Heartbeat(N1, N2, 1, 0, 1), 0)
     (late,) = Turns(follower).settle(0)
     assert late.term == 2
     raft, turns = make_leader(term=1, liveness=ALL_LIVE)
     assert rounds(ask(raft, turns, "a")) == [(2, 1), (3, 1)]
-    # By now node 2 may have helped to elect another.
+    # By now, node 2 may have helped to elect another leader.
     raft.step(late, 0)
     assert (raft.term, turns.take().answered) == (2, ())
 
@@ -220,7 +218,7 @@ def test_RD_2_new_leader_before_its_first_commit() -> None:
     turns.settle(0)
     raft.step(Read(["a"]), 0)
     raft.step(Read(["b"]), 0)
-    # What it knows to be committed may be less than what the leader before has acknowledged.
+    # Its commit index may be lower than what the previous leader has acknowledged to clients.
     assert (raft.commit_index, raft.has_ready) == (0, False)
     raft.step(AppendEntriesReply(N2, N1, 2, 2), 0)
     assert rounds(turns.take()) == []
@@ -231,8 +229,8 @@ def test_RD_2_new_leader_before_its_first_commit() -> None:
     assert turns.take().answered == (("a", 3), ("b", 3))
 
 
-def test_RD_5_the_index_does_not_wait_for_the_machine() -> None:
-    """The group answers the reads only when it has applied so much."""
+def test_RD_5_the_read_index_does_not_wait_for_the_state_machine() -> None:
+    """It is the group, not the core, that delays a read until the read index is applied."""
     raft, turns = make_leader(liveness=ALL_LIVE)
     raft.step(Propose("x", b"x"), 0)
     raft.step(Persisted(turns.take().sequence), 0)
@@ -267,14 +265,14 @@ def test_RD_10_step_down_with_reads_waiting(has_begun: bool) -> None:
     assert (token, error.leader) == ("d", 2)  # type: ignore[attr-defined]  # NotLeaderError
 
 
-def test_RD_10_a_leader_without_a_quorum_refuses() -> None:
+def test_RD_10_a_leader_without_a_quorum_rejects_reads() -> None:
     raft, turns = make_leader(liveness={2: 0, 3: 0})
     ask(raft, turns, "a")
     for now in range(H, E, H):
         raft.step(TimePassed(), now)
         assert raft.deadline == min(now + H, E)
         assert rounds(turns.take()) == [(2, 1), (3, 1)]
-    # The quorum is looked at before the read.
+    # CheckQuorum runs before the read is handled.
     raft.step(Read(["b"]), E)
     assert raft.role is Role.FOLLOWER
     ready = turns.take()
@@ -282,7 +280,7 @@ def test_RD_10_a_leader_without_a_quorum_refuses() -> None:
     assert rounds(ready) == []
 
 
-def test_RD_10_without_a_disk() -> None:
+def test_RD_10_a_full_disk_rejects_pending_reads() -> None:
     raft, turns = make_leader(liveness=ALL_LIVE)
     ask(raft, turns, "a")
     raft.step(DiskSpace(False), 0)
@@ -293,7 +291,7 @@ def test_RD_11_one_voter_short_cut() -> None:
     raft, turns = make_leader(configuration=voters_of(1))
     assert ask(raft, turns, "a").answered == (("a", 1),)
     put_in_force(raft, voters_of(1, 2))
-    # Appended is enough: node 2 may hold a vote already.
+    # The configuration counts once appended, since node 2 may already be voting.
     ready = ask(raft, turns, "b")
     assert (ready.answered, raft.commit_index) == ((), 1)
     assert rounds(ready) == [(2, 2)]
@@ -325,7 +323,7 @@ def test_MB_2_a_joint_configuration_needs_both_halves() -> None:
     assert turns.take().answered == (("a", 1),)
 
 
-def test_who_has_no_vote_confirms_nothing() -> None:
+def test_non_voters_cannot_confirm_a_round() -> None:
     raft, turns = make_leader(liveness=ALL_LIVE)
     again, learner = Member(3, EntryId(1, 2)), Member(4, EntryId(1, 2))
     put_in_force(
@@ -340,7 +338,7 @@ def test_who_has_no_vote_confirms_nothing() -> None:
     assert turns.take().answered == (("a", 1),)
 
 
-def test_a_leader_that_is_no_voter_does_not_count_itself() -> None:
+def test_a_non_voting_leader_does_not_count_itself() -> None:
     raft, turns = make_leader(configuration=voters_of(1, 2, 3), liveness=ALL_LIVE)
     put_in_force(raft, voters_of(2, 3))
     ask(raft, turns, "a")
@@ -350,7 +348,7 @@ def test_a_leader_that_is_no_voter_does_not_count_itself() -> None:
     assert turns.take().answered == (("a", 1),)
 
 
-def test_answers_of_other_terms_and_impossible_ones_count_for_nothing() -> None:
+def test_responses_from_other_terms_or_unsent_rounds_do_not_count() -> None:
     raft, turns = make_leader(term=3, liveness=ALL_LIVE)
     ask(raft, turns, "a")
     answer(raft, N2, 1, term=3)
@@ -363,7 +361,7 @@ def test_answers_of_other_terms_and_impossible_ones_count_for_nothing() -> None:
     assert (ready.answered, [token for token, _ in ready.refused]) == ((), ["a"])
 
 
-def test_a_lost_round_is_sent_again_to_those_who_have_not_answered() -> None:
+def test_a_lost_round_is_resent_to_voters_that_have_not_responded() -> None:
     raft, turns = make_leader(configuration=voters_of(1, 2, 3, 4, 5), liveness=dict(ALL_LIVE))
     ask(raft, turns, "a")
     raft.step(TimePassed(), H - 1)
@@ -381,7 +379,7 @@ def test_a_lost_round_is_sent_again_to_those_who_have_not_answered() -> None:
     assert raft.deadline == NEVER
 
 
-def test_nothing_is_sent_to_a_node_that_is_not_there() -> None:
+def test_no_round_is_sent_to_a_node_that_is_down() -> None:
     liveness = {2: NEVER, 3: NEVER}
     raft, turns = make_leader(liveness=liveness)
     liveness[3] = 0
@@ -389,7 +387,7 @@ def test_nothing_is_sent_to_a_node_that_is_not_there() -> None:
     assert rounds(ask(raft, turns, "a", now=now)) == [(2, 1)]
     raft.step(TimePassed(), now + H)
     assert rounds(turns.take()) == [(2, 1)]
-    # When it is back, it is asked like the others.
+    # Once the node is back, it gets the round like the others.
     liveness[3] = NEVER
     raft.step(TimePassed(), now + 2 * H)
     assert rounds(turns.take()) == [(2, 1), (3, 1)]
@@ -397,7 +395,7 @@ def test_nothing_is_sent_to_a_node_that_is_not_there() -> None:
     assert turns.take().answered == (("a", 1),)
 
 
-def test_a_change_that_adds_a_voter_needs_its_word() -> None:
+def test_adding_voters_raises_the_quorum_of_a_pending_round() -> None:
     raft, turns = make_leader(configuration=voters_of(1, 2), liveness=ALL_LIVE)
     ask(raft, turns, "a")
     put_in_force(raft, voters_of(1, 2, 3, 4))
@@ -409,7 +407,7 @@ def test_a_change_that_adds_a_voter_needs_its_word() -> None:
     assert turns.take().answered == (("a", 1),)
 
 
-def test_a_change_that_removes_a_voter_may_leave_enough_answers() -> None:
+def test_removing_a_voter_can_complete_a_pending_round() -> None:
     raft, turns = make_leader(configuration=voters_of(1, 2, 3, 4), liveness=ALL_LIVE)
     ask(raft, turns, "a")
     answer(raft, N2, 1)
@@ -421,22 +419,22 @@ def test_a_change_that_removes_a_voter_may_leave_enough_answers() -> None:
     assert rounds(ready) == []
 
 
-def test_a_follower_answers_at_any_time() -> None:
-    """It promises nothing about its disk, but that its term is there."""
+def test_a_follower_confirms_a_round_once_its_term_is_durable() -> None:
+    """The response needs only the term to be durable, not any entries."""
     raft = make_raft()
     raft.step(Heartbeat(N2, N1, 1, 0, 7), 0)
     ready = raft.take_ready(1)
     told = HeartbeatReply(N1, N2, 1, 0, 7, entry_bytes_max=GroupConfig().entry_bytes_max)
     assert (ready.messages, ready.after_write) == ((), (told,))
     raft.step(Persisted(1), 0)
-    # In a later term it does not confirm the earlier one.
+    # Once in a later term, it does not confirm the earlier term's leader.
     raft.step(Heartbeat(N3, N1, 2, 0), 0)
     raft.step(Persisted(raft.take_ready(2).sequence), 0)
     raft.step(Heartbeat(N2, N1, 1, 0, 8), 0)
     assert raft.take_ready(3).messages == (HeartbeatReply(N1, N2, 2, 0),)
 
 
-def test_a_lost_round_does_not_hide_that_a_commit_must_be_told() -> None:
+def test_a_lost_round_does_not_suppress_the_commit_notification() -> None:
     network = Network()
     network.elect(1)
     network.propose(1, b"x")
@@ -452,8 +450,8 @@ def test_a_lost_round_does_not_hide_that_a_commit_must_be_told() -> None:
     assert {raft.deadline for raft in network.nodes.values()} == {NEVER}
 
 
-def test_who_waits_is_known_until_the_answer_is_handed_out() -> None:
-    """The driver has to answer them when it stops a replica."""
+def test_callers_are_tracked_until_their_result_is_taken() -> None:
+    """The driver must resolve these callers when it stops a replica."""
     raft, turns = make_leader(liveness=ALL_LIVE)
     ask(raft, turns, "in flight")
     raft.step(Read(["waiting"]), 0)
@@ -485,9 +483,7 @@ def test_reads_that_wait_are_bounded() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_reads_go_on_while_leaders_change(seed: int) -> None:
-    """Every write that is acknowledged before a read is asked has an index up to the answer; and
-    each read is answered once.
-    """
+    """The read index covers all previously acknowledged writes, and each read completes once."""
     network = Network(seed=seed)
     random = network.random
     floors: dict[object, int] = {}
@@ -529,7 +525,7 @@ def test_reads_go_on_while_leaders_change(seed: int) -> None:
     assert {raft.deadline for raft in network.nodes.values()} == {NEVER}
 
 
-def test_reads_whose_callers_have_left_are_forgotten() -> None:
+def test_cancelled_reads_are_removed() -> None:
     raft, turns = make_leader(liveness=ALL_LIVE)
     ask(raft, turns, "a")
     raft.step(Read(["b", "c"]), 0)

@@ -76,7 +76,7 @@ def test_why_there_is_no_leader(
     assert why_not_committed(raft, 2, E).startswith(reason), "nor is anything committed then"
 
 
-def test_a_follower_has_not_heard_what_became_of_an_entry() -> None:
+def test_a_follower_explains_an_unknown_outcome() -> None:
     raft = make_raft(log=[1], liveness=ALL_LIVE)
     raft.step(Heartbeat(N2, N1, 1, 0), 0)
     assert (
@@ -86,7 +86,7 @@ def test_a_follower_has_not_heard_what_became_of_an_entry() -> None:
     assert why_not_committed(raft, 1, 0) == "the disk of node 1 is full: free some space"
 
 
-def test_a_leader_names_who_keeps_an_entry_from_being_committed() -> None:
+def test_a_leader_names_the_nodes_that_block_a_commit() -> None:
     liveness = dict(ALL_LIVE)
     raft, turns = make_leader(liveness=liveness)
     raft.step(Propose("x", b"x"), 0)
@@ -102,7 +102,7 @@ def test_a_leader_names_who_keeps_an_entry_from_being_committed() -> None:
     assert why_not_committed(raft, 3, 0).startswith("nodes 2 and 3 are unreachable")
 
 
-def test_a_silent_node_is_named_with_the_time_since_when() -> None:
+def test_an_unreachable_node_is_named_with_its_last_response_time() -> None:
     raft = make_raft(log=[1], liveness={2: E, 3: 0})
     text = why_no_leader(raft, 10 * E)
     assert text.endswith(
@@ -111,13 +111,13 @@ def test_a_silent_node_is_named_with_the_time_since_when() -> None:
     )
 
 
-def test_a_change_that_is_half_way_needs_two_majorities() -> None:
+def test_a_joint_configuration_is_reported_as_needing_two_majorities() -> None:
     raft = make_raft(configuration=Configuration({1, 2, 3}, outgoing={1, 4}), log=[1], liveness={})
     assert why_no_leader(raft, E).endswith("needs both the old and new majority")
 
 
 @pytest.mark.parametrize("memory", [1, 1 << 20])
-def test_a_member_that_is_up_and_takes_nothing_is_named(memory: int) -> None:
+def test_a_live_member_that_makes_no_progress_is_named(memory: int) -> None:
     config = GroupConfig(log_memory_bytes_max=memory)
     raft, turns = make_leader(liveness=ALL_LIVE, config=config)
     assert why_behind(raft, 9 * E) is None, "all have everything"

@@ -84,7 +84,7 @@ FROM_A_FORMER_MEMBER: list[Message] = [
 @pytest.mark.parametrize(
     "message", FROM_A_FORMER_MEMBER, ids=lambda message: type(message).__name__
 )
-def test_whoever_asks_or_leads_without_being_a_member_is_told(message: Message) -> None:
+def test_a_removed_member_that_campaigns_or_leads_is_notified(message: Message) -> None:
     raft, turns = follower()
     raft.step(message, 0)
     assert turns.settle(0) == [Removed(N1, N3, 1, 2)]
@@ -96,7 +96,7 @@ def test_nobody_is_told_of_a_removal_that_may_be_rolled_back() -> None:
     raft, turns = follower(commit=1)
     raft.step(message, 0)
     assert turns.settle(0) == [PreVoteReply(N1, N3, 1, granted=False)]
-    # It is: the entry gives way to another one.
+    # The removal is rolled back: another entry replaces it.
     raft.step(AppendEntries(N2, N1, 2, EntryId(1, 1), 2, (Entry(2, 2, EntryKind.NOOP, b""),)), 0)
     turns.settle(0)
     now = raft.deadline - 1
@@ -104,23 +104,23 @@ def test_nobody_is_told_of_a_removal_that_may_be_rolled_back() -> None:
     assert turns.settle(now) == [PreVoteReply(N1, N3, 3, granted=True)]
 
 
-def test_a_member_that_lags_behind_tells_a_newer_one_nothing() -> None:
+def test_a_lagging_member_does_not_report_a_newer_one_as_removed() -> None:
     raft, turns = follower()
     for source in (Member(3, EntryId(1, 3)), Member(4, EntryId(1, 3))):
         raft.step(RequestVote(source, N1, 2, EntryId(1, 3), transfer=True), 0)
         assert not [m for m in turns.settle(0) if isinstance(m, Removed)]
 
 
-def test_a_life_that_never_was_committed_is_told_too() -> None:
-    """Its number is that of an entry that another one has replaced."""
+def test_a_replica_whose_addition_never_committed_is_notified() -> None:
+    """Its replica number is the id of an entry that has been overwritten."""
     raft, turns = follower()
     raft.step(PreVote(Member(4, EntryId(1, 2)), N1, 9, EntryId(1, 2)), 0)
     assert turns.settle(0) == [Removed(N1, Member(4, EntryId(1, 2)), 1, 2)]
 
 
-def test_a_life_that_cannot_begin_any_more_is_told_although_its_entry_was_further_on() -> None:
-    """Two leaders add the same node. The first one's entry is lost, and the other's has a lower
-    index; both have reached the node.
+def test_a_replica_added_by_a_lost_entry_at_a_higher_index_is_notified() -> None:
+    """Two leaders add the same node, and both reach it. The first leader's entry is lost, and the
+    second leader's has a lower index.
     """
     network = Network((1, 2, 3))
     network.elect(1)
@@ -147,7 +147,7 @@ def test_a_life_that_cannot_begin_any_more_is_told_although_its_entry_was_furthe
     assert network.nodes[4].configuration.voters == {1, 2, 3, 4}
 
 
-def test_a_life_of_the_present_term_may_begin_yet() -> None:
+def test_a_replica_added_in_the_current_term_is_not_reported_as_removed() -> None:
     raft, turns = follower()
     raft.step(PreVote(Member(4, EntryId(1, 3)), N1, 9, EntryId(1, 3)), 0)
     assert not [m for m in turns.settle(0) if isinstance(m, Removed)]
@@ -159,14 +159,14 @@ def test_the_first_configuration_has_removed_nobody() -> None:
     assert [type(m) for m in Turns(raft).settle(0)] == [PreVoteReply]
 
 
-def test_the_answer_to_a_former_life_is_that_too_whatever_it_says() -> None:
+def test_any_message_from_a_former_replica_gets_a_removal_notice() -> None:
     raft, turns = follower(
         configuration=Configuration({1, 2}, learners={3}, replicas={3: EntryId(1, 2)})
     )
     raft.step(HeartbeatReply(N3, N1, 1, 0), 0)
     assert turns.settle(0) == [Removed(N1, N3, 1, 2)]
-    # Not to what tells of a removal itself, or two that know nothing of each
-    # other would go on for ever.
+    # Removed never triggers another Removed, or two replicas unknown to each other would loop
+    # forever.
     raft.step(Removed(N3, N1, 1, 1), 0)
     assert not [m for m in turns.settle(0) if isinstance(m, Removed)]
 
@@ -180,7 +180,7 @@ def test_a_former_life_is_dropped_in_silence_while_its_end_is_not_committed() ->
 
 
 @pytest.mark.parametrize("role", list(Role))
-def test_whoever_is_told_goes_quiet(role: Role) -> None:
+def test_a_removal_notice_silences_a_replica_in_any_role(role: Role) -> None:
     network = Network((1, 2, 3))
     raft = network.nodes[1]
     if role is Role.LEADER:
@@ -202,7 +202,7 @@ def test_whoever_is_told_goes_quiet(role: Role) -> None:
     )
     raft.step(Campaign(), 99 * E)
     assert raft.role is Role.FOLLOWER
-    # No message is meant for it now.
+    # It now drops every message.
     for message in (
         RequestVote(N2, N1, 9, EntryId(9, 9)),
         Heartbeat(N2, N1, 9, 0),
@@ -216,7 +216,7 @@ def test_whoever_is_told_goes_quiet(role: Role) -> None:
     )
 
 
-def test_word_of_a_removal_is_for_one_life_only() -> None:
+def test_a_removal_notice_applies_to_one_replica_number_only() -> None:
     configuration = Configuration({1, 2, 3}, replicas={1: EntryId(4, 7)})
     raft = make_raft(configuration=configuration, term=5)
     me = Member(1, EntryId(4, 7))
@@ -229,7 +229,7 @@ def test_word_of_a_removal_is_for_one_life_only() -> None:
     assert raft.is_removed
 
 
-def test_a_replica_whose_own_log_says_so_is_removed_once_that_is_committed() -> None:
+def test_a_replica_is_removed_once_its_own_log_commits_the_removal() -> None:
     raft = make_raft(log=[1], term=1)
     gone = configuration_entry(2, voters_of(2, 3))
     raft.step(AppendEntries(N2, N1, 1, EntryId(1, 1), 1, (gone,)), 0)
@@ -244,7 +244,7 @@ def test_a_replica_whose_own_log_says_so_is_removed_once_that_is_committed() -> 
 
 
 def cut_off_and_removed() -> Network:
-    """Node 3 of three is removed, and hears nothing of it."""
+    """Remove node 3 of three while it is partitioned, so that it does not learn of the removal."""
     network = Network()
     network.elect(1)
     network.wait(E)
@@ -256,7 +256,7 @@ def cut_off_and_removed() -> Network:
     return network
 
 
-def test_MB_8_a_removed_voter_that_keeps_calling_is_told_and_disturbs_nobody() -> None:
+def test_MB_8_a_removed_voter_that_campaigns_is_notified_without_disruption() -> None:
     network = cut_off_and_removed()
     network.nodes[3].step(Detach(N1, N3, 1), network.now)
     network.wait(100 * E)
@@ -266,7 +266,7 @@ def test_MB_8_a_removed_voter_that_keeps_calling_is_told_and_disturbs_nobody() -
     assert network.nodes[3].status().is_removed
     assert network.nodes[3].deadline == NEVER
     assert (network.leader, network.nodes[1].term, network.nodes[2].term) == (1, 1, 1)
-    # It is not durable: it is told again.
+    # The notice is not durable, so the replica is notified again after a restart.
     network.restart(3)
     assert not network.nodes[3].status().is_removed
     before = len(network.sent)
@@ -276,7 +276,7 @@ def test_MB_8_a_removed_voter_that_keeps_calling_is_told_and_disturbs_nobody() -
     assert len([m for m in network.sent[before:] if m.source == N3]) <= 4
 
 
-def test_MB_8_whatever_its_term() -> None:
+def test_MB_8_a_removed_voter_is_notified_regardless_of_its_term() -> None:
     network = cut_off_and_removed()
     network.wait(3 * E)
     raft = network.nodes[3]
@@ -290,10 +290,10 @@ def test_MB_8_whatever_its_term() -> None:
 
 
 @pytest.mark.parametrize("voters", [(1, 2), (4,)], ids=["all came back", "all gone"])
-def test_MB_8_whatever_has_become_of_those_that_it_asks(voters: tuple[int, ...]) -> None:
-    """It asks for lives that are over: of members that have been added again, or of
-    others that have been removed.
-    """
+def test_MB_8_a_removed_voter_is_notified_after_its_peers_are_replaced(
+    voters: tuple[int, ...],
+) -> None:
+    """It sends requests to former replicas, whose nodes have been re-added or removed for good."""
     network = cut_off_and_removed()
     network.add_node(4)
     for step in ((1, 2, 4), (4,), voters):
@@ -307,12 +307,12 @@ def test_MB_8_whatever_has_become_of_those_that_it_asks(voters: tuple[int, ...])
     assert network.nodes[3].deadline == NEVER
 
 
-def test_an_old_leader_that_was_removed_while_it_was_cut_off_is_told() -> None:
+def test_a_leader_removed_during_a_partition_is_notified() -> None:
     network = Network()
     network.elect(1)
     network.wait(E)
     network.isolate(1)
-    # It is stopped, so it does not notice.
+    # Pause the old leader, so that it does not notice.
     old = network.nodes.pop(1)
     network.wait(5 * E)
     assert network.leader in (2, 3)
@@ -340,7 +340,7 @@ def test_MB_15_two_groups_of_one_name_never_become_one() -> None:
     raft = make_raft(configuration=ours, log=[1, 1], term=1)
     turns = Turns(raft)
     turns.settle(0)
-    # Nodes 2 and 3 are among the first members of both, so only the genesis tells the groups apart.
+    # Nodes 2 and 3 are initial voters of both groups, so only the genesis distinguishes them.
     stranger = theirs.member(2)
     me = Member(1, NOTHING, stranger.genesis)
     heard = [
@@ -355,23 +355,23 @@ def test_MB_15_two_groups_of_one_name_never_become_one() -> None:
     ]
     for message in heard:
         raft.step(message, 0)
-    # It says with which members its own group began, and asks the same. Not even a term is told.
+    # It reports its own initial voters and requests the sender's. It does not reveal its term.
     back = Member(2, NOTHING, raft.me.genesis)
     assert turns.settle(0) == [OtherGroup(raft.me, back, 0, True, (1, 2, 3))] * len(heard)
     assert (raft.term, raft.log.last_index, raft.dropped) == (1, 2, {"other group": len(heard)})
     assert raft.status().mismatches == {}
-    # An answer is not answered.
+    # A response gets no further response.
     raft.step(OtherGroup(stranger, me, 0, False, (2, 3, 4)), 0)
     (mismatch,) = turns.take().mismatches
     assert (mismatch.node_id, raft.has_ready) == (2, False)
     assert "[2, 3, 4], and this one was bootstrapped with [1, 2, 3]" in mismatch.text
     assert raft.status().mismatches == {2: mismatch.text}
-    # What is not found again is past.
+    # A mismatch expires unless it recurs.
     raft.step(TimePassed(), 10 * E)
     assert raft.status().mismatches == {}
 
 
-def test_MB_15_both_sides_learn_how_the_other_one_was_begun() -> None:
+def test_MB_15_both_groups_learn_the_others_initial_voters() -> None:
     rafts = {
         1: make_raft(1, Configuration.bootstrap({1})),
         2: make_raft(2, Configuration.bootstrap({1, 2, 3})),
@@ -388,8 +388,8 @@ def test_MB_15_both_sides_learn_how_the_other_one_was_begun() -> None:
     assert "[1], and this one was bootstrapped with [1, 2, 3]" in rafts[2].status().mismatches[1]
 
 
-def test_one_that_joins_is_not_taken_for_its_former_replica() -> None:
-    """Its node was removed and has come back, and the group does not know of that yet."""
+def test_a_joining_replica_is_not_mistaken_for_its_predecessor() -> None:
+    """Its node was wiped and has rejoined, but the group does not know that yet."""
     configuration = Configuration.bootstrap({1, 2, 3})
     leader, turns = make_leader(configuration=configuration)
     again = Raft(
@@ -411,7 +411,7 @@ def test_one_that_joins_is_not_taken_for_its_former_replica() -> None:
     assert "remove the node with change_membership" in leader.status().mismatches[3]
 
 
-def test_MB_15_the_genesis_is_that_of_the_first_voters() -> None:
+def test_MB_15_the_genesis_depends_only_on_the_initial_voters() -> None:
     first = Configuration.bootstrap({1, 2, 3})
     assert first.genesis == Configuration.bootstrap((3, 2, 1)).genesis
     assert len({first.genesis, Configuration.bootstrap({1, 2}).genesis, 0}) == 3
@@ -424,7 +424,7 @@ def test_MB_15_the_genesis_is_that_of_the_first_voters() -> None:
         assert decode_configuration(encode_configuration(later)).founders == {1, 2, 3}
 
 
-def test_a_removed_learner_is_told_though_it_never_asks_for_anything() -> None:
+def test_a_removed_learner_is_notified_although_it_never_campaigns() -> None:
     network = Network()
     network.elect(1)
     network.wait(E)
@@ -460,7 +460,7 @@ def test_learner_with_callers_asks_whether_there_is_a_leader() -> None:
     assert turns.settle(9 * E) == [], "it was told"
 
 
-def test_voter_with_callers_asks_by_its_own_clock() -> None:
+def test_voter_with_callers_waits_for_its_election_timer() -> None:
     raft = make_raft(term=1)
     turns = Turns(raft)
     raft.step(LeaderWanted(), 9 * E)

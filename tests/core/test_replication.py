@@ -66,7 +66,7 @@ def appends_to(
 @pytest.mark.parametrize("case", FIGURE_7)
 def test_LR_1_figure_7(case: str) -> None:
     log = FIGURE_7[case]
-    # A third node that is as the leader: otherwise d would be ahead of everybody.
+    # The third node has the leader's log. Otherwise d would be ahead of everyone.
     network = Network(logs={1: LEADER_7, 2: log, 3: LEADER_7}, terms={1: 7, 2: 7, 3: 7})
     network.elect(1)
     network.propose(1, b"new")
@@ -104,7 +104,7 @@ def test_LR_6_back_off_is_bounded(term_count: int) -> None:
     theirs = sorted(generator.choices(range(3, 2 * term_count + 3, 2), k=10_000))
     terms = dict.fromkeys((1, 2, 3), 2 * term_count + 2)
     network = Network(logs={1: common + mine, 2: common + theirs, 3: common + mine}, terms=terms)
-    # The other one need not win: it only needs to be written over.
+    # Force the election, since the test only needs n2's log to be overwritten.
     network.cut(1, 2)
     become_candidate(network.nodes[1], 0)
     network.sync(1)
@@ -122,7 +122,7 @@ def test_a_rejection_carries_the_last_entry_that_may_match() -> None:
     raft.step(AppendEntries(N2, N1, 4, EntryId(2, 8), 0), 0)
     raft.step(AppendEntries(N2, N1, 4, EntryId(2, 4), 0), 0)
     raft.step(AppendEntries(N2, N1, 4, EntryId(4, 9), 0), 0)
-    # Refusals promise nothing: they need not wait for the disk.
+    # Rejections promise nothing, so they need not wait for the disk.
     assert turns.take().messages == (
         AppendEntriesReply(N1, N2, 4, match=0, rejected=8, hint=EntryId(1, 2)),
         AppendEntriesReply(N1, N2, 4, match=0, rejected=4, hint=EntryId(1, 2)),
@@ -160,8 +160,8 @@ def test_LR_9_pipeline_loses_one_batch() -> None:
 
 
 def test_LR_10_hung_follower() -> None:
-    """n3's node is live, its group never answers: n2 commits as before, and
-    n3's share stays bounded.
+    """n3's node is live but its replica never responds. Commits continue with n2, and traffic to n3
+    stays bounded.
     """
     network = Network(config=GroupConfig(window_messages=8))
     network.elect(1)
@@ -176,7 +176,7 @@ def test_LR_10_hung_follower() -> None:
     assert len(to_hung) <= 8
     network.wait(20 * E)
     repeated = [m for m in network.sent[before:] if m.target == N3]
-    # One append each half timeout, none of them larger than a message may be.
+    # At most one append per half election timeout.
     assert len(repeated) - len(to_hung) <= 41
     network.sync(3)
     network.wait(E)
@@ -231,7 +231,7 @@ def test_CM_1_figure_8() -> None:
     leader = network.nodes[1]
     network.isolate(4)
     network.isolate(5)
-    # S1 leads term 4 and copies 2@2 to S3, but the own entry 3@4 does not get that far.
+    # S1 leads term 4 and replicates 2@2 to S3, but not its own entry 3@4.
     network.campaign(1)
     while not (
         isinstance(message := network.deliver_one(), AppendEntriesReply) and message.rejected
@@ -307,8 +307,7 @@ def test_CM_5_ack_before_sync() -> None:
     assert [entry.index for entry in ready.entries] == [2, 3]
     assert ready.messages == ()
     assert ready.after_write == (AppendEntriesReply(N1, N2, 1, match=3, commit=1),)
-    # A repeat of the same append while the write is on its way: its answer
-    # waits for that write too.
+    # If the append is repeated while the write is in flight, that response also waits for it.
     raft.step(AppendEntries(N2, N1, 1, EntryId(1, 1), 1, entries_of([1, 1], first=2)), 0)
     again = raft.take_ready(6)
     assert again.sequence == 0
@@ -318,9 +317,7 @@ def test_CM_5_ack_before_sync() -> None:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_CM_5_nothing_acknowledged_is_lost_by_a_crash(seed: int) -> None:
-    """A follower crashes at any moment, and unsynced data is dropped: everything that it has
-    acknowledged is there again.
-    """
+    """A follower that crashes and loses unsynced data still has all acknowledged entries."""
     generator = random.Random(seed)
     network = Network(seed=seed)
     network.elect(1)
@@ -358,7 +355,7 @@ def test_CM_8_learners_do_not_count() -> None:
     assert leader.status().match == {1: 1, 2: 1, 3: 1, 4: 1}
 
 
-def test_acks_of_a_former_life_and_of_strangers_count_for_nothing() -> None:
+def test_acks_from_former_replicas_and_non_members_are_ignored() -> None:
     configuration = Configuration(
         frozenset({1, 2, 3}), replicas={1: NOTHING, 2: NOTHING, 3: EntryId(2, 7)}
     )
@@ -424,7 +421,7 @@ def test_only_leaders_take_proposals() -> None:
     ]
 
 
-def test_the_proposals_of_a_turn_make_one_append_each() -> None:
+def test_proposals_in_one_step_share_one_append_per_follower() -> None:
     leader, turns = make_leader()
     for token in range(500):
         leader.step(Propose(token, b"x" * 128), 0)
@@ -438,7 +435,7 @@ def test_the_proposals_of_a_turn_make_one_append_each() -> None:
     assert not leader.has_ready
 
 
-def test_the_window_bounds_what_is_on_its_way() -> None:
+def test_the_window_bounds_appends_in_flight() -> None:
     config = GroupConfig(append_bytes_max=10, window_messages=100, window_bytes=35)
     leader, turns = make_leader(config=config)
     for token in range(20):
@@ -446,14 +443,14 @@ def test_the_window_bounds_what_is_on_its_way() -> None:
     assert len(appends_to(turns.take().messages, N2)) == 4
     accept(leader, N2, 3)
     assert len(appends_to(turns.take().messages, N2)) == 2
-    # An entry that is larger than a message and the window still goes, alone.
+    # An entry larger than both the message limit and the window is still sent, on its own.
     leader, turns = make_leader(config=config)
     leader.step(Propose("large", bytes(100)), 0)
     leader.step(Propose("small", b"x"), 0)
     assert [len(m.entries) for m in appends_to(turns.take().messages, N2)] == [1]
 
 
-def test_no_command_is_taken_that_a_member_does_not_allow() -> None:
+def test_a_command_above_any_members_size_limit_is_rejected() -> None:
     leader, turns = make_leader(config=GroupConfig(entry_bytes_max=100))
 
     def told(source: Member, limit: int) -> None:
@@ -497,8 +494,8 @@ def test_proposals_over_a_limit_are_refused_before_the_log() -> None:
 
 
 def test_proposals_without_payload_are_bounded_by_number() -> None:
-    """Bytes of payload do not bound them at all, yet each takes its place in memory,
-    in the log and in a frame.
+    """A limit on payload bytes does not bound them, yet each takes space in memory, in the log and
+    in a frame.
     """
     leader, turns = make_leader(config=GroupConfig(uncommitted_entries_max=3, append_entries_max=2))
     for token in "abcd":
@@ -531,7 +528,7 @@ def test_a_follower_that_was_away_gets_small_entries_in_bounded_messages() -> No
     assert [len(m.entries) for m in appends_to(turns.settle(0), N2)] == [4, 3]
 
 
-def test_what_is_committed_is_handed_out_in_bounded_portions() -> None:
+def test_committed_entries_are_applied_in_bounded_batches() -> None:
     leader, turns = make_leader(config=GroupConfig(apply_entries_max=2))
     for token in "abc":
         leader.step(Propose(token, b""), 0)
@@ -544,10 +541,10 @@ def test_what_is_committed_is_handed_out_in_bounded_portions() -> None:
     assert [entry.index for entry in turns.take().committed] == [4]
 
 
-# Telling the commit index, and repeating
+# Commit notifications and retransmission
 
 
-def test_the_commit_index_is_told_once_after_a_burst() -> None:
+def test_the_commit_index_is_sent_once_after_a_burst() -> None:
     leader, turns = make_leader(liveness=LIVE)
     leader.step(Propose("a", b"a"), 1000)
     turns.settle(1000)
@@ -557,13 +554,13 @@ def test_the_commit_index_is_told_once_after_a_burst() -> None:
     assert leader.has_commit_to_tell
     told = [Committed(N1, N2, 1, 2), Committed(N1, N3, 1, 2)]
     assert leader.tell_commits(1000 + H) == told
-    # The pulse repeats that by itself, so the leader awaits no answer.
+    # The node heartbeat retransmits this itself, so the leader awaits no response.
     assert leader.deadline == NEVER
     assert not leader.has_commit_to_tell
     assert leader.tell_commits(1000 + 2 * H) == []
 
 
-def test_a_commit_index_that_no_pulse_tells_is_repeated() -> None:
+def test_a_commit_index_is_resent_if_no_node_heartbeat_carries_it() -> None:
     leader, turns = make_leader(liveness=LIVE)
     leader.step(Propose("a", b"a"), 1000)
     turns.settle(1000)
@@ -595,7 +592,7 @@ def test_an_append_carries_the_commit_index() -> None:
     assert leader.tell_commits(1000 + 2 * H) == told
 
 
-def test_a_single_voter_has_nobody_to_tell() -> None:
+def test_a_single_voter_needs_no_commit_notification() -> None:
     network = Network((1,))
     network.wait(0)
     network.propose(1, b"a")
@@ -619,13 +616,13 @@ def test_a_lost_append_is_repeated() -> None:
         ]  # type: ignore[union-attr]
 
 
-def test_under_load_an_answering_follower_is_never_probed() -> None:
+def test_a_responsive_follower_is_never_probed_under_load() -> None:
     leader, turns = make_leader(liveness=LIVE)
     for step in range(100):
         now = 1000 + step * 20
         leader.step(Propose(step, b"x"), now)
         messages = turns.settle(now)
-        # Each answer comes 20 ms later, so something is always unanswered.
+        # Each response arrives 20 ms later, so one append is always outstanding.
         assert len(appends_to(messages, N2)) == 1
         accept(leader, N2, leader.log.last_index - 1, now + 19)
         accept(leader, N3, leader.log.last_index - 1, now + 19)
@@ -654,7 +651,7 @@ def test_dead_members_get_nothing_until_their_node_is_up() -> None:
 
 
 def test_a_member_that_dies_unnoticed_is_given_up() -> None:
-    """There was no `PeerDown`: the leader finds out by itself that repeating is in vain."""
+    """Without any `PeerDown`, the leader itself detects that retransmitting is useless."""
     leader, turns = make_leader(liveness={2: NEVER})
     leader.step(Propose("a", b"a"), 0)
     turns.settle(0)
@@ -667,7 +664,7 @@ def test_a_member_that_dies_unnoticed_is_given_up() -> None:
         sent += turns.settle(now)
         assert now <= 3 * E
     assert len(sent) == 1
-    # It speaks: it is served again, without any event of its node.
+    # Once the member responds, replication resumes without a `PeerUp`.
     leader.step(HeartbeatReply(N3, N1, 1, 1), 50 * E)
     assert leader.deadline == 50 * E + E // 2
     leader.step(TimePassed(), leader.deadline)
@@ -685,7 +682,7 @@ def test_a_member_that_was_gone_and_lacks_nothing_gets_the_next_entry() -> None:
 
 
 def test_a_new_leader_probes_a_dead_member_from_where_it_stood() -> None:
-    """Not from the first entry: it has nearly everything."""
+    """Probing must not start at the first entry, since the member has nearly the whole log."""
     liveness = {2: NEVER, 3: 0}
     leader, turns = make_leader(log=[1] * 100, liveness=liveness, is_settled=False)
     turns.settle(0)
@@ -699,12 +696,12 @@ def test_a_quiet_group_stays_quiet_when_a_node_returns_that_lacks_nothing() -> N
     leader, turns = make_leader(liveness=LIVE)
     leader.step(PeerUp(3, restarted=False), 10 * E)
     assert turns.settle(10 * E) == []
-    # Another process has forgotten what is committed.
+    # A restarted process has lost its commit index.
     leader.step(PeerUp(3), 10 * E)
     assert turns.settle(10 * E) == [Heartbeat(N1, N3, 1, 1)]
 
 
-def test_a_node_down_that_was_just_heard_is_no_news() -> None:
+def test_peer_down_is_ignored_for_a_member_that_just_responded() -> None:
     leader, turns = make_leader(liveness={2: NEVER})
     leader.step(PeerDown(3), E - 1)
     leader.step(Propose("a", b"a"), E - 1)
@@ -731,7 +728,7 @@ def test_unreachable_goes_back_to_probing_but_not_at_once() -> None:
     "trouble", ["none", "unreachable", "reminded", "down", "down and restarted"]
 )
 def test_a_member_that_has_all_entries_gets_the_next_one_at_once(trouble: str) -> None:
-    """It owes an answer about the commit index at most, and no entry waits for that."""
+    """At most a response about the commit index is outstanding, and entries do not wait for it."""
     liveness = dict(LIVE)
     leader, turns = make_leader(liveness=liveness)
     now = 10 * E
@@ -755,20 +752,20 @@ def test_a_member_that_has_all_entries_gets_the_next_one_at_once(trouble: str) -
     assert [len(m.entries) for m in appends_to(turns.settle(now), N3)] == [1]
 
 
-def test_rejections_that_have_been_overtaken_are_ignored() -> None:
+def test_stale_rejections_are_ignored() -> None:
     leader, turns = make_leader(log=[1, 1, 1], term=1, is_settled=False)
     turns.settle(0)
     accept(leader, N2, 4)
     leader.step(AppendEntriesReply(N2, N1, 2, match=0, rejected=3, hint=EntryId(1, 1)), 0)
     assert turns.settle(0) == []
-    # An absurd hint still leads somewhere.
+    # Even an absurd hint results in progress.
     leader.step(AppendEntriesReply(N3, N1, 2, match=0, rejected=3, hint=EntryId(9, 99)), 0)
     assert [m.previous.index for m in appends_to(turns.settle(0), N3)] == [2]
 
 
 def test_an_append_of_an_earlier_term_is_not_rejected_in_the_present_one() -> None:
-    """A leader that was elected again would take that for the answer to its first probe, and
-    begin from the first entry.
+    """A re-elected leader would mistake the rejection for the response to its first probe, and
+    restart from the first entry.
     """
     follower = make_raft(2, log=[1] * 9, term=2)
     follower.step(AppendEntries(N1, N2, 1, EntryId(1, 9), 0), 0)
@@ -800,10 +797,8 @@ def test_a_ready_is_taken_once() -> None:
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_random_schedules_end_equal(seed: int) -> None:
-    """Cuts, crashes and slow disks at random; afterwards all logs are equal, and nothing
-    that was applied differs.
-    """
+def test_random_schedules_converge(seed: int) -> None:
+    """After random partitions, crashes and disk stalls, all logs and applied entries agree."""
     network = Network(
         (1, 2, 3, 4, 5), seed=seed, config=GroupConfig(append_bytes_max=20, window_messages=3)
     )

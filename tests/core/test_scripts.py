@@ -20,7 +20,7 @@ SCRIPTS = sorted(FOLDER.glob("*.txt"))
 
 
 class Script:
-    """One script's network and the meaning of its commands."""
+    """The network for one script, and the implementation of its commands."""
 
     def __init__(self) -> None:
         self.network = Network()
@@ -139,7 +139,7 @@ class Script:
 
 
 def play(text: str) -> str:
-    """Run a script and return it with the outcomes as they are."""
+    """Run a script and return its text with the actual output."""
     script = Script()
     lines = []
     for line in text.splitlines():

@@ -55,7 +55,7 @@ N1, N2, N3 = Member(1), Member(2), Member(3)
 LIVE = {2: NEVER, 3: NEVER}
 VOTERS = voters_of(1, 2, 3)
 SHORT = GroupConfig(keep_entries=0, log_memory_bytes_max=1)
-"""Nothing stays in memory that need not, and nothing in the log that a snapshot has."""
+"""Evicts entries from memory, and compacts the log, as early as possible."""
 
 
 def open_raft(
@@ -71,7 +71,7 @@ def open_raft(
     configurations: Sequence[tuple[int, Configuration]] = (),
     **durable: object,
 ) -> Raft:
-    """A replica of node 1 whose log is on the disk only: behind `start`, entries of these terms."""
+    """Open node 1's replica with a log only on disk: entries of the given terms after `start`."""
     log = Outline(start)
     for term_of in terms or ():
         log.extend(log.last_index + 1, term_of)
@@ -121,8 +121,9 @@ def progress_of(raft: Raft, node_id: int) -> ProgressState:
 
 
 def purged_leader(**options: object) -> tuple[Raft, Turns]:
-    """A leader of term 2 whose log begins behind 100@1 and has its no-op only; n2 has all of it, n3
-    nothing, and has just said so.
+    """Return a leader of term 2 whose log is compacted to 100@1 and holds only its no-op.
+
+    n2 is up to date. n3 is empty and has just rejected an append.
     """
     options = {"liveness": dict(LIVE), "config": SHORT, **options}
     raft = open_raft(EntryId(1, 100), [], **options)  # type: ignore[arg-type]  # of any type
@@ -137,7 +138,7 @@ def purged_leader(**options: object) -> tuple[Raft, Turns]:
     return raft, turns
 
 
-# What a start finds
+# Recovery at startup
 
 
 @pytest.mark.parametrize(
@@ -171,14 +172,14 @@ def purged_leader(**options: object) -> tuple[Raft, Turns]:
         ),
     ],
 )
-def test_facts_that_contradict_each_other_are_refused_with_both_numbers(
+def test_inconsistent_durable_state_is_rejected_with_both_values(
     options: dict[str, object], text: str
 ) -> None:
     with pytest.raises(InvariantError, match=text):
         open_raft(EntryId(1, 5), [1, 2], **options)  # type: ignore[arg-type]  # of any type
 
 
-def test_what_is_applied_or_in_a_snapshot_or_cut_off_is_committed() -> None:
+def test_applied_snapshotted_and_compacted_entries_count_as_committed() -> None:
     assert open_raft(EntryId(1, 5), [1, 2]).commit_index == 5
     assert open_raft(EntryId(1, 5), [1, 2], applied=6).commit_index == 6
     assert open_raft(EntryId(1, 5), [1, 2], snapshot=EntryId(2, 7), applied=5).commit_index == 7
@@ -192,7 +193,7 @@ def test_what_is_applied_or_in_a_snapshot_or_cut_off_is_committed() -> None:
     )
 
 
-def test_the_state_of_a_disk_is_not_changed_by_the_replica() -> None:
+def test_the_replica_does_not_mutate_its_durable_argument() -> None:
     outline = Outline(EntryId(1, 5), (), 7)
     durable = Durable(hard_state=HardState(1), outline=outline, snapshot=EntryId(1, 5))
     raft = Raft(
@@ -211,7 +212,7 @@ def test_the_state_of_a_disk_is_not_changed_by_the_replica() -> None:
     assert outline == Outline(EntryId(1, 5), (), 7)
 
 
-def test_what_is_to_be_applied_is_read_piece_by_piece() -> None:
+def test_entries_to_apply_are_loaded_in_batches() -> None:
     raft = open_raft(
         EntryId(1, 5), [1, 1, 2, 2, 2], commit=9, config=GroupConfig(apply_entries_max=3)
     )
@@ -222,7 +223,7 @@ def test_what_is_to_be_applied_is_read_piece_by_piece() -> None:
     loaded(raft, ready.loads[0], [1, 1])
     ready = turns.take()
     assert [entry.index for entry in ready.committed] == [6, 7]
-    # One more is allowed to be on its way, before any is applied.
+    # The limit allows one more entry in flight before any is applied.
     assert ready.loads == (LoadEntries(None, 8, 8, 1 << 20),)
     raft.step(Applied(7), 0)
     loaded(raft, ready.loads[0], [2])
@@ -235,7 +236,7 @@ def test_what_is_to_be_applied_is_read_piece_by_piece() -> None:
     assert not raft.has_ready
 
 
-def test_bytes_on_their_way_to_the_machine_count_for_what_is_read() -> None:
+def test_unapplied_bytes_reduce_the_size_of_the_next_load() -> None:
     raft = open_raft(EntryId(1, 5), [1, 1, 1], commit=8, config=GroupConfig(apply_bytes_max=10))
     turns = Turns(raft)
     (load,) = turns.take().loads
@@ -249,7 +250,7 @@ def test_bytes_on_their_way_to_the_machine_count_for_what_is_read() -> None:
     assert turns.take().loads == (LoadEntries(None, 8, 8, 10),)
 
 
-def test_a_piece_from_the_disk_and_what_follows_in_memory_go_together() -> None:
+def test_loaded_and_cached_entries_are_applied_together() -> None:
     raft = open_raft(EntryId(1, 5), [1, 1])
     turns = Turns(raft)
     raft.step(AppendEntries(N2, N1, 1, EntryId(1, 7), 8, entries_of([1, 1], first=8)), 0)
@@ -271,7 +272,7 @@ def test_a_disk_that_lacks_what_is_committed_stops_the_group(answer: list[int]) 
         loaded(raft, load, answer)
 
 
-def test_a_sole_voter_commits_its_log_anew_without_having_it_in_memory() -> None:
+def test_a_sole_voter_recommits_its_log_without_caching_it() -> None:
     network = Network((1,), logs={1: [1, 1, 2]})
     network.wait(0)
     assert network.nodes[1].commit_index == 4
@@ -288,7 +289,7 @@ def test_a_sole_voter_commits_its_log_anew_without_having_it_in_memory() -> None
 # Memory
 
 
-def test_what_is_durable_and_committed_leaves_memory() -> None:
+def test_durable_committed_entries_are_evicted() -> None:
     leader, turns = make_leader(liveness=LIVE, config=GroupConfig(log_memory_bytes_max=10_000))
     for token in range(100):
         leader.step(Propose(token, bytes(100)), 0)
@@ -300,7 +301,7 @@ def test_what_is_durable_and_committed_leaves_memory() -> None:
     assert leader.log.memory_bytes == full, "it is not on the own disk"
     leader.step(Persisted(ready.sequence), 0)
     assert len(turns.take().committed) == 100
-    # A quarter less than the limit, or just below that.
+    # Eviction goes down to three quarters of the limit, or just below.
     assert 7_000 < leader.log.memory_bytes <= 7_500
     leader.step(TrimMemory(1_200), 0)
     assert leader.log.memory_bytes <= 900
@@ -311,7 +312,7 @@ def test_what_is_durable_and_committed_leaves_memory() -> None:
     assert leader.term_at(50) == 1
 
 
-def test_a_machine_that_is_slow_does_not_keep_the_log_in_memory() -> None:
+def test_a_slow_state_machine_does_not_prevent_eviction() -> None:
     leader, turns = make_leader(
         liveness=LIVE, config=GroupConfig(log_memory_bytes_max=1, apply_entries_max=2)
     )
@@ -327,7 +328,7 @@ def test_a_machine_that_is_slow_does_not_keep_the_log_in_memory() -> None:
     assert turns.take().loads == (LoadEntries(None, 4, 5, 1 << 20),)
 
 
-def test_a_follower_that_lags_is_served_from_the_disk_in_pieces_within_its_window() -> None:
+def test_a_lagging_follower_is_served_from_disk_within_its_window() -> None:
     config = GroupConfig(log_memory_bytes_max=1, append_entries_max=3, window_messages=2)
     leader, turns = make_leader(log=[1] * 9, liveness=LIVE, config=config, is_settled=False)
     ready = turns.take()
@@ -345,7 +346,7 @@ def test_a_follower_that_lags_is_served_from_the_disk_in_pieces_within_its_windo
     ready = turns.take()
     (append,) = (m for m in ready.messages if isinstance(m, AppendEntries))
     assert (append.previous, append.entries, append.commit) == (NOTHING, entries_of([1, 1, 1]), 10)
-    # It is probed: nothing is read before it has answered.
+    # The follower is being probed, so nothing more is loaded until it responds.
     assert ready.loads == ()
     accept(leader, N3, 3)
     (load,) = turns.take().loads
@@ -354,14 +355,14 @@ def test_a_follower_that_lags_is_served_from_the_disk_in_pieces_within_its_windo
     (load,) = turns.take().loads
     assert (load.first, load.last) == (6, 8)
     loaded(leader, load, [1, 1, 1])
-    # Two are on their way: the window is full, and nothing is read for it.
+    # Two appends are in flight. The window is full, so nothing more is loaded.
     assert turns.take().loads == ()
     accept(leader, N3, 8)
     (load,) = turns.take().loads
     assert (load.first, load.last) == (9, 10)
 
 
-def test_nothing_is_read_for_members_that_are_not_there() -> None:
+def test_nothing_is_loaded_for_members_that_are_down() -> None:
     liveness = {2: NEVER, 3: 0}
     leader, turns = make_leader(
         log=[1] * 9, liveness=liveness, config=SHORT, is_settled=False, now=5 * E
@@ -380,7 +381,7 @@ def test_nothing_is_read_for_members_that_are_not_there() -> None:
 
 
 def lagging() -> tuple[Raft, Turns, LoadEntries]:
-    """A leader of term 2 that reads entries 1 to 9, of term 1, for n3."""
+    """Return a leader of term 2 that is loading entries 1 to 9, of term 1, for n3."""
     leader, turns = make_leader(log=[1] * 9, liveness=LIVE, config=SHORT, is_settled=False)
     turns.settle(0)
     accept(leader, N2, 10)
@@ -390,7 +391,7 @@ def lagging() -> tuple[Raft, Turns, LoadEntries]:
     return leader, turns, load
 
 
-def test_a_piece_that_comes_when_the_follower_has_moved_on_is_dropped() -> None:
+def test_a_load_is_dropped_if_the_follower_has_advanced() -> None:
     leader, turns, load = lagging()
     accept(leader, N3, 5)
     loaded(leader, load, [1] * 9)
@@ -401,7 +402,7 @@ def test_a_piece_that_comes_when_the_follower_has_moved_on_is_dropped() -> None:
     assert [m.previous.index for m in turns.take().messages if isinstance(m, AppendEntries)] == [5]
 
 
-def test_a_piece_that_nobody_asked_for_is_dropped() -> None:
+def test_an_unrequested_load_is_dropped() -> None:
     leader, turns, load = lagging()
     loaded(leader, LoadEntries(3, 1, 8, 1), [1] * 8)
     loaded(leader, LoadEntries(None, 1, 8, 1), [1] * 8)
@@ -414,8 +415,8 @@ def test_a_piece_that_nobody_asked_for_is_dropped() -> None:
 
 
 def test_a_piece_that_was_cut_off_meanwhile_is_dropped() -> None:
-    """Its first entry is where the log begins now. The entry is known by its term, but the log no
-    longer has the entries before it.
+    """The load's first entry is now the start of the log. Its term is still known, but the
+    preceding entries are gone.
     """
     leader, turns = make_leader(
         log=[1] * 9, liveness=LIVE, config=attrs.evolve(SHORT, keep_entries=5), is_settled=False
@@ -434,7 +435,7 @@ def test_a_piece_that_was_cut_off_meanwhile_is_dropped() -> None:
     assert ready.send_snapshots == (SendSnapshot(N3, 2, EntryId(2, 10)),)
 
 
-def test_a_late_piece_is_used_by_a_new_leadership_only_if_it_is_what_is_there_now() -> None:
+def test_a_load_from_an_earlier_term_is_used_only_if_it_matches_the_log() -> None:
     raft = open_raft(EntryId(1, 5), [1, 1, 2], term=2, commit=5, liveness=dict(LIVE))
     turns = Turns(raft)
     lead(raft, turns)
@@ -442,8 +443,8 @@ def test_a_late_piece_is_used_by_a_new_leadership_only_if_it_is_what_is_there_no
     raft.step(AppendEntriesReply(N3, N1, 3, match=0, rejected=8, hint=EntryId(1, 5)), 0)
     (load,) = (load for load in turns.take().loads if load.reader == 3)
     assert (load.first, load.last) == (6, 8)
-    # Deposed: 8@2 and the no-op are replaced; and then elected once more, with
-    # the answer still to come.
+    # The leader is deposed, and 8@2 and the no-op are overwritten. It is then re-elected while the
+    # load is still pending.
     raft.step(AppendEntries(N2, N1, 4, EntryId(1, 7), 5, entries_of([4, 4], first=8)), 0)
     turns.settle(0)
     loaded_entries = entries_of([1, 1, 2], first=6)
@@ -458,21 +459,21 @@ def test_a_late_piece_is_used_by_a_new_leadership_only_if_it_is_what_is_there_no
     ready = turns.take()
     assert not [m for m in ready.messages if isinstance(m, AppendEntries)]
     assert [(again.first, again.last) for again in ready.loads if again.reader == 3] == [(6, 7)]
-    # What was asked for anew, and is equal.
+    # The reissued load matches the log, and is used.
     loaded(raft, next(again for again in ready.loads if again.reader == 3), [1, 1])
     (append,) = (m for m in turns.take().messages if isinstance(m, AppendEntries))
     assert append.previous == EntryId(1, 5)
 
 
-def test_a_piece_for_a_follower_comes_to_one_that_leads_no_more() -> None:
+def test_a_load_for_a_follower_is_ignored_after_stepping_down() -> None:
     leader, turns, load = lagging()
     leader.step(Heartbeat(N2, N1, 3, 0), 0)
     loaded(leader, load, [1] * 9)
     assert not [m for m in turns.take().messages if isinstance(m, AppendEntries)]
 
 
-def test_an_empty_answer_means_that_the_log_is_cut() -> None:
-    """The storage may be ahead of what this replica has been told."""
+def test_an_empty_load_means_that_the_log_was_compacted() -> None:
+    """The storage may have compacted further than the core knows."""
     raft = open_raft(NOTHING, [1] * 9, snapshot=EntryId(1, 9), liveness=dict(LIVE))
     turns = Turns(raft)
     lead(raft, turns)
@@ -483,7 +484,7 @@ def test_an_empty_answer_means_that_the_log_is_cut() -> None:
     assert turns.take().send_snapshots == (SendSnapshot(N3, 2, EntryId(1, 9)),)
 
 
-def test_an_empty_answer_beyond_the_snapshot_means_that_entries_are_lost() -> None:
+def test_an_empty_load_beyond_the_snapshot_means_that_entries_are_lost() -> None:
     raft = open_raft(NOTHING, [1] * 9, liveness=dict(LIVE))
     turns = Turns(raft)
     lead(raft, turns)
@@ -506,14 +507,14 @@ def compacting(keep: int, hold: int = 1000) -> tuple[Raft, Turns]:
 @pytest.mark.parametrize(
     "keep, start", [(0, EntryId(2, 10)), (3, EntryId(1, 7)), (10, NOTHING), (99, NOTHING)]
 )
-def test_the_log_is_cut_some_way_before_the_snapshot(keep: int, start: EntryId) -> None:
+def test_compaction_keeps_entries_before_the_snapshot(keep: int, start: EntryId) -> None:
     leader, turns = compacting(keep)
     leader.step(SnapshotTaken(EntryId(2, 10)), 0)
     assert turns.take().compaction == Compaction(EntryId(2, 10), start, 10)
     assert leader.status().start == start
     assert leader.status().snapshot == EntryId(2, 10)
     assert turns.take().compaction is None
-    # Not twice, and not back.
+    # A repeated or older snapshot is ignored.
     leader.step(SnapshotTaken(EntryId(2, 10)), 0)
     leader.step(SnapshotTaken(EntryId(1, 9)), 0)
     assert not leader.has_ready
@@ -523,11 +524,11 @@ def test_the_log_is_cut_some_way_before_the_snapshot(keep: int, start: EntryId) 
     "keep, start", [(0, 20), (99, 20), (100, 19), (550, 15), (1000, 10), (1 << 30, 10)]
 )
 @pytest.mark.parametrize("in_memory", [True, False])
-def test_what_stays_behind_a_snapshot_fits_both_entries_and_bytes(
+def test_retained_entries_respect_both_count_and_byte_limits(
     keep: int, start: int, in_memory: bool
 ) -> None:
-    """10 entries at most, each of 100 bytes: known one by one, or found by a start that was told
-    what they take together.
+    """At most 10 entries of 100 bytes are kept, whether their sizes are known exactly or estimated
+    from the total at startup.
     """
     config = GroupConfig(keep_entries=10, keep_bytes=keep)
     entries = tuple(Entry(index, 1, EntryKind.COMMAND, bytes(100)) for index in range(1, 23))
@@ -543,7 +544,7 @@ def test_what_stays_behind_a_snapshot_fits_both_entries_and_bytes(
     assert Turns(raft).take().compaction == Compaction(EntryId(1, 20), EntryId(1, start), 20)
 
 
-def test_large_entries_that_have_left_memory_count() -> None:
+def test_evicted_entries_count_toward_keep_bytes() -> None:
     leader, turns = make_leader(
         liveness=dict(LIVE), config=GroupConfig(keep_bytes=1 << 20, log_memory_bytes_max=1)
     )
@@ -558,9 +559,9 @@ def test_large_entries_that_have_left_memory_count() -> None:
     assert leader.status().start == EntryId(1, 16)
 
 
-def test_nothing_is_cut_during_a_restore() -> None:
-    """The snapshot that is being restored may be older than the newest one; a cut would tell
-    the storage that it may go.
+def test_nothing_is_compacted_during_a_restore() -> None:
+    """The snapshot being restored may be older than the newest one, and a compaction would let the
+    storage delete it.
     """
     raft, turns = purged_leader()
     assert turns.take().send_snapshots == (SendSnapshot(N3, 2, EntryId(1, 100)),)
@@ -568,8 +569,8 @@ def test_nothing_is_cut_during_a_restore() -> None:
         install(raft, EntryId(3, index), 3)
         raft.step(Persisted(turns.take().sequence), 0)
         assert turns.take().restore == restore
-    # Elected again meanwhile, it hears that its stream has failed: what it held back
-    # may be cut, but not now.
+    # Re-elected in the meantime, it learns that its stream has failed. The entries retained for
+    # that stream can be compacted, but only after the restore.
     lead(raft, turns)
     turns.settle(0)
     raft.step(SnapshotSent(N3, EntryId(1, 100), arrived=False), 0)
@@ -581,7 +582,7 @@ def test_nothing_is_cut_during_a_restore() -> None:
     assert turns.take().compaction == Compaction(EntryId(3, 300), EntryId(3, 300), 300)
 
 
-def test_a_snapshot_of_what_is_not_there_is_refused() -> None:
+def test_a_snapshot_that_does_not_match_the_log_is_rejected() -> None:
     leader, _ = compacting(0)
     leader.step(Propose("a", b"a"), 0)
     with pytest.raises(InvariantError, match="a snapshot at 11@2, but only 10 has been handed out"):
@@ -591,7 +592,7 @@ def test_a_snapshot_of_what_is_not_there_is_refused() -> None:
 
 
 def test_a_dead_follower_does_not_keep_the_log() -> None:
-    """RS-5: it gets the snapshot when it is back."""
+    """RS-5: the follower gets a snapshot when it returns."""
     network = Network(config=SHORT)
     network.elect(1)
     network.wait(E)
@@ -629,10 +630,10 @@ def test_a_stream_holds_the_log_until_the_follower_has_caught_up() -> None:
     leader = network.nodes[1]
     network.wait(H)
     assert (leader.status().snapshot, leader.status().start) == (EntryId(1, 20), EntryId(1, 10))
-    # It arrives; but the answer, and what follows, has yet to come: a snapshot now
-    # still keeps what it needs.
+    # The snapshot arrives, but its acknowledgement is delayed. A new snapshot must still keep the
+    # entries that the follower needs next.
     network.stall(3)
-    # NB: the newer one is sent, and has replaced the older.
+    # NB: the stream delivers the newer snapshot, which has replaced the older one.
     network.end_stream()
     network.propose(1, *[b"z"] * 5)
     network.wait(H)
@@ -662,14 +663,14 @@ def test_a_stream_does_not_hold_the_log_for_ever() -> None:
         raft.step(SnapshotTaken(EntryId(2, upto)), 0)
         turns.settle(0)
     assert raft.status().start == EntryId(2, 107)
-    # Here it is, in vain: a newer one is needed.
+    # The snapshot arrives, but is now too old, so a newer one is sent.
     raft.step(SnapshotSent(N3, EntryId(1, 100), arrived=True), 0)
     accept(raft, N3, 100)
     assert turns.take().send_snapshots == (SendSnapshot(N3, 2, EntryId(2, 107)),)
 
 
 @pytest.mark.parametrize("hold, start", [(599, 106), (600, 100)])
-def test_a_stream_does_not_hold_more_than_so_many_bytes(hold: int, start: int) -> None:
+def test_a_stream_retains_at_most_stream_hold_bytes(hold: int, start: int) -> None:
     raft, turns = purged_leader(config=GroupConfig(keep_entries=0, stream_hold_bytes=hold))
     assert turns.take().send_snapshots == (SendSnapshot(N3, 2, EntryId(1, 100)),)
     while raft.log.last_index < 107:
@@ -681,7 +682,7 @@ def test_a_stream_does_not_hold_more_than_so_many_bytes(hold: int, start: int) -
     assert raft.status().start.index == start
 
 
-def test_a_member_that_is_gone_holds_nothing() -> None:
+def test_a_member_that_is_down_retains_no_entries() -> None:
     raft, turns = purged_leader()
     turns.settle(0)
     accept(raft, N3, 100, commit=100)
@@ -695,8 +696,8 @@ def test_a_member_that_is_gone_holds_nothing() -> None:
 # Streams
 
 
-def test_SN_5_a_leader_without_any_log_sends_its_snapshot_although_nothing_else_is_said() -> None:
-    """SN-5: the log is empty behind 100, the follower is at 0, and there are no proposals."""
+def test_SN_5_an_idle_leader_with_an_empty_log_sends_its_snapshot() -> None:
+    """SN-5: the log is empty after 100, the follower is at 0, and there are no proposals."""
     network = Network(config=SHORT)
     network.isolate(3)
     network.elect(1)
@@ -716,10 +717,8 @@ def test_SN_5_a_leader_without_any_log_sends_its_snapshot_although_nothing_else_
     assert len(network.sent) - before < 20
 
 
-def test_SN_5_also_if_the_answer_to_the_snapshot_is_lost() -> None:
-    """Nothing follows the snapshot: so the follower is asked without any
-    entry whether it has that.
-    """
+def test_SN_5_the_leader_probes_if_the_snapshot_response_is_lost() -> None:
+    """No entry follows the snapshot, so the leader probes the follower with an empty append."""
     network = Network(config=SHORT)
     network.isolate(3)
     network.elect(1)
@@ -742,12 +741,12 @@ def test_SN_5_also_if_the_answer_to_the_snapshot_is_lost() -> None:
         for m in network.sent
         if isinstance(m, AppendEntries) and m.target == N3 and m.previous == EntryId(1, 100)
     ]
-    # Once when its node is back, and once behind the snapshot.
+    # One probe when its node comes back, and one after the snapshot.
     assert [m.entries for m in probes] == [(), ()]
     assert network.nodes[1].deadline == NEVER
 
 
-def test_while_a_snapshot_is_on_its_way_nothing_is_repeated() -> None:
+def test_nothing_is_resent_while_a_snapshot_is_in_flight() -> None:
     raft, turns = purged_leader()
     assert turns.take().send_snapshots == (SendSnapshot(N3, 2, EntryId(1, 100)),)
     raft.step(HeartbeatReply(N2, N1, 2, 101), 0)
@@ -770,7 +769,7 @@ def test_while_a_snapshot_is_on_its_way_nothing_is_repeated() -> None:
     assert not [m for m in turns.settle(3 * E) if m.target == N3 and isinstance(m, AppendEntries)]
 
 
-def test_a_snapshot_that_has_arrived_is_answered_or_asked_for() -> None:
+def test_an_unacknowledged_snapshot_is_followed_by_a_probe() -> None:
     raft, turns = purged_leader()
     turns.settle(0)
     raft.step(SnapshotSent(N3, EntryId(1, 100), arrived=True), 1000)
@@ -784,7 +783,7 @@ def test_a_snapshot_that_has_arrived_is_answered_or_asked_for() -> None:
         m for m in turns.settle(1000 + E // 2) if isinstance(m, AppendEntries) and m.target == N3
     )
     assert append.previous == EntryId(1, 100)
-    # It does not have it after all.
+    # The follower does not have the snapshot after all.
     raft.step(AppendEntriesReply(N3, N1, 2, match=0, rejected=100, hint=NOTHING), 2000)
     assert turns.take().send_snapshots == (SendSnapshot(N3, 2, EntryId(1, 100)),)
 
@@ -804,7 +803,7 @@ def test_a_newer_snapshot_may_have_been_sent() -> None:
     assert progress_of(raft, 3) is ProgressState.REPLICATE
 
 
-def test_streams_that_fail_are_tried_again_later_and_later() -> None:
+def test_failed_streams_are_retried_with_backoff() -> None:
     raft, turns = purged_leader()
     now, delays = 10 * E, []
     raft.step(HeartbeatReply(N2, N1, 2, 101), now)
@@ -835,7 +834,7 @@ def test_a_stream_to_a_node_that_is_gone_is_tried_again_when_it_is_back() -> Non
     assert turns.take().send_snapshots == ()
     raft.liveness[3] = NEVER  # type: ignore[index]  # a dict, here
     raft.step(PeerUp(3), 9 * E)
-    # It may be another replica by now, or have more: it is asked first.
+    # It may be a different replica by now, or have more entries, so it is probed first.
     ready = turns.take()
     assert ready.send_snapshots == ()
     assert [
@@ -845,10 +844,10 @@ def test_a_stream_to_a_node_that_is_gone_is_tried_again_when_it_is_back() -> Non
     assert len(turns.take().send_snapshots) == 1
 
 
-def test_a_follower_that_needs_no_snapshot_after_all_leaves_at_once() -> None:
+def test_a_follower_that_catches_up_leaves_the_snapshot_state_at_once() -> None:
     raft, turns = purged_leader()
     assert len(turns.take().send_snapshots) == 1
-    # Not this: the log does not lead on from there.
+    # Index 50 is not enough, since the entries after it are compacted.
     accept(raft, N3, 50)
     assert progress_of(raft, 3) is ProgressState.SNAPSHOT
     accept(raft, N3, 100)
@@ -873,7 +872,7 @@ def test_one_stream_at_a_time_goes_to_a_node_whoever_started_it() -> None:
     assert turns.take().send_snapshots == (SendSnapshot(N3, raft.term, EntryId(1, 100)),)
 
 
-def test_the_end_of_a_stream_comes_to_one_that_leads_no_more() -> None:
+def test_a_stream_may_end_after_the_leader_steps_down() -> None:
     raft, turns = purged_leader()
     turns.take()
     raft.step(Heartbeat(N2, N1, 3, 0), 0)
@@ -884,7 +883,7 @@ def test_the_end_of_a_stream_comes_to_one_that_leads_no_more() -> None:
 
 
 @pytest.mark.parametrize("arrived", [True, False])
-def test_the_end_of_a_stream_to_one_that_was_removed_meanwhile(arrived: bool) -> None:
+def test_a_stream_may_end_after_its_target_is_removed(arrived: bool) -> None:
     raft, turns = purged_leader()
     assert len(turns.take().send_snapshots) == 1
     raft.step(ChangeMembers("change", Target(frozenset({1, 2}))), 0)
@@ -895,7 +894,7 @@ def test_the_end_of_a_stream_to_one_that_was_removed_meanwhile(arrived: bool) ->
     assert turns.take().send_snapshots == ()
 
 
-def test_no_stream_goes_to_a_node_that_is_not_there() -> None:
+def test_no_stream_is_sent_to_a_node_that_is_down() -> None:
     raft, turns = purged_leader(liveness={2: NEVER, 3: 0})
     raft.state.members[3].contact = -9 * E  # type: ignore[union-attr]  # it leads
     assert turns.take().send_snapshots == ()
@@ -924,7 +923,7 @@ def test_SN_1_an_install_over_a_divergent_tail() -> None:
     ready = turns.take()
     assert (ready.restore, ready.committed, ready.sequence) == (EntryId(3, 15), (), 0)
     raft.step(Applied(15), 0)
-    # Older snapshots are needed no more.
+    # Older snapshots are no longer needed.
     assert turns.take().compaction == Compaction(EntryId(3, 15), EntryId(3, 15), 15)
     assert raft.applied_index == 15
 
@@ -963,7 +962,7 @@ def test_SN_2_an_old_snapshot_is_ignored_and_the_reply_says_commit() -> None:
         install(raft, at, 2)
         ready = turns.take()
         assert (ready.install, ready.messages) == (None, ())
-        # After the write gate, like any promise.
+        # Like any acknowledgement, it waits for pending writes.
         assert ready.after_write == (AppendEntriesReply(N1, N2, 2, match=8, commit=8),)
     assert (raft.status().start, raft.status().snapshot) == (EntryId(1, 5), EntryId(1, 5))
     with pytest.raises(InvariantError, match=r"entry 7@1 is committed here .* 7@2"):
@@ -973,11 +972,11 @@ def test_SN_2_an_old_snapshot_is_ignored_and_the_reply_says_commit() -> None:
 
 
 @pytest.mark.parametrize("index", [12, 15, 20])
-def test_a_machine_that_went_astray_goes_on_from_a_snapshot_that_is_no_news_to_the_log(
+def test_a_diverged_state_machine_is_restored_from_a_snapshot_within_the_log(
     index: int,
 ) -> None:
-    """It has applied 12 entries, and was handed all 20; what the snapshot does not
-    have, it is handed again.
+    """The state machine was passed all 20 entries and has applied 12. Entries after the snapshot
+    are passed to it again.
     """
     raft = open_raft(NOTHING, [2] * 20, term=3, entries=entries_of([2] * 20), commit=20)
     turns = Turns(raft)
@@ -1006,7 +1005,7 @@ def test_a_machine_that_went_astray_goes_on_from_a_snapshot_that_is_no_news_to_t
     assert turns.take().install is None, "it is astray no more"
 
 
-def test_a_state_for_a_machine_that_went_astray_does_not_take_the_log_back() -> None:
+def test_repairing_a_diverged_replica_does_not_roll_back_its_log() -> None:
     """A new leader sends an older snapshot than the one that is being restored."""
     raft = open_raft(EntryId(1, 40), term=1)
     turns = Turns(raft)
@@ -1026,7 +1025,7 @@ def test_a_state_for_a_machine_that_went_astray_does_not_take_the_log_back() -> 
     assert (raft.is_astray, raft.snapshot) == (False, EntryId(1, 100))
 
 
-def test_a_member_that_wants_the_state_gets_it_while_its_log_goes_on() -> None:
+def test_a_member_that_requests_a_snapshot_keeps_receiving_entries() -> None:
     raft, turns = purged_leader()
     accept(raft, N2, 101, commit=101)
     raft.step(StateWanted(N2), 0)
@@ -1046,7 +1045,7 @@ def test_a_member_that_wants_the_state_gets_it_while_its_log_goes_on() -> None:
     assert [request.target for request in turns.take().send_snapshots] == [N2]
 
 
-def test_an_install_while_a_piece_is_read_and_another_applied() -> None:
+def test_an_install_while_entries_are_being_loaded_and_applied() -> None:
     raft = open_raft(NOTHING, [1] * 9, commit=9, config=GroupConfig(apply_entries_max=4))
     turns = Turns(raft)
     (load,) = turns.take().loads
@@ -1057,7 +1056,7 @@ def test_an_install_while_a_piece_is_read_and_another_applied() -> None:
     install(raft, EntryId(2, 30), 2)
     written = turns.take()
     raft.step(Applied(1), 0)
-    # Too late: nothing is applied now before the snapshot is.
+    # The load completes too late: nothing more is applied until the snapshot is restored.
     loaded(raft, load, [1, 1])
     assert raft.dropped == {"late load": 1}
     assert not raft.has_ready
@@ -1072,7 +1071,7 @@ def test_an_install_while_a_piece_is_read_and_another_applied() -> None:
     assert [entry.index for entry in turns.take().committed] == [31]
 
 
-def test_a_piece_that_was_handed_out_before_the_install_goes_first() -> None:
+def test_entries_loaded_before_an_install_are_applied_first() -> None:
     raft = open_raft(NOTHING, [1] * 9, commit=9)
     turns = Turns(raft)
     (load,) = turns.take().loads
@@ -1084,7 +1083,7 @@ def test_a_piece_that_was_handed_out_before_the_install_goes_first() -> None:
     assert turns.take().restore == EntryId(2, 30)
 
 
-def test_restores_come_one_at_a_time_and_only_the_newest_is_of_use() -> None:
+def test_restores_run_one_at_a_time_and_skip_to_the_newest() -> None:
     raft = open_raft()
     turns = Turns(raft)
     install(raft, EntryId(1, 10), 1)
@@ -1102,14 +1101,14 @@ def test_restores_come_one_at_a_time_and_only_the_newest_is_of_use() -> None:
     assert turns.take().compaction == Compaction(EntryId(1, 30), EntryId(1, 30), 30)
 
 
-def test_an_install_takes_back_what_was_to_be_told_to_the_storage() -> None:
+def test_an_install_cancels_a_pending_compaction() -> None:
     raft = open_raft(NOTHING, [1] * 9, applied=9, config=SHORT)
     turns = Turns(raft)
     raft.step(SnapshotTaken(EntryId(1, 9)), 0)
     install(raft, EntryId(2, 30), 2)
     ready = turns.take()
     assert (ready.compaction, ready.install is not None) == (None, True)
-    # A snapshot that was being taken meanwhile comes too late.
+    # A local snapshot that was in progress is now obsolete.
     raft.step(SnapshotTaken(EntryId(1, 9)), 0)
     assert not raft.has_ready
 
@@ -1117,7 +1116,7 @@ def test_an_install_takes_back_what_was_to_be_told_to_the_storage() -> None:
 @pytest.mark.parametrize("unwritten", [True, False])
 @pytest.mark.parametrize("at", [EntryId(1, 6), EntryId(2, 6)])
 def test_an_install_over_entries_that_are_being_written(at: EntryId, unwritten: bool) -> None:
-    """What the disk ends up with is what the log has, whichever of the writes came before."""
+    """The disk ends up matching the log, whether or not the entries' write was already issued."""
     raft = open_raft(NOTHING, [1, 1, 1], term=2)
     turns = Turns(raft)
     disk = list(entries_of([1, 1, 1]))
@@ -1126,8 +1125,8 @@ def test_an_install_over_entries_that_are_being_written(at: EntryId, unwritten: 
     install(raft, at, 2)
     second = turns.take()
     assert raft.log.persisted_index < 6
-    # The kept part that no write has carried goes with the install, so that
-    # the disk need not know it.
+    # Retained entries that are not yet written go in the same write as the install, so the disk
+    # need not already have them.
     kept = at.term == 1
     assert [entry.index for entry in second.entries] == ([7, 8] if kept and unwritten else [])
     if first is not None:
@@ -1159,7 +1158,7 @@ def test_an_install_brings_its_configuration() -> None:
             raft.configuration_at(index)
 
 
-def test_a_snapshot_with_another_configuration_than_the_log_has_there_is_refused() -> None:
+def test_a_snapshot_whose_configuration_contradicts_the_log_is_rejected() -> None:
     raft = open_raft(NOTHING, [1] * 9)
     with pytest.raises(
         InvariantError,
@@ -1176,7 +1175,7 @@ def test_LR_12_an_impossible_snapshot_is_dropped_unseen(at: EntryId) -> None:
     assert raft.term == 1
 
 
-def test_a_snapshot_of_a_former_leader_tells_it_the_term() -> None:
+def test_a_snapshot_from_a_former_leader_is_rejected_with_the_current_term() -> None:
     raft = open_raft(NOTHING, [1] * 3, term=5)
     install(raft, EntryId(2, 9), 2)
     (reply,) = Turns(raft).take().messages
@@ -1201,10 +1200,10 @@ def test_a_leader_that_gets_a_snapshot_of_its_own_term_stops() -> None:
         install(leader, EntryId(1, 9), 1)
 
 
-# Appends to a log that is cut
+# Appends to a compacted log
 
 
-def test_an_append_that_begins_before_the_log_is_taken_from_there_on() -> None:
+def test_an_append_overlapping_the_compacted_prefix_is_accepted() -> None:
     raft = open_raft(EntryId(1, 5), [1, 1, 2], commit=7)
     turns = Turns(raft)
     turns.take()
@@ -1215,7 +1214,7 @@ def test_an_append_that_begins_before_the_log_is_taken_from_there_on() -> None:
     ready = turns.take()
     assert [str(entry) for entry in ready.entries] == ["8@3", "9@3"]
     assert ready.after_write == (AppendEntriesReply(N1, N2, 3, match=9, commit=9, applied=5),)
-    # One that lies before it altogether is as old as it is true.
+    # An append entirely within the compacted prefix is stale, but is still acknowledged.
     raft.step(AppendEntries(N2, N1, 3, EntryId(1, 1), 2, entries_of([1, 1], first=2)), 0)
     assert turns.take().after_write == (
         AppendEntriesReply(N1, N2, 3, match=3, commit=9, applied=5),
@@ -1226,7 +1225,7 @@ def test_an_append_that_begins_before_the_log_is_taken_from_there_on() -> None:
     assert raft.log.last == EntryId(3, 9)
 
 
-def test_LR_3_what_contradicts_the_end_of_what_was_cut_is_fatal() -> None:
+def test_LR_3_a_conflict_at_the_compaction_boundary_is_fatal() -> None:
     raft = open_raft(EntryId(1, 5), [1, 1, 2], commit=7)
     with pytest.raises(InvariantError, match=r"entry 5@1 is committed here .* 5@2"):
         raft.step(AppendEntries(N2, N1, 3, EntryId(2, 5), 0), 0)
@@ -1234,7 +1233,7 @@ def test_LR_3_what_contradicts_the_end_of_what_was_cut_is_fatal() -> None:
         raft.step(AppendEntries(N2, N1, 3, EntryId(1, 3), 0, entries_of([1, 1, 2], first=4)), 0)
 
 
-def test_a_rejection_never_leads_below_what_is_cut() -> None:
+def test_a_rejection_hint_is_never_below_the_log_start() -> None:
     raft = open_raft(EntryId(1, 5), [2, 2], term=3)
     turns = Turns(raft)
     raft.step(AppendEntries(N2, N1, 3, EntryId(1, 7), 0), 0)
@@ -1257,7 +1256,7 @@ def test_a_tail_on_the_disk_is_replaced_without_being_read() -> None:
     )
 
 
-# Everything together
+# Whole groups
 
 
 def test_a_restart_at_each_point_of_an_install() -> None:
@@ -1276,7 +1275,7 @@ def test_a_restart_at_each_point_of_an_install() -> None:
         network.stall(3)
         network.end_stream()
         if point == 1:
-            # The snapshot is on the disk, and the log does not say so.
+            # The snapshot is on disk, but the log does not refer to it yet.
             network.restart(3)
         network.deliver()
         if point == 2:
@@ -1293,7 +1292,7 @@ def test_a_restart_at_each_point_of_an_install() -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_random_schedules_with_short_logs_end_equal(seed: int) -> None:
+def test_random_schedules_with_short_logs_converge(seed: int) -> None:
     """Cuts, crashes, slow disks, late reads, lost streams and snapshots at random;
     afterwards all are equal.
     """

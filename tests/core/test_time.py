@@ -32,7 +32,7 @@ def times_of(raft: Raft) -> list[int]:
 
 
 def lead_alone(last_time: int, clock: WallClock, now: int) -> Raft:
-    """A sole voter that was just elected, and has none of its ten entries in memory."""
+    """Return a newly elected sole voter, with none of its ten entries in memory."""
     outline = Outline(EntryId(0, 0), [(1, 1)], 10, [(0, ALONE)], last_time)
     raft = Raft(
         Member(1),
@@ -56,12 +56,12 @@ def test_an_entry_has_the_time_of_the_leaders_clock() -> None:
     clock = WallClock(DAY)
     raft = lead_alone(DAY, clock, 1000)
     raft.step(Propose(None, b"x"), 1500)
-    clock.offset += 60_000  # it was set
+    clock.offset += 60_000  # the wall clock jumps
     raft.step(Propose(None, b"x"), 1600)
     assert times_of(raft) == [DAY + 1000, DAY + 1500, DAY + 61_600]
 
 
-def test_time_goes_on_a_tenth_slower_where_the_clock_of_a_new_leader_is_behind() -> None:
+def test_time_runs_a_tenth_slower_if_a_new_leaders_clock_is_behind() -> None:
     raft = lead_alone(DAY + 5000, WallClock(DAY), 1000)
     for now in range(1100, 60_000, 100):
         raft.step(Propose(None, b"x"), now)
@@ -72,7 +72,7 @@ def test_time_goes_on_a_tenth_slower_where_the_clock_of_a_new_leader_is_behind()
     assert times[-1] == DAY + 59_900, "the clock has caught up after ten times as long"
 
 
-def test_time_goes_on_where_the_clock_of_the_leader_is_set_back() -> None:
+def test_time_advances_if_the_leaders_clock_is_set_back() -> None:
     clock = WallClock(DAY)
     raft = lead_alone(0, clock, 1000)
     clock.offset = -DAY
@@ -81,8 +81,8 @@ def test_time_goes_on_where_the_clock_of_the_leader_is_set_back() -> None:
     assert times_of(raft) == [DAY + each for each in (1000, 1900, 1999, 1999, 2800, 2801)]
 
 
-def test_a_leader_knows_the_time_of_what_it_has_taken_from_others() -> None:
-    """Of entries, and of a snapshot."""
+def test_last_time_follows_received_entries_and_snapshots() -> None:
+    """The time comes from both replicated entries and installed snapshots."""
     raft, _ = make_leader(now=10)
     entry = Entry(raft.log.last_index + 1, 5, EntryKind.COMMAND, b"x", DAY)
     raft.log.merge(raft.log.last, [entry])

@@ -33,7 +33,7 @@ def hand_over(raft: Raft, target: int | None, *, token: str = "t", now: int = 0)
 
 
 def told(messages: list[Message] | tuple[Message, ...]) -> list[Member]:
-    """Who is told to campaign."""
+    """Return the targets of the TimeoutNow messages."""
     return [message.target for message in messages if isinstance(message, TimeoutNow)]
 
 
@@ -69,7 +69,7 @@ def test_LT_1_lagging_target() -> None:
     network.deliver()
     check_follows(network, 3)
     assert network.log_terms(3)[:101] == [1] * 101
-    # It was told once it had everything, and not before.
+    # TimeoutNow was sent only after the target had caught up.
     call = next(i for i, message in enumerate(network.sent) if isinstance(message, TimeoutNow))
     assert any(
         isinstance(m, AppendEntriesReply) and (m.source, m.match) == (N3, 101)
@@ -95,7 +95,7 @@ def test_LT_1_target_that_lags_by_a_snapshot() -> None:
     assert network.nodes[3].commit_index > at.index
 
 
-def test_LT_1_what_was_lost_is_sent_again_soon() -> None:
+def test_LT_1_lost_entries_are_resent_quickly() -> None:
     """No client can write during a transfer: the usual E / 2 is too long."""
     network = Network()
     network.elect(1)
@@ -139,7 +139,7 @@ def test_a_change_that_keeps_the_target_does_not_end_it() -> None:
     hand_over(raft, 3)
     assert told(turns.take().messages) == [N3]
     put_in_force(raft, voters_of(1, 3), 1)
-    # It lacks the change, and is told again when it has it.
+    # The target lacks the new entry, and gets TimeoutNow again once it has it.
     raft.step(TimePassed(), H)
     assert told(turns.take().messages) == []
     raft.step(AppendEntriesReply(N3, N1, 1, 2), H)
@@ -177,7 +177,7 @@ def test_LT_6_transfer_beats_the_lease() -> None:
     assert network.leaders == [2]
 
 
-def test_LT_6_a_forged_mark_costs_an_election_at_worst() -> None:
+def test_LT_6_a_forged_transfer_flag_costs_an_election_at_worst() -> None:
     network = Network()
     network.elect(1)
     network.propose(1, b"x")
@@ -196,8 +196,8 @@ def test_LT_6_a_forged_mark_costs_an_election_at_worst() -> None:
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("loss", [0.0, 0.2])
 def test_LT_8_transfer_under_full_load(seed: int, loss: float) -> None:
-    """64 clients, each with one command under way. What was refused is nowhere; what was taken
-    is applied once at most.
+    """64 clients each keep one command in flight. Rejected commands are never applied, and accepted
+    ones at most once.
     """
     network = Network(seed=seed)
     random = network.random
@@ -250,7 +250,7 @@ def test_LT_8_transfer_under_full_load(seed: int, loss: float) -> None:
 # The leader
 
 
-def test_the_target_that_has_everything_is_told_at_once_and_again() -> None:
+def test_timeout_now_is_sent_at_once_to_a_caught_up_target_and_repeated() -> None:
     raft, turns = make_leader(liveness=ALL_LIVE)
     hand_over(raft, 2)
     assert told(turns.take().messages) == [N2]
@@ -262,7 +262,7 @@ def test_the_target_that_has_everything_is_told_at_once_and_again() -> None:
         assert told(turns.take().messages) == [N2]
 
 
-def test_a_target_that_never_answers() -> None:
+def test_a_transfer_times_out_if_the_target_never_responds() -> None:
     raft, turns = make_leader(liveness=ALL_LIVE)
     hand_over(raft, 2)
     raft.step(Propose("early", b"x"), E - 1)
@@ -280,7 +280,7 @@ def test_a_target_that_never_catches_up() -> None:
     raft.step(Propose("x", b"x"), 0)
     turns.settle(0)
     hand_over(raft, 2)
-    # That of another one is of no use.
+    # An acknowledgement from another follower does not help.
     raft.step(AppendEntriesReply(N3, N1, 1, 2), 0)
     messages = []
     while raft.status().transfer_target is not None:
@@ -290,7 +290,7 @@ def test_a_target_that_never_catches_up() -> None:
     assert told(messages) == []
 
 
-def test_one_at_a_time_and_the_same_target_again_is_no_longer_wait() -> None:
+def test_a_second_transfer_is_rejected_and_does_not_extend_the_timeout() -> None:
     raft, turns = make_leader(liveness=ALL_LIVE)
     hand_over(raft, 3)
     for now, target in [(H, 3), (H, 2), (H, None), (E - 1, 1)]:
@@ -302,7 +302,7 @@ def test_one_at_a_time_and_the_same_target_again_is_no_longer_wait() -> None:
     assert told(turns.take().messages) == [N2]
 
 
-def test_to_whom_it_is_handed_over_if_nobody_is_named() -> None:
+def test_the_default_target_is_the_most_up_to_date_live_voter() -> None:
     liveness = dict(ALL_LIVE)
     raft, turns = make_leader(configuration=voters_of(1, 2, 3, 4, learners=[5]), liveness=liveness)
     hand_over(raft, None)
@@ -318,14 +318,14 @@ def test_to_whom_it_is_handed_over_if_nobody_is_named() -> None:
     assert told(turns.take().messages) == [N3]
     raft.step(TimePassed(), 2 * E)
     turns.take()
-    # Who has most of the log and is not there is of no use.
+    # A voter that is down is skipped, even if its log is the longest.
     liveness[3] = 0
     hand_over(raft, None, now=2 * E)
     assert told(turns.take().messages) == [Member(4)]
 
 
 @pytest.mark.parametrize("target", [None, 2])
-def test_a_silent_target_is_refused(target: int | None) -> None:
+def test_an_unreachable_target_is_rejected(target: int | None) -> None:
     raft, turns = make_leader(
         configuration=voters_of(1, 2, 3), liveness={3: NEVER} if target else {}
     )
@@ -338,7 +338,7 @@ def test_a_silent_target_is_refused(target: int | None) -> None:
     assert raft.status().transfer_target is None
 
 
-def test_reads_go_on_meanwhile() -> None:
+def test_reads_continue_during_a_transfer() -> None:
     raft, turns = make_leader(liveness=ALL_LIVE)
     hand_over(raft, 2)
     ask(raft, turns, "r")
@@ -383,12 +383,12 @@ def test_the_target_asks_for_votes_at_once() -> None:
     assert [message for message in messages if isinstance(message, RequestVote)] == [
         RequestVote(N1, target, 4, raft.log.last, transfer=True) for target in (N2, N3)
     ]
-    # Word that was sent again, or arrives late, is of an older term now.
+    # A repeated or delayed TimeoutNow now has a stale term.
     raft.step(TimeoutNow(N2, N1, 3), 2)
     assert (raft.role, raft.term) == (Role.CANDIDATE, 4)
 
 
-def test_a_candidate_that_nobody_has_called_carries_no_mark() -> None:
+def test_a_failed_transfer_election_falls_back_to_pre_vote() -> None:
     raft, turns = follower()
     raft.step(TimeoutNow(N2, N1, 3), 1)
     turns.settle(1)
@@ -408,14 +408,14 @@ def test_word_from_others_is_ignored(source: Member, term: int) -> None:
     assert not [message for message in turns.settle(1) if isinstance(message, RequestVote)]
 
 
-def test_a_replica_without_leader_is_not_called() -> None:
+def test_a_replica_without_a_leader_ignores_timeout_now() -> None:
     raft = make_raft(term=3)
     raft.step(TimeoutNow(N2, N1, 3), 1)
     assert (raft.role, raft.term) == (Role.FOLLOWER, 3)
 
 
 @pytest.mark.parametrize("why", ["learner", "no space", "hung disk"])
-def test_who_cannot_lead_ignores_it(why: str) -> None:
+def test_a_replica_that_cannot_lead_ignores_timeout_now(why: str) -> None:
     configuration = voters_of(2, 3, learners=[1]) if why == "learner" else voters_of(1, 2, 3)
     raft = make_raft(configuration=configuration, liveness={1: 0} if why == "hung disk" else {})
     turns = Turns(raft)
@@ -428,7 +428,7 @@ def test_who_cannot_lead_ignores_it(why: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_lost_word_is_repeated(seed: int) -> None:
+def test_a_lost_timeout_now_is_resent(seed: int) -> None:
     network = Network(seed=seed)
     network.elect(1)
     network.wait(E)
@@ -440,7 +440,7 @@ def test_lost_word_is_repeated(seed: int) -> None:
     check_follows(network, 2)
 
 
-def test_a_replica_whose_machine_went_astray_leads_only_if_nobody_else_does() -> None:
+def test_a_diverged_replica_leads_only_as_a_last_resort() -> None:
     raft = make_raft(liveness=dict(ALL_LIVE))
     turns = Turns(raft)
     raft.step(AppendEntries(N2, N1, 1, EntryId(0, 0), 0), 0)

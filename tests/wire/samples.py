@@ -218,7 +218,7 @@ values: st.SearchStrategy[Any] = st.recursive(
     max_leaves=12,
 )
 
-# --- one of everything, fixed ---------------------------------------------------------------------
+# --- fixed samples of every message ---------------------------------------------------------------
 
 GROUP = GroupKey(7)
 ME, YOU = Member(SOURCE), Member(TARGET)

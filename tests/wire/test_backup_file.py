@@ -76,13 +76,13 @@ def read(data: bytes, size: int = 1000) -> list[BackupPart]:
     return parts
 
 
-def test_what_is_written_is_read() -> None:
+def test_round_trip() -> None:
     data = backup()
     assert read(data) == read(data, 7) == PARTS
     assert is_whole(data[-BACKUP_END_BYTES:])
 
 
-def test_a_backup_that_was_cut_short_is_noticed_at_any_place() -> None:
+def test_truncation_is_detected_at_any_offset() -> None:
     data = backup()
     for end in range(len(data)):
         assert not is_whole(data[:end][-BACKUP_END_BYTES:])
@@ -90,7 +90,7 @@ def test_a_backup_that_was_cut_short_is_noticed_at_any_place() -> None:
             read(data[:end])
 
 
-def test_each_changed_byte_is_noticed() -> None:
+def test_every_corrupt_byte_is_detected() -> None:
     data = backup()
     for place in range(len(data)):
         changed = bytearray(data)
@@ -99,8 +99,8 @@ def test_each_changed_byte_is_noticed() -> None:
             read(bytes(changed))
 
 
-def test_whole_parts_of_another_backup_are_noticed() -> None:
-    """Each frame has a good checksum, and they do not belong together."""
+def test_reordered_or_missing_frames_are_detected() -> None:
+    """Each frame has a valid checksum, but frames are reordered or missing."""
     writer = BackupWriter()
     frames = [write(writer, part) for part in PARTS]
     rng = random.Random(1)
@@ -116,7 +116,7 @@ def test_whole_parts_of_another_backup_are_noticed() -> None:
             read(b"".join(frames[:gone] + frames[gone + 1 :]))
 
 
-def test_an_interrupted_backup_goes_on_at_any_place() -> None:
+def test_an_interrupted_backup_resumes_at_any_offset() -> None:
     data = backup()
     for end in range(len(data) - BACKUP_END_BYTES):
         reader, parts = BackupReader(), list[BackupPart]()
@@ -126,7 +126,7 @@ def test_an_interrupted_backup_goes_on_at_any_place() -> None:
         assert data[: reader.offset] + rest == data, end
 
 
-def test_a_group_that_cannot_go_on_is_begun_again() -> None:
+def test_a_partly_written_group_can_be_restarted() -> None:
     data = backup()
     reader, parts = BackupReader(), list[BackupPart]()
     parts += reader.feed(data[: data.index(b"shot!")])
@@ -160,7 +160,7 @@ def test_missing_groups_are_listed_just_before_the_end() -> None:
             read(head + wrong)
 
 
-def test_a_writer_refuses_what_no_reader_would_take() -> None:
+def test_the_writer_rejects_what_a_reader_would_reject() -> None:
     writer = BackupWriter()
     writer.begin(HEAD)
     writer.begin_group(GroupCopy(G1, EntryId(1, 1), 4, EntryId(1, 1), 1, 1))
@@ -187,7 +187,7 @@ def snapshot(group: GroupKey, compression: str = "zlib") -> bytes:
 
 @pytest.mark.parametrize("compression", ["none", "zlib", "zstd"])
 @pytest.mark.parametrize("piece", [1000, 1 << 20])
-def test_a_snapshot_becomes_that_of_another_group(compression: str, piece: int) -> None:
+def test_a_snapshot_can_be_rewritten_for_another_group(compression: str, piece: int) -> None:
     old, alone = snapshot(G1, compression), Configuration.bootstrap({9})
     renewal = SnapshotRenewal(len(old), G2, alone)
     new = b"".join(
@@ -204,7 +204,7 @@ def test_a_snapshot_becomes_that_of_another_group(compression: str, piece: int) 
     assert (manifest.configuration, manifest.digests) == (alone, {"state": b"d" * 16})
 
 
-def test_a_damaged_snapshot_does_not_become_another() -> None:
+def test_a_corrupt_snapshot_is_not_rewritten() -> None:
     old = snapshot(G1)
     for place in [*range(0, len(old), 997), len(old) - 1]:
         changed = bytearray(old)

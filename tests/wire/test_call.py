@@ -49,14 +49,14 @@ def body_of(message: CallMessage) -> bytes:
 
 
 @for_all(messages)
-def test_what_is_said_is_heard(message: CallMessage) -> None:
+def test_round_trip(message: CallMessage) -> None:
     heard = decode_call(body_of(message))
     assert type(heard) is type(message)
     assert heard == message
 
 
 def example_of(kind: type[RaftError]) -> RaftError:
-    """An error with something in each of its fields."""
+    """Create an error with a sample value in each field."""
     samples: dict[str, Any] = {
         "NodeId | None": 3,
         "NodeId": 3,
@@ -87,7 +87,7 @@ ERRORS = [
 
 
 @pytest.mark.parametrize("kind", ERRORS, ids=lambda kind: kind.__name__)
-def test_each_error_comes_out_as_it_went_in(kind: type[RaftError]) -> None:
+def test_every_error_class_round_trips(kind: type[RaftError]) -> None:
     error = example_of(kind)
     heard = decode_call(body_of(Failure(3, error)))
     assert isinstance(heard, Failure)
@@ -99,7 +99,7 @@ def test_each_error_comes_out_as_it_went_in(kind: type[RaftError]) -> None:
     assert vars(heard.error) == expected
 
 
-async def test_an_unknown_outcome_from_elsewhere_has_no_fate() -> None:
+async def test_a_decoded_unknown_outcome_error_cannot_be_resolved() -> None:
     error = decode_call(body_of(Failure(1, trioraft.OutcomeUnknownError("lost", 3, 2))))
     assert isinstance(error, Failure)
     assert isinstance(error.error, trioraft.OutcomeUnknownError)
@@ -107,10 +107,10 @@ async def test_an_unknown_outcome_from_elsewhere_has_no_fate() -> None:
 
 
 class LaterError(trioraft.BusyError):
-    """Of a version that the caller does not have."""
+    """An error class from a later version, unknown to the client."""
 
 
-def test_an_unknown_class_comes_out_as_the_nearest_known_one() -> None:
+def test_an_unknown_error_class_decodes_as_its_nearest_known_base() -> None:
     heard = decode_call(body_of(Failure(1, LaterError("later"))))
     assert isinstance(heard, Failure)
     assert type(heard.error) is trioraft.BusyError
@@ -124,7 +124,7 @@ def failure(*fields: Any) -> bytes:
     return head(BodyKind.FAILURE) + encode_value(list(fields))
 
 
-def test_attributes_of_an_error_hide_nothing() -> None:
+def test_decoded_error_fields_cannot_shadow_attributes() -> None:
     fields = {"args": 1, "add_note": 2, "": 3, "_fate": 4, 5: 6, "kind": "mine"}
     heard = decode_call(failure([["BusyError"], 7, "OSError"], "busy", fields))
     assert isinstance(heard, Failure)
@@ -156,11 +156,11 @@ def test_attributes_of_an_error_hide_nothing() -> None:
     ],
     ids=repr,
 )
-def test_other_bodies_are_refused(body: bytes) -> None:
+def test_invalid_bodies_are_rejected(body: bytes) -> None:
     with pytest.raises(WireError):
         decode_call(body)
 
 
-def test_further_elements_are_room_for_later_versions() -> None:
+def test_extra_elements_are_ignored_for_forward_compatibility() -> None:
     later = head(BodyKind.REQUEST) + encode_value(["status", [], 0, {"later": 1}])
     assert decode_call(later) == Request(1, "status", [], 0)

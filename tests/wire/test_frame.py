@@ -39,7 +39,7 @@ LIMIT = 1 << 16
 
 
 def read_all(data: bytes, limit: int = LIMIT) -> list[bytes]:
-    """All bodies, until the data ends or an error."""
+    """Return the frame bodies up to the end of the data or the first error."""
     reader = FrameReader(limit)
     reader.feed(data)
     bodies = []
@@ -65,7 +65,9 @@ def test_golden_bytes() -> None:
     st.lists(st.binary(min_size=1, max_size=40), max_size=6),
     st.lists(st.integers(0, 300), max_size=12),
 )
-def test_any_cuts_of_the_stream_give_the_same_bodies(bodies: list[bytes], cuts: list[int]) -> None:
+def test_any_chunking_of_the_stream_gives_the_same_bodies(
+    bodies: list[bytes], cuts: list[int]
+) -> None:
     stream = b"".join(encode_frame([body]) for body in bodies)
     reader = FrameReader(LIMIT)
     found = []
@@ -79,7 +81,7 @@ def test_any_cuts_of_the_stream_give_the_same_bodies(bodies: list[bytes], cuts: 
     assert reader.buffered == 0
 
 
-def test_a_cut_frame_is_never_delivered_and_shows_as_buffered() -> None:
+def test_a_partial_frame_is_buffered_and_not_delivered() -> None:
     frame = encode_frame([b"body"])
     for size in range(1, len(frame)):
         reader = FrameReader(LIMIT)
@@ -89,7 +91,7 @@ def test_a_cut_frame_is_never_delivered_and_shows_as_buffered() -> None:
 
 
 @pytest.mark.parametrize("length", [0, 101, 2**31, 2**32 - 1], ids=str)
-def test_a_length_out_of_range_is_refused_with_the_header_before_the_body_comes(
+def test_an_invalid_length_is_rejected_before_the_body_arrives(
     length: int,
 ) -> None:
     reader = FrameReader(100)
@@ -101,7 +103,7 @@ def test_a_length_out_of_range_is_refused_with_the_header_before_the_body_comes(
     tracemalloc.stop()
 
 
-def test_eight_zeros_are_no_frame() -> None:
+def test_zeros_are_not_a_frame() -> None:
     assert read_all(bytes(64)) == []
 
 
@@ -150,7 +152,7 @@ def test_TP_6_with_any_bit_flipped_nothing_of_the_frame_is_delivered(name: str) 
 
 
 @for_all(st.sampled_from(sorted(SAMPLES)), st.integers(0, 2**16), st.binary(min_size=1, max_size=8))
-def test_TP_6_with_any_burst_of_damage_nothing_but_whole_frames_is_delivered(
+def test_TP_6_burst_corruption_delivers_only_intact_frames(
     name: str, where: int, damage: bytes
 ) -> None:
     frame = SAMPLES[name]
@@ -182,6 +184,6 @@ def test_body_kinds() -> None:
     [b"", b"\x00", bytes([max(BodyKind) + 1]), b"trioraft", b"\x03\x00", b"\x04\x04"],
     ids=repr,
 )
-def test_TP_15_a_body_of_an_unknown_kind_is_refused(body: bytes) -> None:
+def test_TP_15_a_body_of_an_unknown_kind_is_rejected(body: bytes) -> None:
     with pytest.raises(WireError):
         body_kind(body)

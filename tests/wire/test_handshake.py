@@ -90,7 +90,7 @@ def test_a_node_that_announces_no_feature_level_is_at_level_0() -> None:
     assert decode_hello(body) == attrs.evolve(HELLO, settings=settings)
 
 
-def test_the_largest_of_both_fit_the_limit() -> None:
+def test_the_largest_hello_and_welcome_fit_the_limit() -> None:
     settings = Settings(*[FRAME_BYTES_LIMIT] * 8)
     largest = Hello(
         *("c" * CLUSTER_ID_BYTES_MAX, 2**32 - 1, 2**32 - 1, STORE, 2**63 - 1, "snapshot", settings)
@@ -101,7 +101,7 @@ def test_the_largest_of_both_fit_the_limit() -> None:
     assert decode_welcome(encode_welcome(answer)).detail == "é" * 256
 
 
-def test_the_detail_of_a_refusal_is_made_presentable() -> None:
+def test_the_detail_of_a_rejection_is_sanitized() -> None:
     told = decode_welcome(
         encode_welcome(attrs.evolve(REFUSAL, detail="a\nb\x1b[31m\ud800é" + "x" * 600))
     ).detail
@@ -111,7 +111,7 @@ def test_the_detail_of_a_refusal_is_made_presentable() -> None:
 
 
 @pytest.mark.parametrize("version", [0, 2, 255], ids=str)
-def test_TP_15_another_version_is_refused_by_name_before_any_CBOR(version: int) -> None:
+def test_TP_15_another_version_is_rejected_before_parsing_any_CBOR(version: int) -> None:
     later = b"trioraft" + bytes([version]) + b"\xff whatever a later version may say"
     for decode in (decode_hello, decode_welcome):
         with pytest.raises(
@@ -132,25 +132,25 @@ def test_TP_15_another_version_is_refused_by_name_before_any_CBOR(version: int) 
     ],
     ids=repr,
 )
-def test_TP_15_a_stranger_is_recognised_by_the_magic(body: bytes) -> None:
+def test_TP_15_another_protocol_is_detected_by_the_magic(body: bytes) -> None:
     for decode in (decode_hello, decode_welcome):
         with pytest.raises(WireError, match="not a trioraft node"):
             decode(body)
 
 
-def test_TP_15_further_fields_are_ignored_as_room_for_later_versions() -> None:
+def test_TP_15_extra_fields_are_ignored_for_forward_compatibility() -> None:
     assert decode_hello(hello_of([*HELLO_FIELDS, ["zstd"], {"later": 1}])) == HELLO
     assert decode_welcome(welcome_of([*WELCOME_FIELDS, 7])) == Welcome(2, STORE, 2)
 
 
-def test_an_echo_is_no_answer() -> None:
+def test_hello_and_welcome_are_not_interchangeable() -> None:
     with pytest.raises(WireError, match="welcome was expected"):
         decode_welcome(encode_hello(HELLO))
     with pytest.raises(WireError, match="hello was expected"):
         decode_hello(encode_welcome(WELCOME))
 
 
-def test_a_body_over_the_limit_is_refused() -> None:
+def test_an_oversized_body_is_rejected() -> None:
     padding = "x" * HELLO_BYTES_MAX
     with pytest.raises(WireError, match="handshake of"):
         decode_hello(hello_of([*HELLO_FIELDS, padding]))
@@ -219,7 +219,7 @@ def test_a_bad_field_of_a_welcome_is_named_on_both_sides(
 
 
 @pytest.mark.parametrize("detail", ["a\nb", "x" * 513, None, b"x"], ids=repr)
-def test_a_detail_that_would_spoil_a_log_is_refused(detail: Any) -> None:
+def test_a_detail_that_is_unsafe_to_log_is_rejected(detail: Any) -> None:
     with pytest.raises(WireError, match="detail"):
         decode_welcome(welcome_of([2, STORE, 2, "busy", detail, [0] * 5]))
 
@@ -227,7 +227,7 @@ def test_a_detail_that_would_spoil_a_log_is_refused(detail: Any) -> None:
 @pytest.mark.parametrize(
     "fields", [HELLO_FIELDS[:-2], [], {}, None, "text", [*HELLO_FIELDS, [[[[[]]]]]]], ids=repr
 )
-def test_another_shape_is_refused(fields: Any) -> None:
+def test_a_wrong_structure_is_rejected(fields: Any) -> None:
     with pytest.raises(WireError):
         decode_hello(hello_of(fields))
     with pytest.raises(WireError):
@@ -236,7 +236,7 @@ def test_another_shape_is_refused(fields: Any) -> None:
         )
 
 
-def test_bytes_behind_the_array_are_refused() -> None:
+def test_trailing_bytes_are_rejected() -> None:
     with pytest.raises(WireError, match=re.escape("1 bytes behind")):
         decode_hello(hello_of(HELLO_FIELDS) + b"\x00")
 
@@ -252,7 +252,7 @@ def test_random_bytes_give_a_wire_error_at_most(data: bytes) -> None:
 
 
 @for_all(hellos, st.data())
-def test_damaged_hellos_give_a_wire_error_at_most(hello: Hello, data: st.DataObject) -> None:
+def test_corrupt_hellos_give_a_wire_error_at_most(hello: Hello, data: st.DataObject) -> None:
     body = bytearray(encode_hello(hello))
     body[data.draw(st.integers(0, len(body) - 1))] ^= 1 << data.draw(st.integers(0, 7))
     del body[data.draw(st.integers(0, len(body))) :]
@@ -268,11 +268,11 @@ def test_the_settings_may_be_missing() -> None:
     assert decode_hello(body[:10] + cbor2.dumps(fields[:6])) == decode_hello(body)
 
 
-def test_a_caller_that_is_no_node_says_so() -> None:
+def test_a_client_hello_round_trips_and_cannot_claim_a_node_id() -> None:
     assert decode_hello(encode_hello(CALLER)) == CALLER
     known = attrs.evolve(CALLER, cluster_id="demo", receiver=3)
     assert decode_hello(encode_hello(known)) == known
-    # It can never pass for a node.
+    # A client cannot pose as a node.
     with pytest.raises(WireError, match="sender"):
         encode_hello(attrs.evolve(CALLER, sender=1))
     with pytest.raises(WireError, match="sender"):

@@ -75,7 +75,7 @@ NOT_OF_THE_CORE = {
     ClassVersion,
 }
 NEVER_MESSAGES = {InstallSnapshot}
-"""They travel in other ways, or not at all."""
+"""Core messages that are never encoded as wire messages."""
 
 
 def numbers(*values: int) -> bytes:
@@ -90,9 +90,9 @@ def message(
 
 HEARTBEAT = message(7, numbers(3, 6, 11))
 APPEND = numbers(3, 2, 4, 4)
-"""The numbers of an `AppendEntries`."""
+"""The integer fields of an `AppendEntries`."""
 REPLY = numbers(3, 9, 4096)
-"""Those of a `SnapshotReply`."""
+"""The integer fields of a `SnapshotReply`."""
 COMPARISON = numbers(3, 9, 5)
 REPLACED = numbers(0, 0, 2, 40)
 """The replica numbers 0@0 and 40@2."""
@@ -127,15 +127,13 @@ def test_round_trip(sent: list[Envelope]) -> None:
         elif not isinstance(message, NodeAddress | TraceParent | ClassVersion):
             assert type(message.source) is Member
             assert type(message.target.replica) is EntryId
-    # A frame has one form: what was decoded encodes to the same bytes,
-    # without sealing anything anew.
+    # The encoding is canonical: decoded messages encode to the same bytes, without resealing their
+    # records.
     assert encode_messages(received.envelopes, SOURCE, TARGET) == body
 
 
 def value_of(field: attrs.Attribute[Any], kind: Any, numbers: count[int]) -> Any:
-    """A value for a field of a message: not its default, and not that of
-    another field of the same type.
-    """
+    """Return a field value that differs from the default and from other fields of its type."""
     if field.name in ("source", "target"):
         node_id = SOURCE if field.name == "source" else TARGET
         return Member(node_id, EntryId(next(numbers), next(numbers)), genesis=10)
@@ -164,9 +162,9 @@ def value_of(field: attrs.Attribute[Any], kind: Any, numbers: count[int]) -> Any
 
 
 @pytest.mark.parametrize("message_class", _KINDS, ids=lambda kind: kind.__name__)
-def test_no_field_of_a_message_is_forgotten(message_class: type[Any]) -> None:
-    """The round trip above draws only what its strategies name: a field with a default
-    could be missing in both.
+def test_every_message_field_round_trips(message_class: type[Any]) -> None:
+    """The round trip test sets only the fields that its strategies name, so it would miss a field
+    with a default that the codec omits too.
     """
     hints, fields, numbers = get_type_hints(message_class), attrs.fields(message_class), count(11)
     sent = message_class(
@@ -230,7 +228,7 @@ def test_golden_bytes(name: str) -> None:
     assert decode(body_of(GOLDEN[name])) == ([envelope], 0)
 
 
-def test_every_message_class_has_a_number_of_its_own_and_a_sample() -> None:
+def test_every_message_class_has_a_unique_number_and_a_sample() -> None:
     assert len({kind.number for kind in _KINDS.values()}) == len(_KINDS)
     assert set(_KINDS) == {*get_args(Message), *NOT_OF_THE_CORE} - NEVER_MESSAGES
     assert {type(sample) for sample in MESSAGES.values()} == set(_KINDS)
@@ -259,13 +257,13 @@ def test_who_sent_a_message_is_known_from_the_connection() -> None:
 
 
 @pytest.mark.parametrize("number", [2**63, 1.0], ids=str)
-def test_a_number_that_fits_no_message_is_not_sent(number: Any) -> None:
+def test_an_out_of_range_number_is_not_encoded(number: Any) -> None:
     for sent in (Heartbeat(ME, YOU, 1, number), Detach(ME, Member(TARGET, EntryId(1, number)), 1)):
         with pytest.raises(InvariantError, match=type(sent).__name__):
             encode_messages([Envelope(GROUP, sent)], SOURCE, TARGET)
 
 
-def test_many_small_messages_fill_no_frame_that_is_larger_than_a_batch() -> None:
+def test_a_frame_with_several_messages_is_limited_to_the_batch_size() -> None:
     many = BATCH_BYTES_MAX // len(HEARTBEAT)
     assert len(decode(body_of(*[HEARTBEAT] * many)).envelopes) == many
     with pytest.raises(WireError, match="in a body of"):
@@ -356,7 +354,7 @@ def test_a_bad_record_costs_only_its_own_message() -> None:
         pytest.param({str(n): bytes(16) for n in range(DIGESTS_MAX + 1)}, id="too many"),
     ],
 )
-def test_digests_that_are_none_cost_only_their_own_message(digests: Any) -> None:
+def test_invalid_digests_drop_only_their_own_message(digests: Any) -> None:
     bad = message(20, COMPARISON + b"\x00" + encode_value(digests))
     assert decode(body_of(bad, GOLDEN["Comparison"])) == (
         [Envelope(GROUP, MESSAGES["Comparison"])],
@@ -373,14 +371,14 @@ def test_digests_that_are_none_cost_only_their_own_message(digests: Any) -> None
     ],
     ids=["too long", "cut inside a character", "not encodable"],
 )
-def test_the_text_of_a_snapshot_reply_is_cut_to_what_is_accepted(text: str, cut: str) -> None:
+def test_the_text_of_a_snapshot_reply_is_truncated_to_the_limit(text: str, cut: str) -> None:
     sent = SnapshotReply(ME, YOU, EntryId(3, 9), HASH, SnapshotAnswer.REFUSED, text=text)
     received = decode(encode_messages([Envelope(GROUP, sent)], SOURCE, TARGET)).envelopes[0].message
     assert isinstance(received, SnapshotReply)
     assert received.text == cut
 
 
-def test_an_entry_with_a_configuration_that_is_none_costs_only_its_own_message() -> None:
+def test_an_invalid_configuration_entry_drops_only_its_own_message() -> None:
     good, bad = (
         Entry(5, 3, EntryKind.CONFIGURATION, payload)
         for payload in (encode_configuration(CONFIGURATION), b"voters: 1, 2")
@@ -399,7 +397,9 @@ def test_a_forward_is_bounded_like_a_command() -> None:
 
 @pytest.mark.parametrize(("kind", "size"), [(5, 4), (6, 7)], ids=["append", "answer"])
 @pytest.mark.parametrize("value", [0, 2**63 - 1, 2**63])
-def test_each_number_of_appends_and_answers_is_checked(kind: int, size: int, value: int) -> None:
+def test_every_integer_in_appends_and_responses_is_range_checked(
+    kind: int, size: int, value: int
+) -> None:
     for place in range(size + 1):
         group, *values = (value if at == place else at + 1 for at in range(size + 1))
         for fields in (numbers(*values), numbers(*values)[:-1], numbers(*values, 0)):
@@ -410,7 +410,7 @@ def test_each_number_of_appends_and_answers_is_checked(kind: int, size: int, val
             assert found.bad == (value == 2**63 or len(fields) != 8 * size)
 
 
-def test_replica_numbers_may_be_written_out_though_both_are_zero() -> None:
+def test_zero_replica_numbers_may_be_encoded_explicitly() -> None:
     written_out = message(7 + 128, numbers(3, 6, 11, 0, 0, 0, 0))
     assert decode(body_of(written_out)) == decode(body_of(HEARTBEAT))
 
@@ -436,12 +436,12 @@ def test_replica_numbers_may_be_written_out_though_both_are_zero() -> None:
         "a huge size",
     ],
 )
-def test_a_body_whose_messages_cannot_be_told_apart_is_refused_whole(body: bytes) -> None:
+def test_a_body_with_broken_message_boundaries_is_rejected_entirely(body: bytes) -> None:
     with pytest.raises(WireError):
         decode(body)
 
 
-def test_a_frame_is_hardly_larger_than_the_command_or_the_answer_in_it() -> None:
+def test_frame_overhead_is_bounded() -> None:
     far = EntryId(FAR - 1, FAR - 1)
     ends = Member(SOURCE, far, 2**32 - 1), Member(TARGET, far, 2**32 - 1)
     entries = (command(payload=bytes(1000)),)
@@ -471,12 +471,10 @@ def test_random_fields_fail_their_own_message_only(parts: list[tuple[int, bytes]
 
 
 @for_all(st.lists(envelopes, min_size=1, max_size=3), st.data())
-def test_damaged_bodies_give_messages_or_a_wire_error(
+def test_corrupt_bodies_give_messages_or_a_wire_error(
     sent: list[Envelope], data: st.DataObject
 ) -> None:
-    """Such a body passes the checksum of the frame, because its sender computed the checksum over
-    nonsense.
-    """
+    """Such a body passes the frame checksum if it was already corrupt at the sender."""
     body = bytearray(encode_messages(sent, SOURCE, TARGET))
     for _ in range(data.draw(st.integers(1, 4))):
         body[data.draw(st.integers(0, len(body) - 1))] = data.draw(st.integers(0, 255))

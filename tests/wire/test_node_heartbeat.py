@@ -32,7 +32,7 @@ def test_round_trip(pulse: Pulse) -> None:
         assert type(line.source_replica) is type(line.target_replica) is EntryId
 
 
-def test_no_field_of_a_pulse_is_forgotten() -> None:
+def test_every_field_round_trips() -> None:
     line = PulseLine(
         PulseKind.REFUSED, GroupKey(11, 12), 13, EntryId(14, 15), EntryId(16, 17), 18, 19
     )
@@ -60,7 +60,7 @@ def test_golden_bytes() -> None:
     ) == encode_pulse(PULSE)
 
 
-def test_a_long_line_may_say_what_a_short_one_says() -> None:
+def test_the_long_line_format_can_encode_a_short_line() -> None:
     assert decode_pulse(body_of([*HEAD, 9, 7, 3, 0, 0, 1, 0, 0, 0, 0])).lines == (
         PulseLine(PulseKind.ATTACH, GROUP, 3),
     )
@@ -70,7 +70,7 @@ def test_a_poisoned_disk_is_an_age_of_minus_one() -> None:
     assert decode_pulse(body_of([3, 1, 0, 0, -1, 0, 0])) == Pulse(3, 1, 0, 0, -1, 0)
 
 
-def test_as_many_lines_as_allowed_and_no_more() -> None:
+def test_the_number_of_lines_is_limited() -> None:
     line = PulseLine(
         PulseKind.ATTACH,
         GroupKey(2**63 - 1, 2**32 - 1),
@@ -126,17 +126,17 @@ def test_as_many_lines_as_allowed_and_no_more() -> None:
     ],
     ids=lambda body: body.hex() if len(body) < 40 else None,
 )
-def test_whatever_is_wrong_fails_the_pulse(body: bytes) -> None:
+def test_any_invalid_field_rejects_the_whole_heartbeat(body: bytes) -> None:
     with pytest.raises(WireError):
         decode_pulse(body)
 
 
-def test_the_good_pulse_of_these_tests_is_good() -> None:
+def test_the_baseline_heartbeat_is_valid() -> None:
     assert decode_pulse(body_of(HEAD)).sequence == 1000
 
 
 @for_all(st.binary(max_size=60))
-def test_random_bytes_give_a_pulse_or_a_wire_error(data: bytes) -> None:
+def test_random_bytes_give_a_heartbeat_or_a_wire_error(data: bytes) -> None:
     for body in (data, b"\x02" + data, b"\x02\x87\x01\x01\x00\x00\x00\x00\x00" + data):
         try:
             decode_pulse(body)
@@ -145,7 +145,7 @@ def test_random_bytes_give_a_pulse_or_a_wire_error(data: bytes) -> None:
 
 
 @for_all(pulses, st.data())
-def test_damaged_bodies_give_a_pulse_or_a_wire_error(pulse: Pulse, data: st.DataObject) -> None:
+def test_corrupt_bodies_give_a_heartbeat_or_a_wire_error(pulse: Pulse, data: st.DataObject) -> None:
     body = bytearray(encode_pulse(pulse))
     body[data.draw(st.integers(0, len(body) - 1))] = data.draw(st.integers(0, 255))
     del body[data.draw(st.integers(0, len(body))) :]

@@ -27,8 +27,9 @@ from trioraft.wire import RECORD_HEADER_SIZE, open_record, open_records, seal
 
 
 def resealed(fields: tuple[int, ...], payload: bytes = b"") -> bytes:
-    """Return a record with a right checksum over any fields: length, group id, incarnation, index,
-    term, time, kind.
+    """Return a record with a valid checksum over arbitrary fields.
+
+    The fields are length, group id, incarnation, index, term, time and kind.
     """
     sealed = struct.pack("<IQIQQQB", *fields) + payload
     return struct.pack("<I", crc32(sealed)) + sealed
@@ -73,31 +74,31 @@ def test_a_run_of_records(group: GroupKey, run: list[Entry]) -> None:
 
 
 @pytest.mark.parametrize("other", [GroupKey(8), GroupKey(7, 2)], ids=str)
-def test_a_run_refuses_the_record_of_another_group(other: GroupKey) -> None:
+def test_a_run_rejects_a_record_of_another_group(other: GroupKey) -> None:
     data = record() + record(group=other)
     with pytest.raises(WireError, match="group"):
         open_records(data, 0, len(data), group=GROUP, payload_bytes_max=PAYLOAD_MAX)
 
 
-def test_a_run_that_ends_inside_a_record_is_refused_though_more_bytes_are_there() -> None:
+def test_a_run_that_ends_inside_a_record_is_rejected_despite_more_data() -> None:
     data = record() + record()
     for end in (1, RECORD_HEADER_SIZE, len(data) - 1):
         with pytest.raises(WireError, match="end inside"):
             open_records(data, 0, end, group=GROUP, payload_bytes_max=PAYLOAD_MAX)
 
 
-def test_ST_1_a_record_cut_at_any_byte_is_refused() -> None:
+def test_ST_1_a_record_truncated_at_any_byte_is_rejected() -> None:
     whole = record(payload=b"payload")
     for size in range(len(whole)):
         with pytest.raises(WireError, match="end inside"):
             open_record(whole[:size], 0, payload_bytes_max=PAYLOAD_MAX)
 
 
-def test_ST_2_zeros_are_no_record() -> None:
+def test_ST_2_zeros_are_not_a_record() -> None:
     for size in (RECORD_HEADER_SIZE, 512, 4096):
         with pytest.raises(WireError, match="checksum"):
             open_record(bytes(size), 0, payload_bytes_max=PAYLOAD_MAX)
-    # ... not even with a checksum that fits them: index and term 0 mean none.
+    # Zeros are rejected even with a valid checksum, since index 0 and term 0 are reserved.
     with pytest.raises(WireError, match="range"):
         open_record(resealed((0, 0, 0, 0, 0, 0, 0)), 0, payload_bytes_max=PAYLOAD_MAX)
 
@@ -113,7 +114,7 @@ def test_ST_4_every_flipped_bit_of_a_record_is_found() -> None:
 
 
 class CountingBytes(bytes):
-    """Bytes that tell how much was sliced out of them."""
+    """A bytes subclass that counts the bytes sliced from it."""
 
     sliced = 0
 
@@ -124,7 +125,7 @@ class CountingBytes(bytes):
 
 
 @pytest.mark.parametrize("length", [2**31, 2**32 - 1, PAYLOAD_MAX + 1, 8], ids=str)
-def test_ST_4_rot_in_a_length_is_refused_before_anything_is_copied(length: int) -> None:
+def test_ST_4_a_corrupt_length_is_rejected_before_anything_is_copied(length: int) -> None:
     data = bytearray(record(payload=b"payload"))
     struct.pack_into("<I", data, 4, length)
     CountingBytes.sliced = 0
@@ -143,7 +144,7 @@ def test_a_payload_at_the_limit_is_accepted_and_one_above_it_is_not() -> None:
 @pytest.mark.parametrize(
     "payload", [b"", b"{}", encode_configuration(CONFIGURATION) + b"\x00"], ids=len
 )
-def test_a_configuration_that_is_none_is_refused_in_spite_of_a_right_checksum(
+def test_an_invalid_configuration_is_rejected_despite_a_valid_checksum(
     payload: bytes,
 ) -> None:
     with pytest.raises(WireError, match="invalid configuration record"):
@@ -182,7 +183,7 @@ def test_a_configuration_that_is_none_is_refused_in_spite_of_a_right_checksum(
         "unknown kind",
     ],
 )
-def test_fields_out_of_range_are_refused_in_spite_of_a_right_checksum(
+def test_out_of_range_fields_are_rejected_despite_a_valid_checksum(
     fields: tuple[int, ...],
 ) -> None:
     with pytest.raises(WireError, match=r"range|unknown kind"):

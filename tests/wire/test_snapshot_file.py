@@ -69,7 +69,7 @@ def decode(
 
 
 def sections(data: bytes) -> list[int]:
-    """Where the blocks, the manifest, and the trailer begin."""
+    """Return the offsets of the blocks, the manifest and the trailer."""
     starts, start = [], HEADER_SIZE
     while start < len(data) - TRAILER_SIZE:
         starts.append(start)
@@ -78,7 +78,7 @@ def sections(data: bytes) -> list[int]:
 
 
 def section(stored: bytes, raw_size: int) -> bytes:
-    """Return a block or manifest with a right checksum over any bytes."""
+    """Return a block or manifest with a valid checksum over arbitrary bytes."""
     sizes = struct.pack("<II", len(stored), raw_size)
     return sizes + struct.pack("<I", crc32(sizes + stored)) + stored
 
@@ -114,13 +114,13 @@ def manifest_fields(
 
 
 def whole(before: bytes, *fields: Any) -> bytes:
-    """Return a file with a right end for the given beginning."""
+    """Complete the bytes in `before` with a manifest and a valid trailer."""
     stored = cbor2.dumps(*fields or (manifest_fields(before),))
     return before + section(stored, 0) + trailer(len(before))
 
 
 def noise(size: int) -> bytes:
-    """Bytes that no algorithm makes smaller, the same each time."""
+    """Return deterministic, incompressible bytes."""
     return b"".join(sha256(number.to_bytes(4)).digest() for number in range(size // 32 + 1))[:size]
 
 
@@ -166,7 +166,7 @@ def test_round_trip_of_several_blocks(compression: Compression, piece: int) -> N
     assert manifest_at < raw_bytes or compression == "none"
 
 
-def test_the_encoder_knows_what_it_made() -> None:
+def test_the_encoder_exposes_its_manifest_and_finishes_once() -> None:
     encoder = SnapshotEncoder(GROUP, AT, CONFIGURATION, compression="none")
     encoder.add("x")
     with pytest.raises(InvariantError, match="after finish"):
@@ -180,7 +180,7 @@ def test_the_encoder_knows_what_it_made() -> None:
         encoder.add("y")
 
 
-def test_a_snapshot_may_say_what_its_state_is_compared_by() -> None:
+def test_the_manifest_can_carry_state_digests() -> None:
     encoder = SnapshotEncoder(GROUP, AT, CONFIGURATION, compression="none")
     digests = {"x": bytes(range(16)), "y": bytes(16)}
     assert decode(encoder.finish(digests))[1].digests == digests
@@ -204,7 +204,7 @@ def test_golden_bytes() -> None:
     assert data.hex(" ") == (blocks + section(manifest, 0) + trailer(66)).hex(" ")
 
 
-def test_a_snapshot_of_nothing_is_one() -> None:
+def test_an_empty_snapshot_is_valid() -> None:
     records, manifest = decode(encode([]))
     assert records == []
     assert (manifest.records, manifest.raw_bytes, manifest.stored_bytes) == (0, 0, HEADER_SIZE)
@@ -223,7 +223,7 @@ def test_a_block_is_finished_before_it_is_too_large() -> None:
     assert len(encoder.take()) > BLOCK * 2
 
 
-def test_what_compressing_does_not_make_smaller_is_stored_as_it_is() -> None:
+def test_incompressible_blocks_are_stored_uncompressed() -> None:
     records = [noise(1000)]
     plain = encode(records)
     for compression in ("zlib", "zstd"):
@@ -232,7 +232,7 @@ def test_what_compressing_does_not_make_smaller_is_stored_as_it_is() -> None:
         assert decode(data)[0] == records
 
 
-def test_records_that_are_no_values_are_refused_and_the_rest_is_unharmed() -> None:
+def test_an_unserializable_record_is_rejected_without_harming_the_rest() -> None:
     encoder = SnapshotEncoder(GROUP, AT, CONFIGURATION, compression="none")
     for bad in (object(), {1, 2}, 2**64, "\ud800"):
         with pytest.raises(WireError, match="not encodable"):
@@ -241,7 +241,7 @@ def test_records_that_are_no_values_are_refused_and_the_rest_is_unharmed() -> No
     assert decode(encoder.finish())[0] == ["good"]
 
 
-def test_a_record_may_be_large_and_not_larger(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_record_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     assert SNAPSHOT_RECORD_BYTES_MAX == 64 << 20
     monkeypatch.setattr("trioraft.wire._snapshot_file.SNAPSHOT_RECORD_BYTES_MAX", BLOCK * 2)
     largest = noise(BLOCK * 2 - 5)
@@ -251,7 +251,7 @@ def test_a_record_may_be_large_and_not_larger(monkeypatch: pytest.MonkeyPatch) -
         encoder.add(largest + b"?")
 
 
-def test_a_configuration_that_no_manifest_can_hold_is_refused() -> None:
+def test_a_configuration_too_large_for_the_manifest_is_rejected() -> None:
     crowd = Configuration(range(1, 50_001), range(50_001, 100_001))
     encoder = SnapshotEncoder(GROUP, AT, crowd, compression="none")
     with pytest.raises(InvariantError, match="does not fit"):
@@ -266,11 +266,11 @@ def test_a_large_configuration_fits_in_the_manifest(voters: int) -> None:
     assert read_manifest(data[-SNAPSHOT_TAIL_BYTES:], len(data)).configuration == some
 
 
-# --- damage ---------------------------------------------------------------------------------------
+# --- corruption -----------------------------------------------------------------------------------
 
 
 def part_at(data: bytes, offset: int) -> int:
-    """Where the part of the file begins in which `offset` is."""
+    """Return the start of the section that contains `offset`."""
     return max([0, *(start for start in sections(data) if start <= offset)])
 
 
@@ -285,7 +285,7 @@ SMALL = [{"key": "a", "value": [1, 2.5, None]}, "text" * 8, b"bytes"]
         pytest.param([0x80, 0xFF, None], id="full", marks=pytest.mark.slow),
     ],
 )
-def test_every_flipped_byte_is_noticed_and_its_part_named(
+def test_every_corrupt_byte_is_reported_with_its_section(
     compression: Compression, masks: list[int | None]
 ) -> None:
     """A mask of None zeroes the byte."""
@@ -293,7 +293,7 @@ def test_every_flipped_byte_is_noticed_and_its_part_named(
     large = range(sections(data)[1] + SECTION_SIZE + 64, sections(data)[2] - 64)
     for offset in range(len(data)):
         if offset in large and offset % 40_001:
-            continue  # inside the large record all bytes are alike
+            continue  # sample only a few bytes of the large record
         for mask in (each or data[offset] for each in masks):
             if not mask:
                 continue
@@ -305,8 +305,8 @@ def test_every_flipped_byte_is_noticed_and_its_part_named(
 
 
 @every_compression
-def test_no_flipped_byte_is_noticed_too_late(compression: Compression) -> None:
-    """All records that are returned before the damaged block are as they were written."""
+def test_no_record_of_a_corrupt_block_is_returned(compression: Compression) -> None:
+    """All records returned before the corrupt block are intact."""
     data = encode(RECORDS, compression)
     for start in sections(data)[:-1]:
         damaged = bytearray(data)
@@ -319,14 +319,14 @@ def test_no_flipped_byte_is_noticed_too_late(compression: Compression) -> None:
         assert bool(found) == (start > HEADER_SIZE)
 
 
-def test_a_file_that_was_cut_anywhere_is_refused() -> None:
+def test_a_file_truncated_at_any_offset_is_rejected() -> None:
     data = encode(SMALL, "zlib")
     for size in range(len(data)):
         with pytest.raises(SnapshotBytesError):
             decode(data[:size])
         with pytest.raises(
             SnapshotBytesError, match="truncated"
-        ) as caught:  # the size is right, the bytes do not come
+        ) as caught:  # the declared size is right, but the data ends early
             decode(data[:size], size=len(data))
         assert caught.value.offset == part_at(data, size)
         with pytest.raises(SnapshotBytesError):
@@ -334,7 +334,7 @@ def test_a_file_that_was_cut_anywhere_is_refused() -> None:
 
 
 @pytest.mark.parametrize("behind", [b"\x00", b"?" * 23, bytes(TRAILER_SIZE), bytes(5000)], ids=len)
-def test_a_file_with_something_behind_its_end_is_refused(behind: bytes) -> None:
+def test_a_file_with_trailing_bytes_is_rejected(behind: bytes) -> None:
     data = encode(SMALL)
     for size in (len(data), len(data) + len(behind)):
         with pytest.raises(SnapshotBytesError):
@@ -348,7 +348,7 @@ def test_a_file_with_something_behind_its_end_is_refused(behind: bytes) -> None:
         read_manifest(twice, len(twice))
 
 
-def test_a_file_of_a_later_version_is_not_called_damaged() -> None:
+def test_a_later_format_version_is_not_reported_as_corruption() -> None:
     text = "written by a later version of trioraft: format version 7; this one reads version 1"
     data = encode(SMALL)
     with pytest.raises(SnapshotBytesError, match=text) as caught:
@@ -361,7 +361,7 @@ def test_a_file_of_a_later_version_is_not_called_damaged() -> None:
         assert caught.value.offset == len(data) - TRAILER_SIZE
 
 
-def test_a_compression_of_a_later_version_is_not_called_damaged() -> None:
+def test_an_unknown_compression_number_is_not_reported_as_corruption() -> None:
     with pytest.raises(SnapshotBytesError, match="compression number 3 is not known") as caught:
         decode(whole(header(compression=3)))
     assert caught.value.offset == 0
@@ -370,14 +370,14 @@ def test_a_compression_of_a_later_version_is_not_called_damaged() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"?", b"TRIORSNP", bytes(5000), b"TRIORWAL" + bytes(5000)], ids=len
 )
-def test_what_is_no_snapshot_at_all_is_refused(data: bytes) -> None:
+def test_other_files_are_rejected(data: bytes) -> None:
     with pytest.raises(SnapshotBytesError):
         decode(data)
     with pytest.raises(SnapshotBytesError, match="not a complete snapshot"):
         read_manifest(data, len(data))
 
 
-# --- hostile files: every checksum is right, the rest is not --------------------------------------
+# --- hostile files: valid checksums, invalid contents ---------------------------------------------
 
 RAW = cbor2.dumps("x" * 1000)
 
@@ -386,7 +386,7 @@ def compressed_with(compression: Compression, raw: bytes) -> bytes:
     return _snapshot_file.open_compressor(compression)(raw)
 
 
-def test_the_good_file_of_these_tests_is_good() -> None:
+def test_the_baseline_file_is_valid() -> None:
     before = header() + section(RAW, len(RAW))
     records, manifest = decode(whole(before, manifest_fields(before, 1, len(RAW))))
     assert records == ["x" * 1000]
@@ -420,7 +420,7 @@ BAD_BLOCKS = {
 
 @pytest.mark.parametrize("name", BAD_BLOCKS)
 @pytest.mark.parametrize("number", range(3))
-def test_a_bad_block_is_refused_in_spite_of_a_right_checksum(name: str, number: int) -> None:
+def test_a_bad_block_is_rejected_despite_a_valid_checksum(name: str, number: int) -> None:
     good = section(b"\x01", 1)
     with pytest.raises(SnapshotBytesError, match="block") as caught:
         decode(whole(header(number) + good + section(*BAD_BLOCKS[name])))
@@ -429,7 +429,7 @@ def test_a_bad_block_is_refused_in_spite_of_a_right_checksum(name: str, number: 
 
 @pytest.mark.parametrize("compression", COMPRESSIONS[1:])
 @pytest.mark.parametrize("size", [1, 100, 999, 1002, 1004, 5000])
-def test_a_block_that_decompresses_to_another_size_is_refused(
+def test_a_block_that_decompresses_to_the_wrong_size_is_rejected(
     compression: Compression, size: int
 ) -> None:
     assert len(RAW) == 1003
@@ -460,7 +460,7 @@ def test_a_compressed_block_is_exactly_one_stream(compression: Compression, chan
 
 
 @pytest.mark.parametrize("compression", COMPRESSIONS[1:])
-def test_a_bomb_is_not_blown_up(compression: Compression) -> None:
+def test_a_decompression_bomb_is_rejected_in_bounded_memory(compression: Compression) -> None:
     bomb = compressed_with(compression, bytes(64 << 20))
     data = whole(
         header(COMPRESSIONS.index(compression))
@@ -471,11 +471,11 @@ def test_a_bomb_is_not_blown_up(compression: Compression) -> None:
         decode(data)
 
 
-def test_a_window_of_zstd_is_bounded_by_what_the_block_holds() -> None:
+def test_the_zstd_window_is_bounded_by_the_block_size() -> None:
     zstd = _snapshot_file._find_zstd()
     for window_log, is_fine in ((20, True), (21, False), (27, False)):
         compressor = zstd.ZstdCompressor(options={zstd.CompressionParameter.window_log: window_log})
-        # in two steps, so that the size of all is not known at the first
+        # Use the streaming API, so that zstd cannot fit the window to the total size.
         stored = compressor.compress(RAW) + compressor.flush()
         before = header(2) + section(stored, len(RAW))
         data = whole(before, manifest_fields(before, 1, len(RAW), "zstd"))
@@ -487,7 +487,7 @@ def test_a_window_of_zstd_is_bounded_by_what_the_block_holds() -> None:
 
 
 @pytest.mark.parametrize("size", [2**32 - 1, SNAPSHOT_RECORD_BYTES_MAX, 5000], ids=str)
-def test_ST_4_a_block_or_manifest_larger_than_the_file_is_not_waited_for(size: int) -> None:
+def test_ST_4_a_section_larger_than_the_file_is_rejected_at_its_header(size: int) -> None:
     data = header() + struct.pack("<III", size, size, 0) + bytes(1000)
     with pytest.raises(SnapshotBytesError, match="cannot be here"):
         decode(data[: HEADER_SIZE + SECTION_SIZE], size=len(data))
@@ -496,7 +496,7 @@ def test_ST_4_a_block_or_manifest_larger_than_the_file_is_not_waited_for(size: i
         decode(data[: HEADER_SIZE + SECTION_SIZE], size=len(data))
 
 
-def test_a_manifest_larger_than_the_limit_is_not_waited_for() -> None:
+def test_an_oversized_manifest_is_rejected_at_its_header() -> None:
     data = header() + section(bytes(SNAPSHOT_TAIL_BYTES), 0) + trailer(HEADER_SIZE)
     with pytest.raises(SnapshotBytesError, match="cannot be here"):
         decode(data[: HEADER_SIZE + SECTION_SIZE], size=len(data))
@@ -545,7 +545,7 @@ BAD_MANIFESTS = {
 
 
 @pytest.mark.parametrize("name", BAD_MANIFESTS)
-def test_a_bad_manifest_is_refused_in_spite_of_a_right_checksum(name: str) -> None:
+def test_a_bad_manifest_is_rejected_despite_a_valid_checksum(name: str) -> None:
     data = whole(BEFORE, BAD_MANIFESTS[name])
     for read in (decode, lambda tail: read_manifest(tail, len(tail))):
         with pytest.raises(SnapshotBytesError, match="manifest") as caught:
@@ -576,7 +576,7 @@ def test_a_bad_manifest_is_refused_in_spite_of_a_right_checksum(name: str) -> No
         "sha256",
     ],
 )
-def test_the_manifest_of_another_snapshot_is_refused(fields: list[Any]) -> None:
+def test_the_manifest_of_another_snapshot_is_rejected(fields: list[Any]) -> None:
     data = whole(BEFORE, fields)
     read_manifest(data, len(data))
     with pytest.raises(SnapshotBytesError, match="does not match the header") as caught:
@@ -587,7 +587,7 @@ def test_the_manifest_of_another_snapshot_is_refused(fields: list[Any]) -> None:
 @pytest.mark.parametrize(
     "manifest_at", [0, HEADER_SIZE - 1, HEADER_SIZE + 1, 150, 2**63, 2**64 - 1], ids=str
 )
-def test_a_trailer_that_points_elsewhere_is_refused(manifest_at: int) -> None:
+def test_a_trailer_with_a_wrong_offset_is_rejected(manifest_at: int) -> None:
     data = whole(BEFORE)[:-TRAILER_SIZE] + trailer(manifest_at)
     with pytest.raises(SnapshotBytesError, match="is not at offset") as caught:
         decode(data)
@@ -611,7 +611,7 @@ def test_the_manifest_needs_only_the_end_of_the_file() -> None:
 
 
 @for_all(st.binary(max_size=200), st.integers(0, 300), st.integers(0, 2**64 - 1))
-def test_random_ends_are_no_snapshot(tail: bytes, more: int, manifest_at: int) -> None:
+def test_random_tails_are_rejected(tail: bytes, more: int, manifest_at: int) -> None:
     for data in (tail, tail + trailer(manifest_at), tail + trailer(manifest_at % 200)):
         with pytest.raises(SnapshotBytesError):
             read_manifest(data, len(data) + more)
@@ -620,11 +620,9 @@ def test_random_ends_are_no_snapshot(tail: bytes, more: int, manifest_at: int) -
 @for_all(
     st.lists(st.tuples(st.binary(max_size=30), st.integers(0, 40)), max_size=3), st.integers(0, 2)
 )
-def test_random_blocks_give_records_or_a_refusal(
-    blocks: list[tuple[bytes, int]], number: int
-) -> None:
+def test_random_blocks_are_rejected(blocks: list[tuple[bytes, int]], number: int) -> None:
     data = whole(header(number) + b"".join(section(*block) for block in blocks))
-    if blocks:  # the count of the manifest is 0, so that not even good ones pass as a whole
+    if blocks:  # the manifest counts 0 records, so even valid blocks fail
         with pytest.raises(SnapshotBytesError):
             decode(data)
 
@@ -632,7 +630,7 @@ def test_random_blocks_give_records_or_a_refusal(
 # --- the contract of the decoder ------------------------------------------------------------------
 
 
-def test_records_that_were_not_taken_are_not_lost_in_silence() -> None:
+def test_unconsumed_records_raise_an_error() -> None:
     data = encode(SMALL)
     decoder = SnapshotDecoder(len(data))
     records = decoder.feed(data)
@@ -658,7 +656,7 @@ def test_a_decoder_stays_broken() -> None:
         assert caught.value is first.value
 
 
-def test_few_bytes_that_hold_a_lot_are_decoded_block_by_block() -> None:
+def test_highly_compressed_data_is_decoded_block_by_block() -> None:
     data = encode((bytes(BLOCK - 5) for _ in range(100)), "zstd")
     assert len(data) < 65536
     with peak_memory(3 << 20):
@@ -668,7 +666,7 @@ def test_few_bytes_that_hold_a_lot_are_decoded_block_by_block() -> None:
 
 
 @every_compression
-def test_both_ends_hold_one_block(compression: Compression) -> None:
+def test_encoder_and_decoder_buffer_one_block(compression: Compression) -> None:
     page = noise(65536)
 
     def pieces() -> Iterator[bytes]:
@@ -708,11 +706,11 @@ def without_zstd(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     _snapshot_file._find_zstd.cache_clear()
 
 
-def test_zstd_is_the_default_where_it_is() -> None:
+def test_zstd_is_the_default_if_available() -> None:
     assert default_compression() == "zstd"
 
 
-def test_the_module_of_the_standard_library_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_standard_library_zstd_is_preferred(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "compression.zstd", zlib)
     _snapshot_file._find_zstd.cache_clear()
     assert _snapshot_file._find_zstd() is zlib
@@ -721,12 +719,12 @@ def test_the_module_of_the_standard_library_comes_first(monkeypatch: pytest.Monk
 
 
 @pytest.mark.usefixtures("without_zstd")
-def test_zlib_is_the_default_elsewhere() -> None:
+def test_zlib_is_the_default_without_zstd() -> None:
     assert default_compression() == "zlib"
     assert decode(encode(SMALL, "zlib"))[0] == SMALL
 
 
-def test_a_file_that_cannot_be_decompressed_here_says_what_to_install(
+def test_the_error_for_missing_zstd_names_the_extra_to_install(
     request: pytest.FixtureRequest,
 ) -> None:
     data = encode(SMALL, "zstd")
@@ -739,6 +737,6 @@ def test_a_file_that_cannot_be_decompressed_here_says_what_to_install(
         encode(SMALL, "zstd")
 
 
-def test_an_unknown_compression_is_refused() -> None:
+def test_an_unknown_compression_name_is_rejected() -> None:
     with pytest.raises(ConfigError, match="must be one of none, zlib, zstd, not 'lz4'"):
-        encode(SMALL, "lz4")  # type: ignore[arg-type]  # that is the point
+        encode(SMALL, "lz4")  # type: ignore[arg-type]  # invalid on purpose

@@ -45,18 +45,18 @@ def test_golden_bytes() -> None:
     assert body_kind(body) is BodyKind.PIECE
 
 
-def test_no_field_of_a_piece_is_forgotten() -> None:
+def test_every_field_round_trips() -> None:
     received = decode_piece(encode_piece(PIECE), SOURCE, TARGET)
     for field in attrs.fields(SnapshotPiece):
         assert getattr(received, field.name) == getattr(PIECE, field.name)
 
 
-def test_who_sent_a_piece_is_known_from_the_connection() -> None:
+def test_the_sender_of_a_chunk_is_known_from_the_connection() -> None:
     piece = decode_piece(encode_piece(PIECE), 8, 9)
     assert (piece.source, piece.target) == (Member(8), Member(9, PIECE.target.replica))
 
 
-def test_a_piece_takes_up_little_beside_its_data() -> None:
+def test_chunk_overhead_is_bounded() -> None:
     far = EntryId(2**63 - 1, 2**63 - 1)
     largest = SnapshotPiece(
         group=GroupKey(2**63 - 1, 2**32 - 1),
@@ -144,24 +144,22 @@ def changed(position: int, value: Any) -> list[Any]:
         "data beyond the end",
     ],
 )
-def test_what_is_no_piece_is_refused(body: bytes) -> None:
+def test_invalid_chunks_are_rejected(body: bytes) -> None:
     with pytest.raises(WireError):
         decode_piece(body, SOURCE, TARGET)
 
 
 @for_all(st.binary(max_size=80))
-def test_random_bytes_are_no_piece(noise: bytes) -> None:
+def test_random_bytes_are_rejected(noise: bytes) -> None:
     with pytest.raises(WireError):
         decode_piece(b"\x05" + noise, SOURCE, TARGET)
 
 
 @for_all(pieces, st.data())
-def test_damaged_pieces_give_a_piece_or_a_wire_error(
+def test_corrupt_chunks_give_a_chunk_or_a_wire_error(
     piece: SnapshotPiece, data: st.DataObject
 ) -> None:
-    """Such a body passes the checksum of the frame, because its sender computed the checksum over
-    nonsense.
-    """
+    """Such a body passes the frame checksum if it was already corrupt at the sender."""
     body = bytearray(encode_piece(piece))
     for _ in range(data.draw(st.integers(1, 4))):
         body[data.draw(st.integers(0, len(body) - 1))] = data.draw(st.integers(0, 255))

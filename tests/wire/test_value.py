@@ -77,7 +77,7 @@ class Colour(enum.IntEnum):
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_what_is_no_value_is_refused_by_name_also_deep_inside(value: Any, name: str) -> None:
+def test_unsupported_types_are_rejected_by_name_at_any_depth(value: Any, name: str) -> None:
     for wrapped in (value, [0, value], {"a": {"b": value}}):
         with pytest.raises(
             WireError, match=re.escape(name) if name != "undefined" else "(?i)undefined"
@@ -97,14 +97,14 @@ def test_the_deepest_value_that_can_be_encoded_can_be_decoded() -> None:
 
 
 @pytest.mark.parametrize("depth", [VALUE_DEPTH_MAX + 1, 200_000])
-def test_deeper_values_are_refused_before_they_overflow_a_stack(depth: int) -> None:
+def test_deeper_values_are_rejected_before_they_overflow_the_stack(depth: int) -> None:
     with pytest.raises(WireError, match="deep"):
         encode_value(nested(depth))
     with pytest.raises(WireError, match=r"deep|depth"):
         decode_value(b"\x81" * (depth - 1) + b"\x80")
 
 
-def test_a_cycle_is_refused() -> None:
+def test_a_cycle_is_rejected() -> None:
     cycle: list[Any] = []
     cycle.append(cycle)
     with pytest.raises(WireError):
@@ -152,13 +152,13 @@ def test_a_cycle_is_refused() -> None:
     ],
     ids=lambda text: text if " " in text or text in ("nothing", "undefined") else None,
 )
-def test_what_is_not_strictly_one_value_is_refused(encoded: str, why: str) -> None:
+def test_input_that_is_not_exactly_one_strict_value_is_rejected(encoded: str, why: str) -> None:
     with pytest.raises(WireError):
         decode_value(bytes.fromhex(encoded))
 
 
 def decode_slowly(data: bytes) -> Any:
-    """As `decode_value`, without its short cut."""
+    """Like `decode_value`, but without its fast path."""
     value = decode_strict(data, depth_max=VALUE_DEPTH_MAX)
     _check(value, VALUE_DEPTH_MAX)
     return value
@@ -177,12 +177,10 @@ def outcome(decode: Callable[[bytes], Any], data: bytes) -> str:
     st.lists(st.tuples(st.integers(0, 12), st.integers(0, 255)), max_size=2),
     st.integers(-4, 1),
 )
-def test_strings_are_read_without_a_decoder_as_a_decoder_reads_them(
+def test_the_string_fast_path_matches_the_full_decoder(
     value: bytes | str, length_bytes: int, damage: list[tuple[int, int]], more: int
 ) -> None:
-    """Also if their length is written longer than needed, and if some bytes are damaged, missing or
-    too many.
-    """
+    """This includes non-minimal length encodings, and corrupt, missing or extra bytes."""
     data = bytearray(encode_value(value))
     content = value if isinstance(value, bytes) else value.encode()
     if length_bytes and len(content) < 256**length_bytes:
@@ -195,7 +193,7 @@ def test_strings_are_read_without_a_decoder_as_a_decoder_reads_them(
     assert outcome(decode_value, wrong) == outcome(decode_slowly, wrong)
 
 
-def test_a_decoder_that_refused_something_spoils_nothing() -> None:
+def test_a_decoding_error_does_not_affect_later_calls() -> None:
     for _ in range(3):
         for bad in ("82", "0100", "c24101", "a201000100", "81" * 70):
             with pytest.raises(WireError):
