@@ -248,9 +248,8 @@ class Committer:
             self._batch_bytes -= queue.size
             await self._commit_batch()
             # Encode part of the next checkpoint now, so that no write has to wait for all of it.
-            while self._metadata_index.checkpoint_cache.prepare(
-                self._log.fullness, GROUPS_PER_YIELD
-            ):  # noqa: ASYNC110  # incremental work, not polling
+            cache = self._metadata_index.checkpoint_cache
+            while cache.prepare(self._log.fullness, GROUPS_PER_YIELD):  # noqa: ASYNC110  # incremental work, not polling
                 await trio.lowlevel.checkpoint()
             if self._queue.count:
                 # Let other tasks run first: groups with more to write, and senders, which would

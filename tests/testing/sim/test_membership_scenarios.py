@@ -153,7 +153,7 @@ def test_LT_a_transfer_moves_leadership_within_a_few_round_trips() -> None:
     leader.request(TransferLeadership(answer, 3))
     assert sim.run_until(lambda: sim.nodes[3].replicas[1].raft.role is Role.LEADER, within=200)
     sim.run_for(100)
-    assert answer.sent == [None]
+    assert answer.said == [None]
     sim.settle()
 
 

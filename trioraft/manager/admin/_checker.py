@@ -143,7 +143,7 @@ class StateChecker(Instrument):
                 await trio.sleep(INTERVAL)
                 self.look()
 
-    async def _serve(self, queue: _Queue, timeout: float) -> None:
+    async def _serve(self, queue: _Queue, seconds_max: float) -> None:
         while True:
             driver = await queue.get()
             check = driver.state_check
@@ -152,7 +152,7 @@ class StateChecker(Instrument):
             check.is_running, done = True, trio.Event()
             # Run the check as a task of the group, so that the group's shutdown waits for it.
             driver.start_soon(self._check, driver, check, done)
-            with trio.move_on_after(timeout):
+            with trio.move_on_after(seconds_max):
                 await done.wait()
 
     async def _check(self, driver: Driver, check: StateCheck, done: trio.Event) -> None:
