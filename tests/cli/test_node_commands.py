@@ -148,7 +148,7 @@ def test_top_exits_on_sigint(here: dict[int, str]) -> None:
     "arguments, text",
     [
         (("members", "99"), "group 99 is not on node 1: run `trioraft groups` to list its groups"),
-        (("status", "--cluster", "other"), "of cluster 'other', and this node is not; pass its"),
+        (("status", "--cluster", "other"), "in cluster 'other', but this node is not; pass its"),
         (("status", "--node", "nowhere"), "'nowhere' is not an address"),
         (("status", "--node", "127.0.0.1:1"), "127.0.0.1:1 cannot be reached: Connection refused"),
         (("status", "--node", "unix:/no/such"), "unix:/no/such cannot be reached: No such file"),
