@@ -9,6 +9,7 @@ level  adds
 =====  =============================================================================================
 0      the behavior of releases that announce no level
 1      client session owners, quotas, and the current rules of `ReplicatedDatabase`
+2      typed values in calls, results and snapshots
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.
@@ -16,5 +17,5 @@ A released level never changes, because entries must replay under the level they
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 1
+FEATURE_LEVEL: Final = 2
 """The highest level that this code supports."""
