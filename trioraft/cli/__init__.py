@@ -5,6 +5,7 @@
 Shared modules:
 
 - `_main`: the argument parser, and the mapping of errors to exit codes.
+- `_parsing`: building blocks for the parsers of commands.
 - `_arguments`: argument types.
 - `_connect`: connections to running nodes, and group lookup.
 - `_output`: text, tables and JSON.
@@ -16,7 +17,8 @@ Commands:
 - `_inspect`, `_fsck`: read-only checks of data directories.
 - `_backup`: ``backup`` and ``restore``.
 - `_recover`: forced recovery after the loss of a majority.
-- `_certificates`, `_pem`: a private certificate authority.
+- `_certificate_commands`, `_certificates`, `_pem`: a private certificate authority.
+- `_completion`: shell completion.
 """
 
 from ._main import main as main

@@ -73,6 +73,12 @@ from ..wire import (
     decode_value,
     is_whole,
 )
+from ._arguments import (
+    PerNode,
+    new_directories,
+    path,
+    path_text,
+)
 from ._connect import connect
 from ._node import read_groups
 from ._output import (
@@ -85,6 +91,13 @@ from ._output import (
     print_error,
     progress,
     size,
+)
+from ._parsing import (
+    INSECURE_HELP,
+    Commands,
+    add_command,
+    connection_options,
+    group_filter,
 )
 from ._recover import directories_of, make_nodes, node_of
 
@@ -480,3 +493,64 @@ async def make_cluster(
     # NB: an interrupted run may have filled the directories, with a cluster id that it generated.
     report = await inspect_directory(next(iter(targets.values())))
     return node_of(report).cluster_id
+
+
+# --- arguments ------------------------------------------------------------------------------------
+
+
+def add_commands(commands: Commands) -> None:
+    _add_backup(commands)
+    _add_restore(commands)
+
+
+def _add_backup(commands: Commands) -> None:
+    connection = connection_options("cluster", "certificates")
+    backup = add_command(
+        commands,
+        "backup",
+        back_up_groups,
+        "back up a node's groups to a file",
+        group_filter(),
+        connection,
+    )
+    backup.add_argument("address", metavar="ADDRESS", help="HOST:PORT or unix:/PATH of a node")
+    backup.add_argument("file", metavar="FILE", type=path, help="the backup file to create")
+    backup.add_argument(
+        "--stale",
+        action="store_true",
+        help="use the node's local state, however stale; works without a leader",
+    )
+
+    backup.add_argument("--insecure", action="store_true", help=INSECURE_HELP)
+
+
+def _add_restore(commands: Commands) -> None:
+    parser = add_command(
+        commands,
+        "restore",
+        restore,
+        "create the data directories of a new cluster from a backup",
+        group_filter(),
+    )
+    parser.add_argument(
+        "file", metavar="FILE", type=path_text, help="a file from `trioraft backup`"
+    )
+    parser.add_argument(
+        "--into",
+        metavar="NODE=DIR",
+        nargs="+",
+        type=new_directories,
+        action=PerNode,
+        required=True,
+        help="a new directory for each node of the new cluster: 1=data-1 2=data-2 3=data-3",
+    )
+    parser.add_argument(
+        "--cluster",
+        metavar="NAME",
+        help="the new cluster id (default: the old one with a random suffix)",
+    )
+    parser.add_argument(
+        "--file-storage",
+        action="store_true",
+        help="create directories for FileStorage instead of WalStorage",
+    )

@@ -23,7 +23,15 @@ from ..storage import (
     GroupReport,
     inspect_directory,
 )
+from ._arguments import (
+    Once,
+    path_text,
+)
 from ._output import EXIT_OK, EXIT_PROBLEM, NONE, counted, finish, position, progress, size, table
+from ._parsing import (
+    Commands,
+    add_command,
+)
 
 
 async def run(options: Namespace) -> int:
@@ -305,3 +313,14 @@ def _barred(number: EntryId) -> str:
 
 def _shown(at: EntryId) -> str:
     return str(at) if at.index else NONE
+
+
+# --- arguments ------------------------------------------------------------------------------------
+
+
+def add_commands(commands: Commands) -> None:
+    inspect = add_command(commands, "inspect", run, "show the contents of a data directory")
+    inspect.add_argument("directory", metavar="DIR", type=path_text, help="a node's data directory")
+    inspect.add_argument(
+        "--group", type=int, action=Once, metavar="ID", help="show only this group, in detail"
+    )

@@ -37,6 +37,14 @@ from .._tasks import beside
 from .._types import GroupId, NodeId
 from ..client import Connection
 from ..transport import check_distinct
+from ._arguments import (
+    Once,
+    PerNode,
+    count,
+    node_ids,
+    pairs,
+    seconds,
+)
 from ._connect import Report, at_member, connect
 from ._output import (
     EXIT_OK,
@@ -50,6 +58,11 @@ from ._output import (
     print_stderr,
     size,
     table,
+)
+from ._parsing import (
+    Commands,
+    add_online,
+    group_argument,
 )
 
 _PROGRESS_INTERVAL: Final = 1.0
@@ -171,8 +184,8 @@ def _software_lines(nodes: Sequence[Report]) -> Iterator[str]:
             found[text + f"; versions {', '.join(code)}" * bool(code)].append(node["node"])
         elif node.get("feature_level") == 0:
             found["an older trioraft, feature level 0"].append(node["node"])
-    for text, node_ids in found.items():
-        yield f"software   {name_nodes(node_ids)}: {text}"
+    for text, ids in found.items():
+        yield f"software   {name_nodes(ids)}: {text}"
 
 
 def _problem_text(problem: Report) -> str:
@@ -560,3 +573,191 @@ async def forget_store(options: Namespace) -> int:
         lines.append(f"no response from: {listed(missed)}. Run this again when all nodes are up")
     document = {"node": options.forgotten, "asked": asked, "missed": missed}
     return finish(options, document, lines, EXIT_PROBLEM if missed else EXIT_OK)
+
+
+# --- arguments ------------------------------------------------------------------------------------
+
+
+def add_commands(commands: Commands) -> None:
+    _add_status(commands)
+    _add_top(commands)
+    _add_groups(commands)
+    _add_members(commands)
+    _add_explain(commands)
+    _add_transfer(commands)
+    _add_change_members(commands)
+    _add_snapshot(commands)
+    _add_create_group(commands)
+    _add_resize_group(commands)
+    _add_delete_group(commands)
+    _add_plan_and_rebalance(commands)
+    _add_mark_ready(commands)
+    _add_forget(commands)
+
+
+def _add_status(commands: Commands) -> None:
+    add_online(commands, "status", show_status, "show a node's health, problems first")
+
+
+def _add_top(commands: Commands) -> None:
+    top = add_online(commands, "top", show_top, "refresh the status until Ctrl-C")
+    top.add_argument(
+        "--interval",
+        type=seconds,
+        default=2.0,
+        metavar="SECONDS",
+        help="time between refreshes (default: 2)",
+    )
+    top.add_argument("--times", type=count, metavar="N", help="exit after N refreshes")
+
+
+def _add_groups(commands: Commands) -> None:
+    groups = add_online(commands, "groups", show_groups, "list a node's groups, problems first")
+    groups.add_argument("--troubled", action="store_true", help="only groups with a problem")
+    groups.add_argument(
+        "--count",
+        type=count,
+        default=50,
+        metavar="N",
+        help="list at most N groups (default: 50; 0 lists all)",
+    )
+
+
+def _add_members(commands: Commands) -> None:
+    add_online(
+        commands,
+        "members",
+        show_members,
+        "show a group's members and their replication lag",
+        group_argument(),
+    )
+
+
+def _add_explain(commands: Commands) -> None:
+    add_online(
+        commands,
+        "explain",
+        explain,
+        "explain why a group cannot commit or serve requests",
+        group_argument(),
+    )
+
+
+def _add_transfer(commands: Commands) -> None:
+    parser = add_online(
+        commands,
+        "transfer",
+        transfer,
+        "transfer the leadership of a group",
+        group_argument(),
+    )
+    parser.add_argument(
+        "--to",
+        type=int,
+        action=Once,
+        metavar="NODE",
+        help="the new leader (default: the most up-to-date voter)",
+    )
+
+
+def _add_change_members(commands: Commands) -> None:
+    change = add_online(
+        commands,
+        "change-members",
+        change_members,
+        "change the membership of a group",
+        group_argument(),
+    )
+    change.add_argument(
+        "--voters",
+        type=node_ids,
+        action=PerNode,
+        metavar="1,2,4",
+        help="the complete new set of voters",
+    )
+    change.add_argument(
+        "--learners",
+        type=node_ids,
+        action=PerNode,
+        metavar="5",
+        help="the complete new set of learners",
+    )
+    change.add_argument(
+        "--add",
+        type=pairs,
+        action=PerNode,
+        default=[],
+        metavar="4=HOST:PORT",
+        help="the address of a new node; may be repeated",
+    )
+
+
+def _add_snapshot(commands: Commands) -> None:
+    add_online(
+        commands,
+        "snapshot",
+        take_snapshot,
+        "take a snapshot of a group now",
+        group_argument(),
+    )
+
+
+def _add_create_group(commands: Commands) -> None:
+    create = add_online(commands, "create-group", create_group, "create a named group")
+    create.add_argument("name", metavar="NAME", help="the name of the new group")
+    create.add_argument("class_name", metavar="CLASS", help="the name of its Replicated class")
+    create.add_argument(
+        "--replicas", type=int, default=3, metavar="N", help="the number of replicas (default: 3)"
+    )
+
+
+def _add_resize_group(commands: Commands) -> None:
+    resize = add_online(
+        commands, "resize-group", resize_group, "increase the replica count of a named group"
+    )
+    resize.add_argument("name", metavar="NAME", help="the name of the group")
+    resize.add_argument(
+        "--replicas", type=int, required=True, metavar="N", help="the new number of replicas"
+    )
+
+
+def _add_delete_group(commands: Commands) -> None:
+    text = "delete a named group on all nodes, including its last copy"
+    delete = add_online(commands, "delete-group", delete_group, text)
+    delete.add_argument("name", metavar="NAME", help="the name of the group")
+    delete.add_argument("--yes", action="store_true", help="confirm that its data will be lost")
+
+
+def _add_plan_and_rebalance(commands: Commands) -> None:
+    text = "show which replicas `rebalance` would move, and why"
+    for moving in (
+        add_online(commands, "plan", show_moves, text),
+        add_online(
+            commands, "rebalance", show_moves, "move replicas of named groups between nodes"
+        ),
+    ):
+        moving.add_argument(
+            "--without",
+            type=node_ids,
+            action=PerNode,
+            default=[],
+            metavar="3",
+            help="move all replicas off these nodes",
+        )
+
+
+def _add_mark_ready(commands: Commands) -> None:
+    add_online(
+        commands,
+        "mark-ready",
+        mark_ready,
+        "let /health/ready pass although a group has not replayed its log",
+    )
+
+
+def _add_forget(commands: Commands) -> None:
+    for forget in (
+        add_online(commands, "forget-node", forget_node, "forget a node that is permanently gone"),
+        add_online(commands, "forget-store", forget_store, "let a node rejoin with an empty disk"),
+    ):
+        forget.add_argument("forgotten", type=int, metavar="NODE", help="the id of that node")

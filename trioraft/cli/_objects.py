@@ -17,6 +17,9 @@ import trio
 from .._errors import ConfigError, RaftError, TransportError
 from .._types import GroupId, NodeId
 from ..manager import DIRECTORY
+from ._arguments import (
+    seconds,
+)
 from ._connect import FoundGroup, Nodes, Report, find_group, open_nodes
 from ._node import read_groups
 from ._output import (
@@ -29,6 +32,11 @@ from ._output import (
     print_error,
     print_line,
     size,
+)
+from ._parsing import (
+    GROUP_HELP,
+    Commands,
+    add_online,
 )
 
 _UNITS: Final = {
@@ -166,3 +174,37 @@ async def quota(options: Namespace) -> int:
     limit = "and has no quota" if found["limit"] is None else f"of {size(found['limit'])}"
     text = f"group {group.label} uses {size(found['used'])} {limit}"
     return finish(options, {"group": group.id, **found}, [text])
+
+
+# --- arguments ------------------------------------------------------------------------------------
+
+
+def add_commands(commands: Commands) -> None:
+    _add_upgrade(commands)
+    _add_quota(commands)
+
+
+def _add_upgrade(commands: Commands) -> None:
+    parser = add_online(
+        commands, "upgrade", upgrade, "upgrade groups to the newest version of their class"
+    )
+    parser.add_argument("name", metavar="NAME", nargs="?", help=GROUP_HELP)
+    parser.add_argument("--all", action="store_true", help="all groups of the cluster")
+    parser.add_argument(
+        "--force", action="store_true", help="upgrade even if that stops replicas with older code"
+    )
+    parser.add_argument(
+        "--timeout",
+        type=seconds,
+        default=600.0,
+        metavar="SECONDS",
+        help="timeout per group (default: 600)",
+    )
+
+
+def _add_quota(commands: Commands) -> None:
+    parser = add_online(commands, "quota", quota, "show or set the size limit of a group")
+    parser.add_argument("name", metavar="NAME", help=GROUP_HELP)
+    parser.add_argument(
+        "size", metavar="SIZE", nargs="?", type=parse_size, help="500MB, 2GiB, or none"
+    )

@@ -1,0 +1,90 @@
+"""Building blocks for the parsers of commands."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeAlias
+
+from ._arguments import id_or_name
+from ._connect import FILES, NODE
+from ._output import listed
+
+EXIT_CODES_HELP: Final = (
+    "Exit codes: 0 success; 1 a problem was found, or the request was rejected; 2 usage error, or"
+    " something could not be read or reached."
+)
+INSECURE_HELP: Final = "allow a connection to another host without TLS"
+GROUP_HELP: Final = "the id or name of a group"
+
+Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
+Run: TypeAlias = Callable[[argparse.Namespace], int | Awaitable[int]]
+
+
+def add_command(
+    commands: Commands,
+    name: str,
+    run: Run,
+    text: str,
+    *shared: argparse.ArgumentParser,
+) -> argparse.ArgumentParser:
+    """Add a command."""
+    command = commands.add_parser(
+        name,
+        parents=shared,
+        help=text,
+        description=text,
+        epilog=f"See docs/cli.md for details. {EXIT_CODES_HELP}",
+    )
+    command.add_argument("--json", action="store_true", help="print the result as JSON")
+    command.set_defaults(run=run)
+    return command
+
+
+def connection_options(*names: str) -> argparse.ArgumentParser:
+    """Return a parent parser with connection options, which default to environment variables.
+
+    Args:
+        names: any of ``node``, ``cluster`` and ``certificates``.
+    """
+    parser = argparse.ArgumentParser(add_help=False)
+    for name, default, metavar, text in (
+        ("node", NODE, "ADDRESS", f"HOST:PORT or unix:/PATH of a node (default: {NODE})"),
+        ("cluster", "", "ID", "the expected cluster id; optional for a local node, and with TLS"),
+        ("certificates", None, "DIR", f"the directory with your TLS files: {listed(FILES)}"),
+    ):
+        if name in names:
+            variable = f"TRIORAFT_{name.upper()}"
+            default = os.environ.get(variable, default)
+            text = f"{text} [env: {variable}]"
+            parser.add_argument(f"--{name}", default=default, metavar=metavar, help=text)
+    return parser
+
+
+def add_online(
+    commands: Commands, name: str, run: Run, text: str, *shared: argparse.ArgumentParser
+) -> argparse.ArgumentParser:
+    """Add a command that connects to a running node."""
+    connection = connection_options("node", "cluster", "certificates")
+    connection.add_argument("--insecure", action="store_true", help=INSECURE_HELP)
+    return add_command(commands, name, run, text, *shared, connection)
+
+
+def group_argument() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument("group", type=id_or_name, metavar="GROUP", help=GROUP_HELP)
+    return parser
+
+
+def group_filter() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(add_help=False)
+    parser.add_argument(
+        "--group",
+        type=int,
+        metavar="ID",
+        action="append",
+        default=[],
+        help="only this group; may be repeated",
+    )
+    return parser
