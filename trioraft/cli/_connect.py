@@ -4,20 +4,17 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from .._discovery import DEFAULT_ADDRESS, FILES as FILES, Target, discover, split_addresses
 from .._errors import ConfigError, GroupNotFoundError, TransportError
 from .._paths import absolute_path
 from .._types import GroupId, NodeId
 from ..client import Connection, connect_node
 from ..transport import TcpTransportConfig, TlsConfig, parse_address
 
-NODE: Final = "127.0.0.1:5001"
-"""The default address of a node."""
-
-FILES: Final = ("certificate.pem", "key.pem", "authorities.pem")
-"""The files in a node's or client's certificate directory, in the order of `TlsConfig`."""
+NODE: Final = DEFAULT_ADDRESS
 
 _CONNECT_TIMEOUT: Final = 10.0
 """The connect timeout, in seconds, for the node that the user named."""
@@ -34,30 +31,64 @@ def certificates_in(directory: str) -> TlsConfig:
     return TlsConfig(*(found / name for name in FILES))
 
 
-def connect(
-    options: Namespace, address: str | None = None, *, node_id: NodeId = 0
-) -> AbstractAsyncContextManager[Connection]:
-    """Connect to the node in the options, or to `address` in the same cluster.
+def target_of(options: Namespace) -> Target:
+    """Return the nodes in the options, or else those that `discover` finds."""
+    given = getattr(options, "node", None)  # `backup` has no such option
+    addresses = None if given is None else split_addresses(given)
+    return discover(addresses, options.cluster or "", has_tls=bool(options.certificates))
+
+
+def tls_for(options: Namespace, addresses: Iterable[str]) -> TlsConfig | None:
+    """Return the TLS files in the options, if any.
 
     Raises:
-        ConfigError: the address is remote, and neither TLS nor ``--insecure`` was given.
+        ConfigError: an address is remote, and neither TLS nor ``--insecure`` was given.
     """
-    address = address or str(getattr(options, "node", ""))  # `backup` has no such option
-    tls = None
     if options.certificates:
-        tls = certificates_in(options.certificates)
-    elif not (options.insecure or parse_address(address).is_loopback):
-        raise ConfigError(
-            f"{address} is on another host, and the connection would be unencrypted: pass"
-            " --certificates DIR, or accept the risk with --insecure"
-        )
-    config = TcpTransportConfig(
-        connect_timeout=_PEER_CONNECT_TIMEOUT if node_id else _CONNECT_TIMEOUT,
-        insecure=options.insecure,
-    )
-    return connect_node(
-        address, cluster_id=options.cluster, node_id=node_id, tls=tls, config=config
-    )
+        return certificates_in(options.certificates)
+    for address in addresses:
+        if not (options.insecure or parse_address(address).is_loopback):
+            raise ConfigError(
+                f"{address} is on another host, and the connection would be unencrypted: pass"
+                " --certificates DIR, or accept the risk with --insecure"
+            )
+    return None
+
+
+@asynccontextmanager
+async def connect(
+    options: Namespace, address: str | None = None, *, node_id: NodeId = 0
+) -> AsyncIterator[Connection]:
+    """Connect to the first reachable node of `target_of`, or to `address` in the same cluster.
+
+    Raises:
+        ConfigError: as `tls_for`.
+        TransportError: no node is reachable. This is the first node's error.
+    """
+    target = target_of(options)
+    addresses = (address,) if address else target.addresses
+    tls = tls_for(options, addresses)
+    cluster_id = options.cluster or ("" if address else target.cluster_id)
+    failures: list[TransportError] = []
+    async with AsyncExitStack() as stack:
+        for each in addresses:
+            is_optional = node_id or each != addresses[-1]
+            config = TcpTransportConfig(
+                connect_timeout=_PEER_CONNECT_TIMEOUT if is_optional else _CONNECT_TIMEOUT,
+                insecure=options.insecure,
+            )
+            try:
+                connection = await stack.enter_async_context(
+                    connect_node(
+                        each, cluster_id=cluster_id, node_id=node_id, tls=tls, config=config
+                    )
+                )
+            except TransportError as error:
+                failures.append(error)
+            else:
+                yield connection
+                return
+    raise failures[0]
 
 
 class FoundGroup(NamedTuple):
