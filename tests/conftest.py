@@ -187,6 +187,16 @@ def _no_process_left_behind() -> Iterator[None]:
     assert not left, f"the test left processes behind: {sorted(left)}"
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _no_cluster_from_outside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Hide the developer's own clusters from the tests and their child processes."""
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("TRIORAFT_NODE", "TRIORAFT_CLUSTER", "TRIORAFT_CERTIFICATES"):
+            patch.delenv(name, raising=False)
+        patch.setenv("TRIORAFT_DEV_FILE", str(tmp_path_factory.mktemp("discovery") / "dev.json"))
+        yield
+
+
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     count: int = metafunc.config.getoption("--seeds")
     if count and "seed" in metafunc.fixturenames:

@@ -19,7 +19,10 @@ PACKAGE = Path(__file__).parent.parent / "trioraft"
 TOP = {"__init__", "__main__", "blocking"}
 """Modules that only re-export or wrap the layers, and so may import any of them."""
 
-BASE = {"_types", "_errors", "_machine", "_fairness", "_features", "_paths", "_tasks", "_wakeup"}
+BASE = {
+    "_types", "_errors", "_machine", "_fairness", "_features", "_paths", "_tasks", "_wakeup",
+    "_discovery",
+}  # fmt: skip
 """Modules that every layer may import."""
 
 BELOW_GROUPS = {"core", "wire", "observe", "storage", "transport", "sessions"}

@@ -16,6 +16,10 @@ EXIT_CODES_HELP: Final = (
     " something could not be read or reached."
 )
 INSECURE_HELP: Final = "allow a connection to another host without TLS"
+_NODE_HELP: Final = (
+    "HOST:PORT or unix:/PATH of a node, or several HOST:PORT with commas (default: a running"
+    f" `trioraft dev`, else {NODE})"
+)
 GROUP_HELP: Final = "the id or name of a group"
 
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
@@ -50,13 +54,13 @@ def connection_options(*names: str) -> argparse.ArgumentParser:
     """
     parser = argparse.ArgumentParser(add_help=False)
     for name, default, metavar, text in (
-        ("node", NODE, "ADDRESS", f"HOST:PORT or unix:/PATH of a node (default: {NODE})"),
+        ("node", None, "ADDRESS", _NODE_HELP),
         ("cluster", "", "ID", "the expected cluster id; optional for a local node, and with TLS"),
         ("certificates", None, "DIR", f"the directory with your TLS files: {listed(FILES)}"),
     ):
         if name in names:
             variable = f"TRIORAFT_{name.upper()}"
-            default = os.environ.get(variable, default)
+            default = os.environ.get(variable) or default
             text = f"{text} [env: {variable}]"
             parser.add_argument(f"--{name}", default=default, metavar=metavar, help=text)
     return parser
