@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from argparse import Namespace
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from .._discovery import DEFAULT_ADDRESS, FILES as FILES, Target, discover, split_addresses
 from .._errors import ConfigError, GroupNotFoundError, TransportError
 from .._paths import absolute_path
 from .._types import GroupId, NodeId
-from ..client import Connection, connect_node
+from ..client import Cluster, Connection, connect as connect_cluster, connect_node
 from ..transport import TcpTransportConfig, TlsConfig, parse_address
 
 NODE: Final = DEFAULT_ADDRESS
@@ -89,6 +89,25 @@ async def connect(
                 yield connection
                 return
     raise failures[0]
+
+
+def open_cluster(options: Namespace, *, patience: float) -> AbstractAsyncContextManager[Cluster]:
+    """Connect as a client that follows leaders, and retries each call for `patience` seconds.
+
+    Raises:
+        ConfigError: as `tls_for`.
+        TransportError: no node is reachable.
+    """
+    target = target_of(options)
+    return connect_cluster(
+        target.addresses,
+        cluster_id=target.cluster_id,
+        tls=tls_for(options, target.addresses),
+        patience=patience,
+        config=TcpTransportConfig(
+            connect_timeout=5, ping_interval=1, read_timeout=4, insecure=options.insecure
+        ),
+    )
 
 
 class FoundGroup(NamedTuple):
