@@ -6,6 +6,7 @@ outside the package and imports trioraft only on use, so other test suites do no
 
 from __future__ import annotations
 
+import inspect
 import os
 from typing import TYPE_CHECKING, Any
 
@@ -43,10 +44,55 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark tests that use the fixture for pytest-trio, so that they run without `trio_mode`."""
+    """Mark async tests that use the fixture for pytest-trio, so that they run without `trio_mode`.
+
+    A test that pytest-asyncio has claimed is left alone, because both plugins would wrap it.
+    """
     for item in items:
-        if "raft_cluster" in getattr(item, "fixturenames", ()):
+        if _is_async_user(item) and _has_pytest_trio(item) and not _is_marked(item, "asyncio"):
             item.add_marker("trio")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Reject a cluster test that both pytest-asyncio and pytest-trio have claimed. It would fail
+    before its first line, with an error that names neither.
+    """
+    if not (_is_marked(item, "asyncio") and _is_marked(item, "trio") and _has_pytest_trio(item)):
+        return
+    code = getattr(getattr(item, "obj", None), "__code__", None)
+    if _is_async_user(item) or "raft_cluster" in getattr(code, "co_names", ()):
+        from trioraft.testing.cluster._cluster import NEEDS_TRIO
+
+        pytest.fail(NEEDS_TRIO, pytrace=False)
+
+
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> None:
+    """Explain what is missing if no plugin runs an async test that uses the fixture."""
+    is_left_over = inspect.iscoroutinefunction(pyfuncitem.obj) and not _has_pytest_trio(pyfuncitem)
+    if is_left_over and _is_async_user(pyfuncitem):
+        pytest.fail(
+            "raft_cluster runs on Trio, and no plugin runs this async test: pip install"
+            " pytest-trio",
+            pytrace=False,
+        )
+
+
+def _is_async_user(item: pytest.Item) -> bool:
+    """Whether a test is async, and uses the fixture."""
+    if "raft_cluster" not in getattr(item, "fixturenames", ()):
+        return False
+    test = getattr(item, "obj", None)
+    if hasattr(test, "hypothesis"):
+        test = test.hypothesis.inner_test  # type: ignore[union-attr]  # checked above
+    return inspect.iscoroutinefunction(test)
+
+
+def _has_pytest_trio(item: pytest.Item) -> bool:
+    return any(map(item.config.pluginmanager.has_plugin, ("trio", "pytest_trio.plugin")))
+
+
+def _is_marked(item: pytest.Item, name: str) -> bool:
+    return item.get_closest_marker(name) is not None
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from .._errors import RaftError
 from ._violation import PropertyViolation
@@ -54,6 +54,17 @@ class CheckedBlock(AbstractAsyncContextManager[T]):
 
     def __init__(self, inner: AbstractAsyncContextManager[T]) -> None:
         self._inner = inner
+
+    if not TYPE_CHECKING:  # type checkers must still reject a plain `with`
+
+        def __enter__(self) -> None:
+            raise TypeError(
+                "a test cluster and its faults need `async with`, in a test that runs on Trio. In a"
+                " plain test, move the block into an `async def main()` and call `trio.run(main)`"
+            )
+
+        def __exit__(self, *_: object) -> None:
+            """Never called, but `with` looks it up first."""
 
     async def __aenter__(self) -> T:
         return await self._inner.__aenter__()

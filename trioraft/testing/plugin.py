@@ -9,7 +9,16 @@ from _trioraft_pytest import (
     pytest_addoption,
     pytest_collection_modifyitems,
     pytest_configure,
+    pytest_pyfunc_call,
+    pytest_runtest_setup,
     raft_cluster,
 )
 
-__all__ = ["pytest_addoption", "pytest_collection_modifyitems", "pytest_configure", "raft_cluster"]
+__all__ = [
+    "pytest_addoption",
+    "pytest_collection_modifyitems",
+    "pytest_configure",
+    "pytest_pyfunc_call",
+    "pytest_runtest_setup",
+    "raft_cluster",
+]

@@ -43,6 +43,13 @@ _CALL_TIMEOUT: Final = 120.0
 _SETTLE_SECONDS: Final = 120.0
 """How long replicas may take to converge after the last fault, in virtual seconds."""
 
+NEEDS_TRIO: Final = (
+    "raft_cluster runs on Trio, not on asyncio. Make the test a plain `def` without an asyncio"
+    " mark, move the `async with` block into an `async def main()`, and call `trio.run(main)`."
+    " Or let pytest-trio run the test: install it, mark the test with `@pytest.mark.trio` only, and"
+    ' set `asyncio_mode = "strict"` if you use pytest-asyncio'
+)
+
 
 @attrs.define(eq=False)
 class _Node:
@@ -345,6 +352,7 @@ def raft_cluster(
 
     Raises:
         PropertyViolation: a check failed. The message lists the calls involved.
+        RuntimeError: the block is entered outside Trio, for example under pytest-asyncio.
     """
     config = config or GroupConfig(snapshot_entries=20, keep_entries=5)
     return CheckedBlock(_run_cluster(make, nodes, groups, seed, config))
@@ -354,6 +362,8 @@ def raft_cluster(
 async def _run_cluster(
     make: Callable[[], T], nodes: int, groups: int, seed: int, config: GroupConfig
 ) -> AsyncIterator[RaftCluster[T]]:
+    if not trio.lowlevel.in_trio_task():
+        raise RuntimeError(NEEDS_TRIO)
     with virtual_world(seed) as queue:
         error: BaseException | None = None
         async with trio.open_nursery() as nursery:
