@@ -28,3 +28,9 @@ The message encoding is in `wire`, and the framing that both ends share is in `t
 
 from ._cluster import Cluster as Cluster, connect as connect
 from ._connection import Connection as Connection, connect_node as connect_node
+from ._placed import (
+    PLACED_IDS as PLACED_IDS,
+    PlacedGroup as PlacedGroup,
+    PlannedMove as PlannedMove,
+    is_named as is_named,
+)

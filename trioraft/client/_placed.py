@@ -1,0 +1,46 @@
+"""What clients and nodes both know about named groups."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from .._types import GroupId, NodeId
+
+PLACED_IDS: Final = range(10**12, 2 * 10**12)
+"""The id range reserved for named groups, which `add_group` cannot create. JavaScript numbers
+represent these ids exactly. The first id belongs to the group directory.
+"""
+
+
+@attrs.frozen(kw_only=True)
+class PlacedGroup:
+    """A named group and its placement."""
+
+    id: GroupId
+    name: str
+    class_name: str
+    """The class name of its replicated object."""
+    replicas: int
+    """The requested number of members. The group has fewer while suitable nodes are lacking."""
+    nodes: tuple[NodeId, ...]
+    """The nodes that host the group or are about to."""
+
+
+@attrs.frozen(kw_only=True)
+class PlannedMove:
+    """A planned replacement, addition or removal of one group member."""
+
+    group: GroupId
+    name: str
+    out: NodeId | None
+    """The node that leaves the group, or None if a member is only added."""
+    into: NodeId | None
+    """The node that joins the group, or None if no replacement is available."""
+    reason: str
+
+
+def is_named(group_id: object) -> bool:
+    """Whether this id can belong to a named group."""
+    return type(group_id) is int and PLACED_IDS.start < group_id < PLACED_IDS.stop
