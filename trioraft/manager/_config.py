@@ -185,7 +185,9 @@ Right: TypeAlias = Literal["read", "operate", "query", "command"]
 
 
 def _as_set(values: Any) -> Any:
-    return frozenset(values) if isinstance(values, Iterable) else values
+    # A single string is left for the validator to reject. Its letters would be valid group names.
+    is_collection = isinstance(values, Iterable) and not isinstance(values, str | bytes)
+    return frozenset(values) if is_collection else values
 
 
 @attrs.frozen
@@ -201,8 +203,10 @@ class Rights:
     and leadership, and take snapshots and backups. ``query``: call queries of replicated objects
     and follow their logs. ``command``: call their commands.
     """
-    groups: frozenset[GroupId] | None = attrs.field(default=None, converter=_as_set)
-    """Restricts the client to these groups, and denies it node-wide requests. None allows all."""
+    groups: frozenset[GroupId | str] | None = attrs.field(default=None, converter=_as_set)
+    """Restricts the client to the groups with these ids or names, and denies it node-wide requests.
+    A name also covers a later group of that name. None allows all.
+    """
 
     @may.validator
     def _check_may(self, _attribute: object, value: object) -> None:
@@ -213,9 +217,11 @@ class Rights:
     @groups.validator
     def _check_groups(self, _attribute: object, value: object) -> None:
         if value is not None and not (
-            isinstance(value, frozenset) and all(type(each) is int for each in value)
+            isinstance(value, frozenset) and all(type(each) in (int, str) for each in value)
         ):
-            raise ConfigError(f"`groups` must be a set of group ids or None, not {repr_of(value)}")
+            raise ConfigError(
+                f"`groups` must be a set of group ids and names, or None, not {repr_of(value)}"
+            )
 
 
 def check_clients(clients: Mapping[str, Rights]) -> Mapping[str, Rights]:

@@ -223,6 +223,20 @@ class MultiplexedTransport(ABC):
         before `serve`. Only a transport with a built-in listener needs to override it.
         """
 
+    async def open_client_stream(self, peer: NodeId, address: str) -> trio.abc.Stream:
+        """Open a secured stream to a peer's `RpcServer`, on which this node acts as a client.
+
+        The node uses it to call groups that it does not host. Overriding it is optional.
+
+        Raises:
+            OSError: the peer is unreachable.
+            ConfigError: this transport cannot open such streams.
+        """
+        raise ConfigError(
+            f"this node cannot call a group that it does not host: {type(self).__name__} does not"
+            " implement open_client_stream. Implement it, or call the group on one of its members"
+        )
+
     @abstractmethod
     async def serve(
         self,

@@ -409,6 +409,9 @@ class MemoryTransport(TcpTransport, DeprecatedTransportMembers):
         self._network.names.update(dict.fromkeys((address, *addresses), peer))
         super().set_address(peer, str(_address_of(peer)))
 
+    async def open_client_stream(self, peer: NodeId, address: str) -> trio.abc.Stream:
+        return await self._dial(_address_of(peer))
+
     async def _dial(self, address: Address) -> trio.abc.Stream:
         await trio.lowlevel.checkpoint()
         return self._network.dial(self, int(address.host.removeprefix(_HOST)))

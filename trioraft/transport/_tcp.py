@@ -427,6 +427,9 @@ class TcpTransport(MultiplexedTransport):
         elif self._serving is None or peer != self._serving[1].node_id:
             self._add(peer, parsed)
 
+    async def open_client_stream(self, peer: NodeId, address: str) -> trio.abc.Stream:
+        return await self._open_stream(self._parse(address))
+
     async def _open_stream(self, address: AnyAddress) -> trio.abc.Stream:
         if isinstance(address, UnixAddress):
             return await open_unix(address)

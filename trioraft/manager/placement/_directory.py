@@ -27,16 +27,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, TypeAlias, TypedDict
 
-import attrs
-
 from ..._errors import GroupExistsError, GroupNotFoundError, PlacementError
 from ..._types import GroupId, NodeId
+from ...client import PLACED_IDS as PLACED_IDS, PlacedGroup as PlacedGroup
 from ...replicated import Replicated, command
-
-PLACED_IDS: Final = range(10**12, 2 * 10**12)
-"""The id range reserved for named groups, which `add_group` cannot create. JavaScript numbers
-represent these ids exactly.
-"""
 
 DIRECTORY: Final[GroupId] = PLACED_IDS.start
 """The id of the directory's own group."""
@@ -96,20 +90,6 @@ class Change(TypedDict):
     """Whether `out` is presumed dead."""
     anew: list[NodeId]
     """Members with a new replica. The group must first remove their previous replicas."""
-
-
-@attrs.frozen(kw_only=True)
-class PlacedGroup:
-    """A named group and its placement."""
-
-    id: GroupId
-    name: str
-    class_name: str
-    """The class name of its replicated object."""
-    replicas: int
-    """The requested number of members. The group has fewer while suitable nodes are lacking."""
-    nodes: tuple[NodeId, ...]
-    """The nodes that host the group or are about to."""
 
 
 def choose(

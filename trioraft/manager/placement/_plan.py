@@ -20,23 +20,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 
-import attrs
-
 from ..._types import GroupId, NodeId
+from ...client import PlannedMove as PlannedMove
 from ._directory import Directory, GroupRow, choose
-
-
-@attrs.frozen(kw_only=True)
-class PlannedMove:
-    """A planned replacement, addition or removal of one group member."""
-
-    group: GroupId
-    name: str
-    out: NodeId | None
-    """The node that leaves the group, or None if a member is only added."""
-    into: NodeId | None
-    """The node that joins the group, or None if no replacement is available."""
-    reason: str
 
 
 class Planner:
