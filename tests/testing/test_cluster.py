@@ -10,7 +10,7 @@ import pytest
 import trio
 import trio.testing
 
-from trioraft import Replicated, command, query
+from trioraft import Replicated, command, connect, query
 from trioraft.group import RaftGroup
 from trioraft.sessions._session_table import SessionTable
 from trioraft.storage import SimulatedDisk
@@ -62,6 +62,17 @@ async def test_a_good_program_passes_under_all_faults(seed: int) -> None:
             await work(cluster)
         assert all(len(cluster.on(node_id).jobs) == 60 for node_id in cluster.node_ids)
     assert len(cluster.incidents) >= 2
+
+
+async def test_the_calls_of_further_clients_are_checked() -> None:
+    async with (
+        raft_cluster(Jobs) as cluster,
+        connect(["node-2:1"], cluster_id="test", network=cluster.network) as client,
+    ):
+        assert await client.open(1, Jobs).add(1) == 1
+        assert await cluster.object.add(1) == 2
+        assert await client.open(1, Jobs).count() == 2
+    assert [call.name for call in cluster.history.asked] == ["add", "add", "count"]
 
 
 def test_the_same_seed_gives_the_same_run() -> None:

@@ -11,7 +11,7 @@ import math
 import random
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from typing import Any, Final, Generic, TypeVar
 
 import attrs
@@ -30,7 +30,7 @@ from .._timeline import write_record
 from .._tracebacks import CheckedBlock
 from .._violation import PropertyViolation
 from ._faults import FaultKind, Faults, Incident
-from ._history import NEVER, History
+from ._history import NEVER, History, recording_clients
 from ._verdict import check_history
 from ._world import RunQueue, virtual_world, wall_clock_skew
 
@@ -364,7 +364,7 @@ async def _run_cluster(
 ) -> AsyncIterator[RaftCluster[T]]:
     if not trio.lowlevel.in_trio_task():
         raise RuntimeError(NEEDS_TRIO)
-    with virtual_world(seed) as queue:
+    with virtual_world(seed) as queue, ExitStack() as recording:
         error: BaseException | None = None
         async with trio.open_nursery() as nursery:
             queue.on_busy_loop = nursery.cancel_scope.cancel
@@ -375,9 +375,8 @@ async def _run_cluster(
                 addresses, cluster_id=CLUSTER_ID, network=cluster.network, patience=_CALL_TIMEOUT
             ) as client:
                 kind = type(cluster.on(1))
+                recording.enter_context(recording_clients(cluster.network, cluster.histories))
                 cluster.objects = tuple(client.open(each, kind) for each in cluster.group_ids)
-                for history, seen in zip(cluster.histories.values(), cluster.objects, strict=True):
-                    history.listen(seen)
                 try:
                     yield cluster
                     await cluster.check()

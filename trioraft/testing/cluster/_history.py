@@ -7,16 +7,20 @@ orders them.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, NoReturn
+from unittest.mock import patch
 
 import attrs
 import trio
 
 from ..._errors import OutcomeUnknownError, RaftError, ResultError, explain
 from ..._machine import ApplyContext
-from ..._types import Index, NodeId
+from ..._types import GroupId, Index, NodeId
+from ...client._group import RemoteGroup
 from ...replicated import Body, Call, Query, Replicated, calls_of, logged_bodies
+from ...transport import MemoryNetwork
 from .._violation import PropertyViolation
 
 
@@ -189,3 +193,23 @@ class History:
         asked.ended = self._now()
         asked.answer = value if asked.version else ("returned", repr(value))
         return value
+
+
+@contextmanager
+def recording_clients(
+    network: MemoryNetwork, histories: Mapping[GroupId, History]
+) -> Iterator[None]:
+    """Record the calls on every proxy that a client of `network` opens during the block. A command
+    from an unrecorded client would look like one that was applied without being called.
+    """
+    init = RemoteGroup.__init__
+
+    def init_and_listen(group: RemoteGroup, *arguments: Any, **options: Any) -> None:
+        init(group, *arguments, **options)
+        dial: Any = group._pool._dial
+        is_ours = dial.keywords["network"] is network and group.id in histories
+        if is_ours and group._stub is not None:
+            histories[group.id].listen(group._stub)
+
+    with patch.object(RemoteGroup, "__init__", init_and_listen):
+        yield
