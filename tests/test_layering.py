@@ -43,9 +43,10 @@ LAYERS: dict[str, set[str]] = {
     "client": BELOW_GROUPS | {"group", "replicated"},
     "manager": BELOW_NODES,
     "web": BELOW_NODES | {"manager"},
-    "bridge": BELOW_NODES | {"manager"},
+    "serve": BELOW_NODES | {"manager", "web"},
+    "bridge": BELOW_NODES | {"manager", "web", "serve"},
     "testing": BELOW_NODES | {"manager"},
-    "cli": BELOW_NODES | {"manager", "web", "testing"},
+    "cli": BELOW_NODES | {"manager", "web", "serve", "testing"},
 }
 
 # A core that reads a clock, opens a file or uses global randomness cannot be replayed.

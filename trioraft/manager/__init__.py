@@ -46,10 +46,12 @@ leader's node. The router there submits it with a `RemoteToken`, which sends the
 - `admin/`: status, health checks, backups and the client service. `placement/`: named groups.
 """
 
+from ._certificates import read_certificates as read_certificates
 from ._config import (
     MachineFactory as MachineFactory,
     MultiRaftConfig as MultiRaftConfig,
     PlacementConfig as PlacementConfig,
+    Right as Right,
     Rights as Rights,
 )
 from ._manager import MultiRaftManager as MultiRaftManager, NodeStatus as NodeStatus

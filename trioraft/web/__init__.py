@@ -22,3 +22,4 @@ Invariants:
 """
 
 from ._server import http_app as http_app, open_http as open_http
+from ._site import check_site as check_site

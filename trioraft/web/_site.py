@@ -115,7 +115,8 @@ def _text(status: int, text: str, *headers: tuple[str, str]) -> Response:
     return Response(status, text.encode() + b"\n", more_headers=headers)
 
 
-def _check_arguments(token: Any, pages: Mapping[NodeId, Any]) -> None:
+def check_site(token: Any, pages: Mapping[NodeId, Any]) -> None:
+    """Raise `ConfigError` unless these are valid arguments for a `Site`."""
     if token is not None and not (
         isinstance(token, str)
         and token.isascii()
@@ -150,7 +151,7 @@ class Site:
         Raises:
             ConfigError: the token is invalid, or a value in `pages` is not an HTTP(S) URL.
         """
-        _check_arguments(token, pages or {})
+        check_site(token, pages or {})
         self.manager: Final = manager
         self._token, self._pages = token, dict(pages or {})
         self._files = {
