@@ -1,0 +1,126 @@
+"""Converters for pydantic models. pydantic is never imported: whoever has a model has done that."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+
+from ._converter import ANYTHING, Converter, MisfitError, Unsupported, Walk, run_user_code, show
+from ._custom import Custom
+from ._records import MISSING, Field, Hints, Instance, constant_factory, make_field
+
+UNSET: Final = "$unset"
+"""The key that lists the fields that were left at their defaults. Without it, a decoded model would
+give other results for ``model_dump(exclude_unset=True)``, which is how partial updates are written.
+"""
+
+
+def is_model(kind: type) -> bool:
+    """Whether a class is a model of pydantic 2."""
+    main = sys.modules.get("pydantic.main")
+    return main is not None and issubclass(kind, main.BaseModel) and hasattr(kind, "model_fields")
+
+
+def model_converter(name: str, kind: Any, hints: Hints) -> Converter:
+    """Return the converter for a model."""
+    for private, info in kind.__private_attributes__.items():
+        if info.default_factory is not None and constant_factory(info.default_factory) is None:
+            problem = f"decoding {name} would run the default factory of {private}: make it a field"
+            return Unsupported(name, problem)
+    if kind.__pydantic_root_model__:
+        root = partial(hints.read, kind.model_fields["root"].annotation)
+        return Custom(name, kind, root, lambda value: value.root, kind.model_validate)
+    return Model(name, kind, hints)
+
+
+def special_converter(kind: type) -> Converter | None:
+    """Return the converter for one of pydantic's own field types, such as `HttpUrl`."""
+    module, name = kind.__module__, kind.__name__
+    if module == "pydantic.networks" and name.endswith(("Url", "Dsn")):
+        return Custom(name, kind, lambda: ANYTHING, str, kind)
+    return None
+
+
+MARKERS: Final = {
+    "EmailStr": "builtins.str",
+    "AwareDatetime": "datetime.datetime",
+    "NaiveDatetime": "datetime.datetime",
+    "PastDatetime": "datetime.datetime",
+    "FutureDatetime": "datetime.datetime",
+    "PastDate": "datetime.date",
+    "FutureDate": "datetime.date",
+}
+"""Classes of pydantic that only add a validator, and the types of their values."""
+
+
+def marked_type(kind: type) -> Any:
+    """Return the type that a marker class of pydantic stands for, or None."""
+    if not kind.__module__.startswith("pydantic.") or kind.__name__ not in MARKERS:
+        return None
+    module, _, name = MARKERS[kind.__name__].partition(".")
+    return getattr(sys.modules[module], name)
+
+
+class Model(Instance):
+    """A model. Fields are stored by name, and its aliases and serializers do not apply."""
+
+    def read_fields(self) -> Iterator[tuple[str, Field]]:
+        if not self.kind.__pydantic_complete__:
+            self.kind.model_rebuild(raise_errors=False)
+        for name, info in self.kind.model_fields.items():
+            converter = self.hints.read(info.annotation)
+            if "ImportString" in repr((info.annotation, info.metadata)):
+                converter = _Forbidden()
+            default = MISSING if info.is_required() else info.default
+            yield name, make_field(converter, default, info.default_factory)
+
+    def add_details(self, value: Any, plain: dict[str, Any], depth: int, walk: Walk) -> None:
+        if extra := value.__pydantic_extra__:
+            for name in extra:
+                if name in plain or name.startswith("$"):
+                    raise MisfitError(f"an extra field must not be named {show(name)}")
+            plain.update(ANYTHING.encode(extra, depth, walk))
+        if unset := [name for name in self.fields if name not in value.model_fields_set]:
+            plain[UNSET] = ANYTHING.encode(unset, depth + 1, walk)
+
+    def other_attributes(self, value: Any) -> dict[str, Any]:
+        return {**super().other_attributes(value), **(value.__pydantic_private__ or {})}
+
+    def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
+        given, extra = dict(self.untagged(plain)), {}
+        unset = given.pop(UNSET, [])
+        if type(unset) is not list or any(type(name) is not str for name in unset):
+            raise MisfitError(f'"{UNSET}" must be a list of field names')
+        if self.kind.model_config.get("extra") == "allow":
+            extra = {name: given.pop(name) for name in list(given) if name not in self.fields}
+            extra = ANYTHING.decode(extra, depth, walk)
+        values = self.convert_fields(given, depth, walk, encode=False)
+        value = run_user_code(self.name, self.construct, values | extra)
+        value.model_fields_set.difference_update(unset, self.fields.keys() - given.keys())
+        return value
+
+    def construct(self, values: dict[str, Any]) -> Any:
+        try:
+            return self.kind.model_validate(values, by_alias=False, by_name=True)
+        except sys.modules["pydantic_core"].ValidationError as error:
+            # Its own message has several lines, and contains the input and pydantic's version.
+            first = error.errors()[0]
+            steps = [
+                f".{step}" if str(step).isidentifier() else f"[{show(step)}]"
+                for step in reversed(first["loc"])
+            ]
+            raise MisfitError(f"not a valid {self.name}: {first['msg']}", *steps) from None
+
+
+class _Forbidden(Converter):
+    """`ImportString`, whose validator would import a module that the sender names."""
+
+    name = "ImportString"
+    forms = frozenset({str})
+
+    def encode(self, value: Any, depth: int, walk: Walk) -> Any:
+        raise MisfitError("ImportString would import code by a received name: use an enum")
+
+    decode = encode  # type: ignore[assignment]  # the parameter has another name

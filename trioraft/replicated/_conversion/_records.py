@@ -1,0 +1,399 @@
+"""Converters for classes with named fields. The plain form is a dict by field name.
+
+Every field is written, so a later change of a default does not change stored values. Decoding calls
+the constructor, which runs validators. If a class has such code, encoding decodes its own result
+once, and rejects a value that does not come back as it was.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import inspect
+import typing
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property, partial
+from types import MemberDescriptorType
+from typing import Any, Final, NamedTuple, Protocol
+
+import attrs
+
+from ._converter import Converter, MisfitError, Walk, run_user_code, show, sort_key
+
+TAG: Final = "$type"
+"""The key that names the class of a record in a union of several."""
+
+MISSING: Final[Any] = dataclasses.MISSING
+
+
+class Field(NamedTuple):
+    """One field of a record."""
+
+    converter: Converter
+    default: Callable[[], Any] | None = None
+    """Returns the field's constant default, if it has one."""
+    has_factory: bool = False
+    """Whether its default comes from a factory that could differ between replicas."""
+    is_optional: bool = False
+    """Whether it may be left out without a default: the key of a `TypedDict` that is not required,
+    or an attribute that is not a parameter of the constructor.
+    """
+
+
+class Hints(Protocol):
+    """The annotations of a class, with its type variables bound."""
+
+    def converter(self, name: str) -> Converter:
+        """Return the converter for an attribute."""
+
+    def origin(self, name: str) -> object:
+        """Return the outermost construct of an attribute's annotation, such as `Required`."""
+
+    def read(self, annotation: object) -> Converter:
+        """Return the converter for an annotation that appears in the class."""
+
+
+_EMPTY: Final = (list, dict, set, frozenset, tuple, deque, OrderedDict, Counter, str, bytes, int)
+_EMPTY_LAMBDAS: Final = {(lambda: []).__code__.co_code: list, (lambda: {}).__code__.co_code: dict}  # noqa: PIE807 - their code is the point
+
+
+def make_field(converter: Converter, default: Any, factory: Any = None) -> Field:
+    """Describe a field from its default or `MISSING`, and its default factory or None."""
+    if factory is None:
+        return Field(converter, None if default is MISSING else partial(copy.deepcopy, default))
+    constant = constant_factory(factory)
+    return Field(converter, constant, has_factory=constant is None)
+
+
+def constant_factory(factory: Any) -> Callable[[], Any] | None:
+    """Return an equivalent of a default factory if it is known to make an empty container."""
+    if inspect.isfunction(factory):
+        return _EMPTY_LAMBDAS.get(factory.__code__.co_code)
+    kind = typing.get_origin(factory) or factory
+    return kind if any(kind is each for each in _EMPTY) else None
+
+
+class Record(Converter):
+    """A class with named fields."""
+
+    forms = frozenset({dict})
+
+    def __init__(self, name: str, kind: Any, hints: Hints) -> None:
+        self.name, self.kind, self.hints = name, kind, hints
+
+    @cached_property
+    def fields(self) -> dict[str, Field]:
+        """The fields in their order. They are read at first use, since they may refer to this class
+        or to one that is defined later.
+        """
+        return dict(self.read_fields())
+
+    def read_fields(self) -> Iterator[tuple[str, Field]]:
+        """Yield the fields with their names."""
+        raise NotImplementedError
+
+    def parts(self) -> Iterable[Converter]:
+        return [field.converter for field in self.fields.values()]
+
+    def convert_fields(
+        self, values: dict[Any, Any], depth: int, walk: Walk, *, encode: bool
+    ) -> dict[str, Any]:
+        """Convert the given fields, and add the constant defaults of the others."""
+        fields, done = self.fields, {}
+        is_complete = values.keys() == fields.keys()
+        if not is_complete:
+            self._check_names(values)
+        depth = walk.enter(len(values), depth)
+        for name, value in values.items():
+            converter = fields[name].converter
+            try:
+                done[name] = (converter.encode if encode else converter.decode)(value, depth, walk)
+            except MisfitError as misfit:
+                misfit.steps.append(self.step(name))
+                raise
+        if not is_complete:
+            for name, field in fields.items():
+                if name not in done and field.default is not None:
+                    done[name] = field.default()
+        return done
+
+    def step(self, name: str) -> str:
+        """Return the part of a path that selects a field."""
+        return f".{name}"
+
+    def _check_names(self, values: dict[Any, Any]) -> None:
+        for name in values:
+            if name not in self.fields:
+                known = ", ".join(self.fields) or "none"
+                raise MisfitError(f"{self.name} has no field {show(name)} (its fields: {known})")
+        for name, field in self.fields.items():
+            if name in values or field.default is not None or field.is_optional:
+                continue
+            text = f"missing, and {self.name} has no default for it"
+            if field.has_factory:
+                text = "missing, and its default factory could give each replica another value"
+            raise MisfitError(f"{text}: supply it, or give it a constant default", self.step(name))
+
+
+class TypedKeys(Record):
+    """A `TypedDict`."""
+
+    changes_values = False
+
+    def read_fields(self) -> Iterator[tuple[str, Field]]:
+        for name in annotations_of(self.kind):
+            # NB: `__required_keys__` is wrong for annotations that are strings.
+            origin = self.hints.origin(name)
+            is_optional = origin is typing.NotRequired or (
+                origin is not typing.Required and name not in self.kind.__required_keys__
+            )
+            yield name, Field(self.hints.converter(name), is_optional=is_optional)
+
+    def encode(self, value: Any, depth: int, walk: Walk) -> Any:
+        if type(value) is not dict:
+            raise self.wrong_type(value, dict)
+        return self.convert_fields(value, depth, walk, encode=True)
+
+    def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
+        if type(plain) is not dict:
+            raise self.wrong_type(plain)
+        return self.convert_fields(plain, depth, walk, encode=False)
+
+    def step(self, name: str) -> str:
+        return f"[{name!r}]"
+
+
+class Instance(Record):
+    """A class whose fields are attributes."""
+
+    runs_code = True
+    """Whether constructing it may run the user's code, which can reject or change a value."""
+
+    def __init__(self, name: str, kind: Any, hints: Hints) -> None:
+        super().__init__(name, kind, hints)
+        self.tag: str = kind.__name__
+
+    def construct(self, values: dict[str, Any]) -> Any:
+        """Return an instance with these fields."""
+        return self.kind(**values)
+
+    def encode(self, value: Any, depth: int, walk: Walk) -> Any:
+        if type(value) is not self.kind:
+            raise self.wrong_type(value, self.kind)
+        values = {}
+        for name, field in self.fields.items():
+            if (item := getattr(value, name, MISSING)) is not MISSING:
+                values[name] = item
+            elif not field.is_optional:
+                raise MisfitError("the attribute is not set", self.step(name))
+        plain = self.convert_fields(values, depth, walk, encode=True)
+        self.add_details(value, plain, depth, walk)
+        if not walk.is_verifying and (self.runs_code or self.other_attributes(value)):
+            self._verify(value, plain, depth, walk)
+        return plain
+
+    def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
+        values = self.convert_fields(self.untagged(plain), depth, walk, encode=False)
+        return run_user_code(self.name, self.construct, values)
+
+    def untagged(self, plain: Any) -> dict[Any, Any]:
+        """Return a plain form without the tag that a union may have added."""
+        if type(plain) is not dict:
+            raise self.wrong_type(plain)
+        if TAG not in plain:
+            return plain
+        if plain[TAG] != self.tag:
+            raise MisfitError(f"expected {self.name}, not {show(plain[TAG])}")
+        return {name: item for name, item in plain.items() if name != TAG}
+
+    def add_details(self, value: Any, plain: dict[str, Any], depth: int, walk: Walk) -> None:
+        """Add to a plain form what the fields do not hold."""
+
+    def other_attributes(self, value: Any) -> dict[str, Any]:
+        """Return the attributes that are not fields, and so are not stored."""
+        attributes = getattr(value, "__dict__", {})
+        if attributes.keys() <= self.fields.keys() and not self._other_slots:
+            return {}
+        names = [*attributes, *self._other_slots]
+        return {
+            name: getattr(value, name)
+            for name in names
+            if name not in self.fields and not self._is_cache(name) and hasattr(value, name)
+        }
+
+    @cached_property
+    def _other_slots(self) -> list[str]:
+        return [
+            name
+            for base in self.kind.__mro__
+            if "__slots__" in vars(base)
+            for name, member in vars(base).items()
+            if type(member) is MemberDescriptorType and name not in self.fields
+            if not name.startswith(("__", "_attrs_"))
+        ]
+
+    def _is_cache(self, name: str) -> bool:
+        return name in ("__orig_class__", "_attrs_cached_hash") or isinstance(
+            getattr(self.kind, name, None), cached_property
+        )
+
+    def _verify(self, value: Any, plain: dict[str, Any], depth: int, walk: Walk) -> None:
+        """Check that decoding reproduces a value."""
+        counted = walk.items
+        twin = self.decode(plain, depth, walk)
+        again = walk.encode_copy(self, twin, depth)
+        walk.items = counted
+        for name in {**plain, **again}:
+            if sort_key(plain.get(name, MISSING)) != sort_key(again.get(name, MISSING)):
+                raise MisfitError(
+                    f"constructing {self.name} from its own fields changes this one: make"
+                    " __post_init__, converters and validators leave a valid value as it is",
+                    self.step(name),
+                )
+        ours, theirs = self.other_attributes(value), self.other_attributes(twin)
+        for name in {**ours, **theirs}:
+            one, other = ours.get(name, MISSING), theirs.get(name, MISSING)
+            if type(one) is not type(other) or not run_user_code(self.name, _equal, one, other):
+                text = f"not a field of {self.name}, so it would be lost: declare it as one"
+                raise MisfitError(text, self.step(name))
+
+
+def _equal(one: Any, other: Any) -> bool:
+    return one is other or bool(one == other)
+
+
+class Tuple(Instance):
+    """A named tuple."""
+
+    def __init__(self, name: str, kind: Any, hints: Hints) -> None:
+        super().__init__(name, kind, hints)
+        # Only a subclass of the generated class can have its own `__new__`.
+        self.runs_code = "_fields" not in vars(kind)
+
+    def read_fields(self) -> Iterator[tuple[str, Field]]:
+        for name in self.kind._fields:
+            default = self.kind._field_defaults.get(name, MISSING)
+            yield name, make_field(self.hints.converter(name), default)
+
+
+class Struct(Instance):
+    """A `msgspec.Struct`."""
+
+    def read_fields(self) -> Iterator[tuple[str, Field]]:
+        import msgspec  # noqa: PLC0415 - keeps `import trioraft` cheap
+
+        for field in msgspec.structs.fields(self.kind):
+            default = MISSING if field.default is msgspec.NODEFAULT else field.default
+            factory = None if field.default_factory is msgspec.NODEFAULT else field.default_factory
+            yield field.name, make_field(self.hints.converter(field.name), default, factory)
+
+
+class _Declared(Instance):
+    """A dataclass or an attrs class. Fields with ``init=False`` are set after construction."""
+
+    parameters: dict[str, str]
+    """The names of the constructor's parameters, by field."""
+
+    def construct(self, values: dict[str, Any]) -> Any:
+        parameters = self.parameters
+        if self._would_run_factory:
+            value = self.kind.__new__(self.kind)
+            for name, item in values.items():
+                object.__setattr__(value, name, item)
+            self.validate(value)
+        else:
+            value = self.kind(**{alias: values[name] for name, alias in parameters.items()})
+        if len(values) != len(parameters):
+            for name, item in values.items():
+                if name not in parameters:
+                    object.__setattr__(value, name, item)
+        return value
+
+    def validate(self, value: Any) -> None:
+        """Do what the constructor does once it has set the fields."""
+        raise NotImplementedError
+
+    def describe(self, name: str, default: Any, factory: Any) -> Field:
+        """Return a field, given its default."""
+        field = make_field(self.hints.converter(name), default, factory)
+        is_derived = name not in self.parameters and default is MISSING and factory is None
+        return field._replace(is_optional=is_derived)
+
+    @cached_property
+    def _would_run_factory(self) -> bool:
+        return any(
+            field.has_factory and name not in self.parameters for name, field in self.fields.items()
+        )
+
+
+class Dataclass(_Declared):
+    """A dataclass, including one of pydantic."""
+
+    def __init__(self, name: str, kind: Any, hints: Hints) -> None:
+        super().__init__(name, kind, hints)
+        fields = dataclasses.fields(kind)
+        self.parameters = {field.name: field.name for field in fields if field.init}
+        code = getattr(kind.__init__, "__code__", None)
+        self.runs_code = (
+            hasattr(kind, "__post_init__")
+            or code is None
+            or code.co_filename != "<string>"
+            or list(code.co_varnames[1:]) != list(self.parameters)
+            or kind.__new__ is not object.__new__
+            or (kind.__setattr__ is not object.__setattr__ and not kind.__dataclass_params__.frozen)
+            or any(_is_managed(kind, field.name) for field in fields)
+        )
+
+    def read_fields(self) -> Iterator[tuple[str, Field]]:
+        for field in dataclasses.fields(self.kind):
+            default, factory = field.default, field.default_factory
+            if (info := getattr(self.kind, "__pydantic_fields__", {}).get(field.name)) is not None:
+                default, factory = MISSING if info.is_required() else info.default, MISSING
+                factory = info.default_factory or MISSING
+            factory = None if factory is MISSING else factory
+            yield field.name, self.describe(field.name, default, factory)
+
+    def validate(self, value: Any) -> None:
+        if hasattr(value, "__post_init__"):
+            value.__post_init__()
+
+
+def _is_managed(kind: type, name: str) -> bool:
+    """Whether a property or another descriptor sets an attribute."""
+    member = inspect.getattr_static(kind, name, None)
+    return hasattr(type(member), "__set__") and type(member) is not MemberDescriptorType
+
+
+class Attrs(_Declared):
+    """An attrs class."""
+
+    def __init__(self, name: str, kind: Any, hints: Hints) -> None:
+        super().__init__(name, kind, hints)
+        self.parameters = {field.name: field.alias for field in attrs.fields(kind) if field.init}
+
+    def read_fields(self) -> Iterator[tuple[str, Field]]:
+        for field in attrs.fields(self.kind):
+            default, factory = MISSING if field.default is attrs.NOTHING else field.default, None
+            if isinstance(default, attrs.Factory):  # type: ignore[arg-type]  # a class at run time
+                default, factory = MISSING, default.factory
+            elif default is not MISSING and field.converter is not None and not field.init:
+                default = MISSING
+            described = self.describe(field.name, default, factory)
+            if field.type is not None and self.hints.origin(field.name) is MISSING:
+                described = described._replace(converter=self.hints.read(field.type))
+            yield field.name, described
+
+    def validate(self, value: Any) -> None:
+        attrs.validate(value)
+        if hasattr(value, "__attrs_post_init__"):
+            value.__attrs_post_init__()
+
+
+def annotations_of(kind: type) -> dict[str, Any]:
+    """Return the annotations in the body of a class, without failing on an undefined name."""
+    try:
+        return inspect.get_annotations(kind)
+    except NameError:
+        # Python 3.14 evaluates them now. Format 3 leaves undefined names as forward references.
+        return inspect.get_annotations(kind, **{"format": 3})  # type: ignore[arg-type]  # noqa: PIE804
