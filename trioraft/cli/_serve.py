@@ -1,0 +1,121 @@
+"""``trioraft serve``: the flags, and the output of ``--check``."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import sys
+from argparse import Namespace
+from collections.abc import Iterator
+from typing import Any
+
+import trio
+
+from .._errors import ConfigError, RaftError, StorageError, TransportError
+from ..serve import TOP_KEYS, NodeConfig, Override, Setting, check_files, resolve, run_node
+from ._output import EXIT_OK, EXIT_PROBLEM, EXIT_UNUSABLE, finish, print_error
+from ._parsing import Commands, add_command
+
+
+def serve(options: Namespace) -> int:
+    if options.check:
+        sys.dont_write_bytecode = True  # importing the objects must create nothing either
+    config = _load(options)
+    if options.check:
+        trio.run(check_files, config)
+        document = {"settings": [each._asdict() for each in config.settings]}
+        return finish(
+            options, document, [*map(_line, config.settings), "# The configuration is valid."]
+        )
+    try:
+        run_node(config, watch_stdin=options.watch_stdin)
+    except RaftError as error:
+        # Not left to `main`, whose advice is for clients and which cannot write JSON logs.
+        if config.log_format == "json":
+            logging.getLogger("trioraft.node").error("%s", error)
+        else:
+            print_error(str(error))
+        is_unusable = isinstance(error, ConfigError | StorageError | TransportError)
+        return EXIT_UNUSABLE if is_unusable else EXIT_PROBLEM
+    return EXIT_OK
+
+
+def _load(options: Namespace) -> NodeConfig:
+    files = [each for each in (options.file, *options.config) if each is not None]
+    if len(files) > 1:
+        raise ConfigError(f"a node has one configuration file, not {' and '.join(files)}")
+    return resolve(files[0] if files else None, os.environ, _overrides(options))
+
+
+def _overrides(options: Namespace) -> Iterator[Override]:
+    if options.json and not options.check:
+        yield Override("log_format", "json", "--json")
+    secrets = {key.name: key for key in TOP_KEYS if key.is_secret}
+    for text in options.set:
+        name, equals, value = map(str.strip, text.partition("="))
+        if not equals:
+            raise ConfigError("--set takes KEY=VALUE, as in --set manager.election_timeout=2s")
+        if name in secrets:
+            raise ConfigError(
+                f"--set {name}: other users can read a command line: set {secrets[name].variable}"
+            )
+        yield Override(name, value, f"--set {name}")
+    for key in TOP_KEYS:
+        if values := getattr(options, f"key_{key.name}", None):
+            yield Override(key.name, ",".join(values) if key.is_list else values[-1], key.flag)
+
+
+def _line(setting: Setting) -> str:
+    """Format a setting as TOML, with its source as a comment."""
+    if setting.value is None or setting.is_masked:
+        text = f"# {setting.key} is {'set' if setting.is_masked else 'not set'}"
+    else:
+        text = f"{setting.key} = {_toml(setting.value)}"
+    return f"{text:<50}  # {setting.source}"
+
+
+def _toml(value: Any) -> str:
+    if isinstance(value, dict):
+        pairs = ", ".join(f"{_toml(name)} = {_toml(each)}" for name, each in value.items())
+        return f"{{{pairs}}}"
+    return json.dumps(value, ensure_ascii=False)
+
+
+def add_commands(commands: Commands) -> None:
+    parser = add_command(commands, "serve", serve, "run a node")
+    parser.allow_abbrev = False  # a new key must not change what a unit file means
+    parser.epilog = (
+        "Flags override TRIORAFT_* variables, which override the file. --data-dir is data_dir in"
+        " the file, and TRIORAFT_DATA_DIR. See docs/configuration.md."
+    )
+    parser.add_argument(
+        "file", nargs="?", metavar="FILE", help="a TOML file [env: TRIORAFT_CONFIG]"
+    )
+    parser.add_argument(
+        "-c", "--config", action="append", default=[], metavar="FILE", help="the same as FILE"
+    )
+    parser.add_argument(
+        "--check", action="store_true", help="validate, print the effective values, and exit"
+    )
+    for key in TOP_KEYS:
+        if not key.is_secret:
+            switch: dict[str, Any] = {"nargs": "?", "const": "true"} if key.is_switch else {}
+            parser.add_argument(
+                key.flag,
+                dest=f"key_{key.name}",
+                action="append",
+                metavar="BOOL" if key.is_switch else key.name.rpartition("_")[2].upper(),
+                help=key.help,
+                **switch,
+            )
+    parser.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="set any key, as in manager.election_timeout=2s; may be repeated",
+    )
+    parser.add_argument(
+        "--watch-stdin", action="store_true", help="stop when standard input closes (for launchers)"
+    )

@@ -1,0 +1,269 @@
+"""Builds a node's configuration from its settings, and checks the settings against each other."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterable, Mapping
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+
+from .._errors import ConfigError, check_kind
+from .._paths import StrPath, absolute_path
+from .._types import NodeId
+from ..core import GroupConfig
+from ..manager import MultiRaftConfig, PlacementConfig, Rights
+from ..storage import StorageConfig
+from ..transport import (
+    Address,
+    RpcServerConfig,
+    TcpTransportConfig,
+    TlsConfig,
+    check_distinct,
+    parse_address,
+)
+from ..web import check_site
+from ..wire import check_cluster_id
+from ._file import read_text
+from ._objects import BUILTINS, import_objects
+from ._settings import Setting, Settings
+from ._sources import FILE_VARIABLE, Override, from_file, from_overrides, from_variables, unquoted
+from ._values import shown
+
+_TLS_FILES: Final = {
+    "tls.certificate": "certificate.pem",
+    "tls.key": "key.pem",
+    "tls.authorities": "authorities.pem",
+}
+
+
+@attrs.frozen(kw_only=True)
+class HttpSettings:
+    """The keys that start with ``http``."""
+
+    address: str
+    token: str | None = attrs.field(repr=False)
+    insecure: bool
+    certificate: Path | None
+    key: Path | None
+    pages: Mapping[NodeId, str]
+
+
+@attrs.frozen(kw_only=True)
+class NodeConfig:
+    """A validated configuration, which `load_config` returns and `open_node` runs.
+
+    The attributes are named like the keys and tables of the file. A table is an instance of its
+    config class.
+    """
+
+    node_id: NodeId
+    cluster_id: str
+    nodes: Mapping[NodeId, str]
+    manager: MultiRaftConfig
+    placement: PlacementConfig
+    group: GroupConfig
+    storage: StorageConfig
+    transport: TcpTransportConfig
+    server: RpcServerConfig
+    tls: TlsConfig | None
+    clients: Mapping[str, Rights]
+    http: HttpSettings | None
+    log_level: str
+    log_format: str
+    settings: tuple[Setting, ...] = attrs.field(repr=False, eq=False)
+    """A ``(key, value, source)`` tuple for every key, as ``trioraft serve --check`` prints them."""
+
+
+def load_config(
+    path: StrPath | None = None,
+    *,
+    overrides: Mapping[str, Any] | None = None,
+    environ: Mapping[str, str] | None = None,
+) -> NodeConfig:
+    """Load a node's configuration, as ``trioraft serve`` does, for `open_node`.
+
+    It reads files and imports the modules in ``objects``, so call it at startup.
+
+    Args:
+        path: a TOML file. The default is ``TRIORAFT_CONFIG``, or no file.
+        overrides: values that take precedence over the file and the variables, as flags do:
+            ``{"node_id": 2, "objects": [Shop], "group.snapshot_entries": 500}``.
+        environ: the variables to read instead of `os.environ`. Pass ``{}`` to read none.
+
+    Raises:
+        ConfigError: a key is unknown or missing, a value is invalid, or a class cannot be imported.
+            The message names the place.
+    """
+    check_kind("overrides", overrides, Mapping)
+    check_kind("environ", environ, Mapping)
+    given = [Override(name, value, "overrides") for name, value in (overrides or {}).items()]
+    return resolve(path, os.environ if environ is None else environ, given)
+
+
+def resolve(
+    path: StrPath | None, environ: Mapping[str, str], overrides: Iterable[Override]
+) -> NodeConfig:
+    """Like `load_config`, for overrides that have places of their own."""
+    if path is None:
+        path = unquoted(environ.get(FILE_VARIABLE, "")) or None
+    file = None if path is None else absolute_path(path, "the configuration file")
+    in_file = () if file is None else from_file(file)
+    settings = Settings(chain(in_file, from_variables(environ), from_overrides(overrides)))
+
+    cluster_id, nodes = settings.require("cluster_id"), settings.require("nodes")
+    settings.require("data_dir")
+    with settings.blame("cluster_id"):
+        check_cluster_id(cluster_id)
+    with settings.blame("nodes"):
+        check_distinct(nodes, "it")
+    node_id = _node_id(settings)
+    settings.resolve_paths(node_id)
+    settings.derive("listen", nodes[node_id], "nodes")
+    for table in ("transport", "server"):
+        if settings["insecure"]:
+            settings.derive(f"{table}.insecure", True, "insecure")
+    config = NodeConfig(
+        node_id=node_id,
+        cluster_id=cluster_id,
+        nodes=nodes,
+        manager=settings.build("manager"),
+        group=settings.build("group"),
+        storage=settings.build("storage", base_dir=settings["data_dir"]),
+        transport=settings.build("transport"),
+        server=settings.build("server", bind_addr=settings["listen"]),
+        tls=_tls(settings),
+        clients=dict(settings["clients"]),
+        http=_http(settings),
+        placement=_placement(settings, [] if file is None else [file.parent]),
+        log_level=settings["log_level"],
+        log_format=settings["log_format"],
+        settings=settings.effective(),
+    )
+    _check_protected(settings, config)
+    return config
+
+
+def _node_id(settings: Settings) -> NodeId:
+    """Return the given id, or that of the node whose address has the given or this host's name."""
+    nodes, given = settings["nodes"], settings["node_id"]
+    with settings.blame("node_id"):
+        if isinstance(given, int):
+            if given not in nodes:
+                known = ", ".join(map(str, nodes))
+                raise ConfigError(f"`nodes` lists {known}, but not {given}: add its address there")
+            return given
+        host = (given or socket.gethostname()).lower()
+        found: list[NodeId] = [
+            node_id for node_id, address in nodes.items() if _is_on(address, host)
+        ]
+        if len(found) != 1:
+            raise ConfigError(
+                f"{'several addresses' if found else 'no address'} in `nodes` with the host name"
+                f" {shown(host)}: set this node's number as node_id, TRIORAFT_NODE_ID or --node-id"
+            )
+    settings.derive("node_id", found[0], f"host name {host}")
+    settings.replace("node_id", found[0])
+    return found[0]
+
+
+def _is_on(address: str, host: str) -> bool:
+    """Compare host names, of which one may be qualified further than the other."""
+    parsed = parse_address(address)
+    if not isinstance(parsed, Address):
+        return False
+    return all(a == b for a, b in zip(parsed.host.split("."), host.split("."), strict=False))
+
+
+def _tls(settings: Settings) -> TlsConfig | None:
+    if directory := settings["tls_dir"]:
+        for name, file in _TLS_FILES.items():
+            settings.derive(name, directory / file, "tls_dir")
+    missing = [name for name in _TLS_FILES if settings[name] is None]
+    if len(missing) == len(_TLS_FILES):
+        return None
+    with settings.blame(*_TLS_FILES):
+        if missing:
+            raise ConfigError(f"TLS also needs {' and '.join(missing)}, or tls_dir")
+    tls: TlsConfig = settings.build("tls")
+    return tls
+
+
+def _http(settings: Settings) -> HttpSettings | None:
+    if settings["http"] is None:
+        return None
+    token = settings["http_token"]
+    with settings.blame("http_token", "http_token_file"):
+        if settings["http_token_file"] is not None:
+            if token is not None:
+                raise ConfigError("set only one of them")
+            token = read_text(settings["http_token_file"]).strip()
+        check_site(token, {})
+    with settings.blame("http_key"):
+        if settings["http_key"] and not settings["http_certificate"]:
+            raise ConfigError("HTTPS also needs http_certificate")
+    with settings.blame("http"):
+        is_local = Address.parse(settings["http"], low=0).is_loopback
+        if not (is_local or token or settings["http_insecure"]):
+            raise ConfigError(
+                f"{settings['http']} is not a loopback address, and the reports reveal details of"
+                " the cluster: set TRIORAFT_HTTP_TOKEN or http_token_file, or accept the risk with"
+                " http_insecure"
+            )
+    return HttpSettings(
+        address=settings["http"],
+        token=token,
+        insecure=settings["http_insecure"],
+        certificate=settings["http_certificate"],
+        key=settings["http_key"],
+        pages=dict(settings["http_pages"]),
+    )
+
+
+def _placement(settings: Settings, directories: list[Path]) -> PlacementConfig:
+    # Not the three lowest ids: a node that replaces node 1 must join, and not bootstrap.
+    first = tuple(node_id for node_id in settings["nodes"] if node_id <= 3)
+    settings.derive("placement.directory", first, "nodes")
+    directory = settings["placement.directory"]
+    with settings.blame("nodes"):
+        if not directory:
+            raise ConfigError(
+                "none of the nodes 1, 2 and 3 is listed, which would bootstrap the cluster: set"
+                " placement.directory to the ids of the cluster's first nodes"
+            )
+    builtins = {name: BUILTINS[name] for name in settings["builtins"]}
+    with settings.blame("objects"):
+        classes = import_objects(settings["objects"], directories)
+        for kind in classes:
+            # Preferring it would let a node without `objects` apply its log with the wrong class.
+            if builtins.pop(kind.__name__, kind) is not kind:
+                raise ConfigError(
+                    f"{kind.__module__}:{kind.__name__} has the name of a built-in type, and nodes"
+                    " identify classes by name: rename it, or leave that type out of `builtins` on"
+                    " all nodes"
+                )
+        placement: PlacementConfig = settings.build(
+            "placement", objects=[*builtins.values(), *classes]
+        )
+    with settings.blame("quota"):
+        return attrs.evolve(placement, quota=settings["quota"])
+
+
+def _check_protected(settings: Settings, config: NodeConfig) -> None:
+    """Reject plaintext between hosts as `open_manager` would, but with advice about our keys."""
+    if config.tls is not None:
+        return
+    checks = [("nodes", each, config.transport.insecure) for each in config.nodes.values()]
+    for name, address, is_allowed in (
+        *checks,
+        ("listen", settings["listen"], config.server.insecure),
+    ):
+        with settings.blame(name):
+            if not (is_allowed or parse_address(address, low=0).is_loopback):
+                raise ConfigError(
+                    f"{address} is not a loopback address, and plain TCP is unprotected: set"
+                    " tls_dir (see `trioraft certificates`), or accept the risk with insecure"
+                )
