@@ -148,6 +148,11 @@ def _check_replace_after(instance: object, attribute: attrs.Attribute[Any], valu
         seconds(10, 10**9)(instance, attribute, value)
 
 
+def _check_quota(instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
+    if value is not None:
+        whole(1, 2**63 - 1, " of bytes")(instance, attribute, value)
+
+
 @attrs.frozen(kw_only=True)
 class PlacementConfig:
     """Enables named groups on a node: ``open_manager(placement=...)``.
@@ -172,6 +177,11 @@ class PlacementConfig:
 
     groups_max: int = attrs.field(default=10_000, validator=whole(0, 1 << 20))
     """The maximum number of named groups on this node."""
+
+    quota: int | None = attrs.field(default=None, validator=_check_quota)
+    """The quota of new named groups whose class has quotas, in logical bytes. None sets no limit.
+    The group's first leader logs its value, so all replicas agree. Existing groups keep theirs.
+    """
 
 
 MachineFactory: TypeAlias = Callable[[GroupId], StateMachine]

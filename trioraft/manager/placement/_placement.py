@@ -43,6 +43,7 @@ from ..._errors import (
     OutcomeUnknownError,
     PlacementError,
     RaftError,
+    VersionError,
     explain,
     repr_of,
 )
@@ -51,7 +52,7 @@ from ..._types import GroupId, GroupKey, NodeId
 from ...core import Campaign
 from ...group import RaftGroup, driver_of
 from ...observe import Repeats
-from ...replicated import Call, Replicated, upgrade_to
+from ...replicated import Call, Replicated, library_method, upgrade_to
 from ...sessions import Waiter
 from ...wire import RequestKind
 from .._config import PlacementConfig
@@ -486,6 +487,7 @@ class Placement:
             await group.read_barrier()  # confirm that the group is available
             if not row["has_begun"]:
                 await self._choose_version(group, row["class_name"])
+                await self._set_quota(group)
             if former := {*change["anew"]} - {self._me}:
                 await group.change_membership(voters={*row["nodes"]} - former)
             await group.change_membership(voters=row["nodes"])
@@ -517,6 +519,20 @@ class Placement:
             except failures as error:
                 # A failing migration would fail on every retry and block the group's creation.
                 self._log_failure(f"group {group.id} stays at version 1", error)
+
+    async def _set_quota(self, group: RaftGroup) -> None:
+        """Give a new group the default quota, unless a former leader or a client has set one."""
+        machine = group.machine
+        if self._config.quota is None or not isinstance(machine, Replicated):
+            return
+        quota, set_quota = library_method(machine, "quota"), library_method(machine, "set_quota")
+        if quota is None or set_quota is None:
+            return
+        try:
+            if (await quota())["limit"] is None:
+                await set_quota(self._config.quota)
+        except VersionError as error:  # a member runs a release without quotas
+            self._log_failure(f"group {group.id} has no quota", error)
 
     # --- the directory's leader -------------------------------------------------------------------
 
