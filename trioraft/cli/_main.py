@@ -33,11 +33,13 @@ from . import (
     _node,
     _objects,
     _recover,
+    _serve,
 )
 from ._output import EXIT_PROBLEM, EXIT_UNUSABLE, print_error, progress
 from ._parsing import EXIT_CODES_HELP
 
 _SUBJECTS: Final = (
+    _serve,
     _node,
     _objects,
     _inspect,
