@@ -191,7 +191,7 @@ async def test_a_non_loopback_address_requires_authentication(
         assert b"200" in await get(port_of(url), "/status", "raft.example")
 
 
-async def test_errors_name_the_missing_extra(
+async def test_errors_name_the_missing_package(
     node: trioraft.MultiRaftManager, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with trioraft.open_http(node, "127.0.0.1:0") as url:
@@ -199,9 +199,9 @@ async def test_errors_name_the_missing_extra(
             monkeypatch.setitem(sys.modules, name, None)
         answer = await get(port_of(url), "/metrics")
         assert answer.startswith(b"HTTP/1.1 501")
-        assert b"trioraft[metrics]" in answer
+        assert b"pip install prometheus-client" in answer
     monkeypatch.setitem(sys.modules, "h11", None)
-    with pytest.raises(ImportError, match=r"trioraft\[http\]"):
+    with pytest.raises(ImportError, match="pip install h11"):
         async with trioraft.open_http(node, "127.0.0.1:0"):
             pass
 

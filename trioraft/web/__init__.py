@@ -18,7 +18,7 @@ Invariants:
 - On a non-loopback address, the server requires a token, client certificates or ``insecure=True``.
 - The page loads no external resources and runs only its own script (Content-Security-Policy).
 
-`h11` (extra ``http``) and `prometheus_client` (extra ``metrics``) are imported lazily.
+`h11` and `prometheus_client` are imported on first use, so that clients start faster.
 """
 
 from ._server import http_app as http_app, open_http as open_http

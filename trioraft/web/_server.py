@@ -68,7 +68,7 @@ async def open_http(
 ) -> AsyncIterator[str]:
     """Serve a node's status page, health checks, metrics and reports until the block exits.
 
-    Yields the URL of the status page. Requires `h11`: ``pip install 'trioraft[http]'``.
+    Yields the URL of the status page.
 
     Args:
         address: ``host:port``, or ``*:port`` for all interfaces. Port 0 picks a free port.
@@ -82,7 +82,6 @@ async def open_http(
         ConfigError: an argument is invalid, or a non-loopback address is used without a token,
             required client certificates or `insecure`.
         TransportError: the address cannot be bound (kind ``bind``).
-        ImportError: `h11` is not installed.
 
     An exception raised in the block propagates unchanged, not wrapped in an exception group.
 
@@ -91,7 +90,7 @@ async def open_http(
     try:
         import h11  # noqa: F401  # fail early if it is missing
     except ImportError as error:
-        raise ImportError("open_http needs h11: pip install 'trioraft[http]'") from error
+        raise ImportError("open_http needs h11: pip install h11") from error
     check_flag("insecure", insecure)
     bound = Address.parse(address, low=0)
     has_certificates = ssl_context is not None and ssl_context.verify_mode == ssl.CERT_REQUIRED

@@ -239,7 +239,7 @@ class Site:
             from prometheus_client import CollectorRegistry
             from prometheus_client.exposition import choose_encoder
         except ImportError:
-            return _text(501, "metrics need prometheus-client: pip install 'trioraft[metrics]'")
+            return _text(501, "metrics need prometheus-client: pip install prometheus-client")
         self.report()
         # NB: the global registry belongs to the application, so use a private one.
         registry = CollectorRegistry(auto_describe=False)
