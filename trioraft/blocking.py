@@ -6,14 +6,17 @@
         print(cluster.open(7, Counter).add(5))
 
 `connect` and `open_manager` take the same arguments and raise the same errors as their asynchronous
-counterparts. They return an open `Portal`, so ``with`` is optional.
+counterparts. They return an open `Portal`, so ``with`` is optional. `timeout` limits how long any
+call may take.
 """
 
 from .bridge import (
     Portal,
     connect_blocking as connect,
+    open_http_blocking as open_http,
     open_manager_blocking as open_manager,
+    timeout,
 )
 from .replicated import Blocking
 
-__all__ = ["Blocking", "Portal", "connect", "open_manager"]
+__all__ = ["Blocking", "Portal", "connect", "open_http", "open_manager", "timeout"]

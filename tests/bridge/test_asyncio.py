@@ -13,8 +13,8 @@ import pytest
 
 import trioraft
 from trioraft import OutcomeUnknownError, TransportError
-from trioraft.bridge import _remote, open_on_asyncio
-from trioraft.bridge._remote import AsyncioGateway
+from trioraft.bridge import _asyncio, open_on_asyncio
+from trioraft.bridge._asyncio import AsyncioGateway
 from trioraft.bridge._thread import Bridge
 
 from .things import Lost, Things
@@ -286,7 +286,7 @@ class Clock:
 def test_a_busy_loop_yields_the_gil(monkeypatch: pytest.MonkeyPatch) -> None:
     """Unless a busy asyncio loop yields the GIL, a call through the bridge takes seconds."""
     clock = Clock()
-    monkeypatch.setattr(_remote, "time", clock)
+    monkeypatch.setattr(_asyncio, "time", clock)
 
     async def main() -> None:
         gateway = AsyncioGateway(Bridge())

@@ -8,13 +8,13 @@ loop" in this package. Calls are handed to that thread, and results are handed b
 A `Remote` is a proxy for an object in the loop:
 
 - A coroutine method runs in the loop while the caller waits.
-- A synchronous method also runs in the loop, because it may read state that changes there. The
-  caller blocks for about 0.1 ms.
+- A synchronous method or a property also runs in the loop, because it may read state that changes
+  there. The caller blocks for about 0.1 ms.
 - A context manager, such as ``lock.hold()``, is entered and exited by a Trio task that stays inside
   it while the caller's block runs (`HostedContext`).
 - An iterator is advanced one item per call (`HostedIterator`).
-- A returned object is wrapped in a `Remote` if it has asynchronous methods. Other values are passed
-  through.
+- A returned object is wrapped in a `Remote` if it has asynchronous methods. Other values, and
+  all that come out of the log, are passed through. A `Remote` that is an argument is unwrapped.
 
 Invariants:
 
@@ -23,67 +23,31 @@ Invariants:
 2. Every call gets exactly one result, even if the loop or the program exits.
 3. Exceptions keep their traceback from the loop.
 
-`_thread` has the loop and its job queue, `_remote` the proxies, and `_signals` the SIGTERM handler.
+`_thread` has the loop and its job queue, and `_signals` the SIGTERM handler. `_remote` has what the
+proxies of `_asyncio` and `_blocking` share. `_opening` and `_web` wrap the top-level functions.
 `trioraft.blocking` exports the API for blocking code.
 """
 
-from __future__ import annotations
-
-import functools
-import inspect
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any, ParamSpec, TypeVar
-
-import trio
-
 from ..client import connect as _connect
 from ..manager import open_manager as _open_manager
-from ._remote import Portal as Portal, open_on_asyncio as open_on_asyncio
+from ._asyncio import open_on_asyncio as open_on_asyncio
+from ._blocking import Portal as Portal, timeout as timeout
+from ._opening import for_blocking_code as for_blocking_code, on_either_loop as on_either_loop
+from ._web import (
+    http_app as http_app,
+    open_http as open_http,
+    open_http_blocking as open_http_blocking,
+)
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
-def _on_either_loop(
-    function: Callable[P, AbstractAsyncContextManager[T]], *, is_node: bool
-) -> Callable[P, AbstractAsyncContextManager[T]]:
-    """Wrap a Trio context manager so that it runs directly on Trio, and bridged on asyncio."""
-
-    @functools.wraps(function)
-    @asynccontextmanager
-    async def opened(*args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
-        manager = function(*args, **kwargs)
-        if not trio.lowlevel.in_trio_task():
-            manager = open_on_asyncio(manager, is_node=is_node)
-        async with manager as value:
-            yield value
-
-    return opened
-
-
-def _for_blocking_code(
-    function: Callable[P, AbstractAsyncContextManager[Any]], text: str, *, is_node: bool
-) -> Callable[P, Portal]:
-    def opened(*args: P.args, **kwargs: P.kwargs) -> Portal:
-        return Portal(function(*args, **kwargs), is_node=is_node)
-
-    opened.__name__ = opened.__qualname__ = function.__name__
-    opened.__doc__ = text
-    signature = inspect.signature(function).replace(return_annotation="Portal")
-    vars(opened)["__signature__"] = signature  # for `help` and the documentation
-    return opened
-
-
-connect = _on_either_loop(_connect, is_node=False)
-open_manager = _on_either_loop(_open_manager, is_node=True)
-connect_blocking = _for_blocking_code(
+connect = on_either_loop(_connect, is_node=False)
+open_manager = on_either_loop(_open_manager, is_node=True)
+connect_blocking = for_blocking_code(
     _connect,
     "Connect to a cluster, and return a `Portal`. Arguments and errors are those of"
     " `trioraft.connect`.",
     is_node=False,
 )
-open_manager_blocking = _for_blocking_code(
+open_manager_blocking = for_blocking_code(
     _open_manager,
     "Start a node in a background thread, and return a `Portal`. Arguments and errors are those"
     " of `trioraft.open_manager`. Inside a ``with`` block on the main thread, SIGTERM raises"

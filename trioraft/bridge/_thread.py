@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import atexit
 import contextvars
-import inspect
 import logging
 import math
 import os
@@ -22,7 +21,6 @@ import threading
 from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from functools import lru_cache
 from queue import SimpleQueue
 from types import TracebackType
 from typing import Any, Final, NamedTuple
@@ -31,7 +29,6 @@ import trio
 
 from .._errors import BusyError, OutcomeUnknownError, TransportError, explain
 from .._fairness import yielding_gil
-from ..replicated import Method
 
 _log = logging.getLogger("trioraft.bridge")
 
@@ -192,6 +189,11 @@ class Bridge:
         return os.getpid() == self._process
 
     @property
+    def is_callable(self) -> bool:
+        """Whether the current thread can submit jobs."""
+        return not self.is_over and self.is_here and threading.get_ident() != self._thread.ident
+
+    @property
     def nursery(self) -> trio.Nursery:
         """The nursery for tasks that outlive a job. Use it only from the loop."""
         if self._nursery is None:
@@ -322,8 +324,7 @@ class Bridge:
             text = f"trioraft's background event loop failed ({explain(self._failure)})"
         return OutcomeUnknownError(text, advice="the call may or may not have been executed")
 
-    # --- in the Trio thread
-    # ---------------------------------------------------------------------------
+    # --- in the Trio thread -----------------------------------------------------------------------
 
     def complete(self, job: Job, result: Result) -> None:
         """Deliver a job's result, unless it already has one."""
@@ -380,21 +381,6 @@ class Bridge:
 
 
 # --- context managers and iterators, driven from other threads ------------------------------------
-
-
-def lives_in_loop(value: object) -> bool:
-    """Whether an object has asynchronous methods, and so can only be used in the loop."""
-    kind: Any = type(value)
-    return _has_awaitables(kind)
-
-
-@lru_cache(512)
-def _has_awaitables(kind: type) -> bool:
-    return any(
-        inspect.iscoroutinefunction(each) or isinstance(each, Method) or name == "__aiter__"
-        for base in kind.__mro__
-        for name, each in vars(base).items()
-    )
 
 
 class HostedContext:

@@ -21,5 +21,5 @@ Invariants:
 `h11` and `prometheus_client` are imported on first use, so that clients start faster.
 """
 
-from ._server import http_app as http_app, open_http as open_http
+from ._server import AsgiApp as AsgiApp, http_app as http_app, open_http as open_http
 from ._site import check_site as check_site

@@ -70,6 +70,8 @@ async def open_http(
 
     Yields the URL of the status page.
 
+    This works on Trio and on asyncio. Blocking code uses `trioraft.blocking.open_http`.
+
     Args:
         address: ``host:port``, or ``*:port`` for all interfaces. Port 0 picks a free port.
         token: a secret of at least 16 characters. Clients send it as a bearer token or as the Basic
@@ -327,9 +329,9 @@ def http_app(
 ) -> AsgiApp:
     """Return an ASGI application with the same routes as `open_http`.
 
-    Mount it in Starlette or FastAPI, and serve it with hypercorn's Trio worker in the node's Trio
-    run. Access control and TLS are then up to that server. asyncio servers such as uvicorn cannot
-    run it; use `open_http` alongside them.
+    Mount it in Starlette or FastAPI, which leaves access control and TLS to your server. For a node
+    on asyncio or in blocking code, that is any asyncio server, such as uvicorn. For a node on Trio,
+    it is hypercorn's Trio worker, in the node's Trio run.
 
     Args:
         token: as for `open_http`.
@@ -341,12 +343,12 @@ def http_app(
     site, guard = Site(manager, token=token, pages=pages), LoopGuard()
 
     async def app(scope: _Message, receive: _Receive, send: _Send) -> None:
-        guard.check("http_app")
         if scope["type"] == "lifespan":
             while (message := await receive())["type"] != "lifespan.shutdown":
                 await send({"type": f"{message['type']}.complete"})
             await send({"type": "lifespan.shutdown.complete"})
         elif scope["type"] == "http":
+            guard.check("http_app")
             request = _read_scope(scope)
             await _respond(request, site.answer(request), receive, send)
         else:

@@ -1,0 +1,316 @@
+"""The proxies for asyncio, and `open_on_asyncio`, which returns the first of them.
+
+This is the only module that imports asyncio. Cancellation follows asyncio's conventions:
+
+- A cancelled task resumes once its call has been cancelled in the Trio loop.
+- A block is cancelled the way `asyncio.timeout` does it: with `Task.cancel`, followed by
+  `Task.uncancel` on exit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import Future
+from contextlib import (
+    AbstractAsyncContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from functools import partial
+from types import FrameType, TracebackType
+from typing import Any, Final, Self
+
+from .._errors import RaftError
+from ._remote import Remote, proxy_class
+from ._signals import on_sigterm
+from ._thread import Bridge, HostedContext, Job, Result
+
+_BUSY: Final = 0.8
+"""An asyncio loop counts as busy above this CPU utilization."""
+
+_LATE: Final = 2e-3
+"""It also counts as busy if its timers fire more than this many seconds late."""
+
+_PAUSE: Final = 50e-6
+"""Seconds that a busy loop sleeps to release the GIL. The OS roughly doubles it."""
+
+_WORK: Final = 1e-3
+"""Seconds between two sleeps of a busy loop."""
+
+_IDLE: Final = 0.05
+"""Seconds between two checks of a loop that is not busy."""
+
+
+class _Call:
+    """A pending call from an asyncio task."""
+
+    __slots__ = ("future", "is_over")
+
+    def __init__(self, future: asyncio.Future[Result]) -> None:
+        self.future, self.is_over = future, False
+
+
+class AsyncioGateway:
+    """Submits calls from one asyncio loop to a bridge, and delivers their results."""
+
+    def __init__(self, bridge: Bridge) -> None:
+        self.bridge: Final = bridge
+        try:
+            self.loop: Final = asyncio.get_running_loop()
+        except RuntimeError:
+            raise RuntimeError(
+                "no Trio or asyncio event loop is running: in blocking code, use the function of"
+                " the same name in trioraft.blocking"
+            ) from None
+        self._results: deque[tuple[_Call, Result]] = deque()
+        self._is_wakeup_pending = False
+        self._checked_at = self._used = 0.0
+        self._due = math.inf
+        self._next_check: asyncio.TimerHandle | None = None
+
+    async def call(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        """Run a coroutine function in the Trio loop, and return its result.
+
+        Raises:
+            BaseException: whatever the function raises.
+            RuntimeError: the caller is not on the asyncio loop that opened the connection.
+        """
+        return await self._wait(partial(self.bridge.submit, function))
+
+    def start(self, function: Callable[[], Awaitable[Any]]) -> Future[Any]:
+        """The reverse of `call`: from the Trio loop, start a coroutine function on asyncio."""
+
+        async def run() -> Any:
+            return await function()
+
+        return asyncio.run_coroutine_threadsafe(run(), self.loop)
+
+    def yield_gil(self) -> None:
+        """Release the GIL periodically while the asyncio loop is busy. Reschedules itself.
+
+        A loop that always has work releases the GIL too briefly for the Trio thread to acquire it
+        (see `_fairness`). Without this, a call took 4 s next to a task that computed in 1 ms
+        slices.
+        """
+        now, used = time.perf_counter(), time.thread_time()
+        is_busy = now > self._due + _LATE or used > self._used + _BUSY * (now - self._checked_at)
+        if is_busy:
+            time.sleep(_PAUSE)
+        pause = _WORK if is_busy else _IDLE
+        self._checked_at, self._used, self._due = now, used, time.perf_counter() + pause
+        self._next_check = self.loop.call_later(pause, self.yield_gil)
+
+    async def end(self) -> None:
+        """Stop the bridge without blocking the asyncio loop."""
+        if self.bridge.is_here:  # a forked child has no thread to wait for
+            with suppress(RaftError):  # reports that the bridge is closed
+                await self._wait(self.bridge.submit_end)
+        self.bridge.end()
+        if self._next_check is not None:
+            self._next_check.cancel()
+
+    async def _wait(self, submit: Callable[[Callable[[Result], object]], Job]) -> Any:
+        if asyncio.get_running_loop() is not self.loop:
+            raise RuntimeError(
+                "this connection belongs to another event loop: open one in each loop"
+            )
+        call = _Call(self.loop.create_future())
+        job = submit(partial(self._queue_result, call))
+        try:
+            result = await call.future
+        except asyncio.CancelledError:
+            job.cancel()
+            while not call.is_over:
+                call.future = self.loop.create_future()
+                with suppress(asyncio.CancelledError):
+                    await call.future
+            raise
+        return result.unwrap()
+
+    def _queue_result(self, call: _Call, result: Result) -> None:
+        """Queue a result for the asyncio loop. Runs in the Trio thread."""
+        self._results.append((call, result))
+        if not self._is_wakeup_pending:
+            self._is_wakeup_pending = True
+            self.wake(self._deliver)
+
+    def wake(self, function: Callable[[], object]) -> bool:
+        """Schedule a function on the asyncio loop. Return False if that loop is closed."""
+        try:
+            self.loop.call_soon_threadsafe(function)
+        except RuntimeError:  # the loop is closed
+            return False
+        return True
+
+    def _deliver(self) -> None:
+        self._is_wakeup_pending = False
+        for _ in range(len(self._results)):
+            call, result = self._results.popleft()
+            call.is_over = True
+            if not call.future.done():
+                call.future.set_result(result)
+
+
+class _Block:
+    """An `async with` block in an asyncio task."""
+
+    def __init__(self, gateway: AsyncioGateway, manager: AbstractAsyncContextManager[Any]) -> None:
+        self._gateway = gateway
+        self._held: Final = HostedContext(manager, partial(gateway.wake, self._cancel))
+        self._task: asyncio.Task[Any] | None = None
+        """The task that is inside the block, if any."""
+        self._must_end = self._is_cancelled = False
+        self._cancelling = 0
+
+    async def enter(self) -> Any:
+        try:
+            value = await self._gateway.call(partial(self._held.enter, self._gateway.bridge))
+        except asyncio.CancelledError:
+            self._gateway.bridge.post(self._held.abandon)
+            raise
+        self._task = asyncio.current_task()
+        if self._task is not None:
+            self._cancelling = self._task.cancelling()
+        if self._must_end:
+            self._cancel()
+        return value
+
+    def _cancel(self) -> None:
+        """Cancel the block for its context manager, or as soon as it is entered."""
+        self._must_end = True
+        if self._task is not None:
+            self._is_cancelled = self._task.cancel()
+            if not self._is_cancelled:  # the task finished without leaving the block
+                self._gateway.bridge.post(partial(self._held.leave, None))
+
+    async def leave(self, raised: BaseException | None) -> bool:
+        task, self._task = self._task, None
+        is_ours = False
+        if self._is_cancelled and task is not None:
+            is_cancelled_by_others = task.uncancel() > self._cancelling
+            is_ours = not is_cancelled_by_others and isinstance(raised, asyncio.CancelledError)
+        self._gateway.bridge.post(partial(self._held.leave, None if is_ours else raised))
+        return await self._gateway.call(self._held.wait_end) or is_ours
+
+
+class AsyncioRemote(Remote):
+    """A proxy for asyncio: asynchronous methods are awaited, and synchronous ones stay
+    synchronous.
+    """
+
+    _PREFIX = "Asyncio"
+    _MISUSES = (
+        ("__aenter__", ("__enter__", "__exit__"), "use `async with`, not `with`"),
+        ("__aiter__", ("__iter__",), "use `async for`, not `for`"),
+    )
+
+    _block: _Block | None = None
+
+    def __init__(self, gateway: AsyncioGateway, target: Any) -> None:
+        super().__init__(gateway.bridge, target)
+        self._gateway = gateway
+
+    @property  # type: ignore[misc]  # makes `isinstance` see the target's class
+    def __class__(self) -> type:
+        return type(self._target)
+
+    def __repr__(self) -> str:
+        return f"<{type(self._target).__name__}, for asyncio>"
+
+    def _like(self, target: Any) -> Remote:
+        return proxy_class(AsyncioRemote, type(target))(self._gateway, target)
+
+    @classmethod
+    def _forwarder(cls, name: str, *, is_async: bool, returns_data: bool) -> Callable[..., Any]:
+        if not is_async:
+            return super()._forwarder(name, is_async=is_async, returns_data=returns_data)
+
+        async def forward(self: AsyncioRemote, /, *args: Any, **kwargs: Any) -> Any:
+            self._bridge.check_open()
+            result = await self._gateway.call(self._prepare(name, args, kwargs))
+            return result if returns_data else self._wrap(result)
+
+        return forward
+
+    async def __aenter__(self) -> Any:
+        if self._block is not None:
+            raise RuntimeError(f"{self!r} is in use by another `async with` already")
+        self._block = _Block(self._gateway, self._target)
+        try:
+            return self._wrap(await self._block.enter())
+        except BaseException:
+            self._block = None
+            raise
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        block, self._block = self._block, None
+        return block is not None and self._bridge.is_here and await block.leave(error)
+
+    def __aiter__(self) -> Self:
+        return self._begin_items()
+
+    async def __anext__(self) -> Any:
+        item = await self._gateway.call(self._take_item())
+        self._number += 1
+        return self._wrap(item)
+
+    @classmethod
+    def _additions(cls, kind: type) -> dict[str, Any]:
+        return {"aclose": _stop_iteration} if hasattr(kind, "__aiter__") else {}
+
+
+async def _stop_iteration(self: AsyncioRemote) -> None:
+    """Stop an iteration early."""
+    if self._items is not None:
+        items, self._items = self._items, None
+        await self._gateway.call(items.close)
+
+
+@asynccontextmanager
+async def open_on_asyncio(
+    manager: AbstractAsyncContextManager[Any], *, is_node: bool
+) -> AsyncIterator[Any]:
+    """Start a bridge, and enter `manager` in its loop for the duration of an asyncio block.
+
+    Args:
+        is_node: cancel the block on SIGTERM, unless the program has its own handler.
+    """
+    with _ended_by_sigterm() if is_node else nullcontext():
+        gateway = AsyncioGateway(Bridge())
+        gateway.bridge.begin()
+        gateway.yield_gil()
+        try:
+            async with AsyncioRemote(gateway, manager) as value:
+                yield value
+        finally:
+            await gateway.end()
+
+
+@contextmanager
+def _ended_by_sigterm() -> Iterator[None]:
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    numbers: list[int] = []
+
+    def end(number: int, _frame: FrameType | None) -> None:
+        numbers.append(number)
+        if task is not None:
+            loop.call_soon_threadsafe(task.cancel)
+
+    with on_sigterm(end):
+        try:
+            yield
+        except asyncio.CancelledError:
+            if numbers:  # SIGTERM caused this cancellation
+                raise SystemExit(128 + numbers[0]) from None  # noqa: ASYNC104  # see above
+            raise

@@ -1,0 +1,287 @@
+"""The proxies for blocking code, `Portal`, which is the first of them, and `timeout`."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import math
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
+from contextvars import ContextVar
+from functools import partial
+from types import FrameType, MethodType, TracebackType
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
+
+from .._errors import ConfigError, repr_of
+from .._types import GroupId
+from ..objects import ShardedMap
+from ..replicated import Blocking, Replicated
+from ._remote import Remote, proxy_class
+from ._signals import on_sigterm
+from ._thread import Bridge, HostedContext
+
+B = TypeVar("B", bound=Blocking)
+
+_deadline: Final = ContextVar("trioraft.blocking.timeout", default=math.inf)
+"""When the enclosing `timeout` blocks expire, on the clock of `time.monotonic`."""
+
+
+@contextmanager
+def timeout(seconds: float | None) -> Iterator[None]:
+    """Limit the total time of the blocking calls in a block, like `asyncio.timeout`::
+
+        with trioraft.blocking.timeout(5):
+            users = cluster.create_group("users", Map)
+            users.put("ada", 1)
+
+    It covers everything that this thread waits for in trioraft: connecting, calls, entering and
+    leaving a ``with`` block, and the next item of an iterator. Your own code is not interrupted,
+    and neither is closing a `Portal`. In nested blocks, the earliest deadline applies.
+
+    Args:
+        seconds: counted from the start of the block. None sets no limit.
+
+    Raises:
+        TimeoutError: from the call that was waiting at the deadline, and from each later one. The
+            effect is that of a cancellation: a command may still be applied, at most once.
+        ConfigError: `seconds` is not a number.
+    """
+    if seconds is not None and (type(seconds) not in (int, float) or math.isnan(seconds)):
+        raise ConfigError(f"timeout must be a number of seconds or None, not {repr_of(seconds)}")
+    deadline = math.inf if seconds is None else time.monotonic() + seconds
+    token = _deadline.set(min(deadline, _deadline.get()))
+    try:
+        yield
+    finally:
+        _deadline.reset(token)
+
+
+def _until_deadline() -> float:
+    """Return the seconds left in the enclosing `timeout` blocks, rounded up to a millisecond."""
+    deadline = _deadline.get()
+    if deadline == math.inf:
+        return deadline
+    return math.ceil(max(0, deadline - time.monotonic()) * 1000) / 1000
+
+
+def _check_deadline() -> float:
+    """Like `_until_deadline`, but raise `TimeoutError` if no time is left."""
+    if left := _until_deadline():
+        return left
+    raise TimeoutError("the timeout expired before this call: nothing was sent")
+
+
+class BlockingRemote(Remote):
+    """A proxy that needs no `await`, and supports `with` and `for` instead of their async forms."""
+
+    _PREFIX = "Blocking"
+    _MISUSES = (
+        ("__aenter__", ("__aenter__", "__aexit__"), "use `with`, not `async with`"),
+        ("__aiter__", ("__aiter__",), "use `for`, not `async for`"),
+    )
+
+    _held: HostedContext | None = None
+
+    def __repr__(self) -> str:
+        return f"<{type(self._target).__name__}, for blocking code>"
+
+    def _like(self, target: Any, timeout: float | None = None) -> Remote:
+        kind = proxy_class(BlockingRemote, type(target))
+        return kind(self._bridge, target, timeout or self._timeout)
+
+    def _time_left(self) -> float:
+        return min(self._timeout, _check_deadline())
+
+    def __enter__(self) -> Any:
+        if self._held is not None:
+            raise RuntimeError(f"{self!r} is in use by another `with` already")
+        return self._wrap(self._enter())
+
+    def _enter(self) -> Any:
+        seconds = self._time_left()
+        held = self._held = HostedContext(self._target, None)
+        try:
+            return self._bridge.call(partial(held.enter, self._bridge), timeout=seconds)
+        except BaseException:
+            self._held = None
+            self._bridge.post(held.abandon)
+            raise
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        try:
+            return self._leave(error, _until_deadline())
+        except TimeoutError:
+            if error is None or _until_deadline():
+                raise
+            return False  # the block's own exception says more
+
+    def _leave(self, error: BaseException | None, seconds: float) -> bool:
+        held, self._held = self._held, None
+        if held is None or not self._bridge.is_here:
+            return False
+        self._bridge.post(partial(held.leave, error))
+        return bool(self._bridge.call(held.wait_end, timeout=seconds))
+
+    def __iter__(self) -> Self:
+        return self._begin_items()
+
+    def __next__(self) -> Any:
+        # NB: the timeout of `Portal.open` does not apply, because a watcher may be idle for long.
+        try:
+            item = self._bridge.call(self._take_item(), timeout=_check_deadline())
+        except StopAsyncIteration:
+            raise StopIteration from None
+        self._number += 1
+        return self._wrap(item)
+
+    def _trioraft_adapt(self, store: ShardedMap[Any]) -> None:
+        """Make the methods of a `ShardedMap` block, because this proxy is one of its shards."""
+        shards = tuple(map(_AwaitableShard, store.shards))
+        for name, method in _SHARDED_METHODS.items():
+            if getattr(type(store), name) is method:
+                setattr(store, name, MethodType(_without_loop(method, shards), store))
+
+
+class Portal(BlockingRemote):
+    """A thread-safe, blocking proxy for a `Cluster` or a `MultiRaftManager`, with all its methods.
+
+    `trioraft.blocking.connect` and `trioraft.blocking.open_manager` return one. It closes when its
+    ``with`` block ends, when `close` is called, or when the program exits.
+    """
+
+    def __init__(self, manager: AbstractAsyncContextManager[Any], *, is_node: bool) -> None:
+        bridge = Bridge()
+        bridge.begin()
+        super().__init__(bridge, manager, math.inf)
+        self._is_node = is_node
+        self._signals: Final = ExitStack()
+        try:
+            self._target = self._enter()
+        except BaseException:
+            bridge.end()
+            raise
+        self.__class__ = proxy_class(type(self), type(self._target))
+
+    @overload
+    def open(
+        self, group_id: GroupId | str, kind: type[B], *, timeout: float | None = None
+    ) -> B: ...
+
+    @overload
+    def open(
+        self, group_id: GroupId | str, kind: type[Replicated], *, timeout: float | None = None
+    ) -> Any: ...
+
+    def open(
+        self, group_id: GroupId | str, kind: type[Any], *, timeout: float | None = None
+    ) -> Any:
+        """Return a blocking proxy for the object of a group: ``counter.add(5)`` returns the result.
+
+        Args:
+            group_id: the group's id or name.
+            kind: the object's class. Mix in `Blocking` to let type checkers infer the results.
+            timeout: seconds after which each call, or entering a ``with`` block, raises
+                `TimeoutError`. A command that timed out may still be applied, at most once. None
+                sets no limit. Iterators are limited only by `trioraft.blocking.timeout`.
+
+        Raises:
+            ConfigError: `kind` is not a `Replicated` subclass, or an argument is invalid.
+        """
+        if timeout is not None and (type(timeout) not in (int, float) or not timeout > 0):
+            raise ConfigError(
+                f"timeout must be a positive number of seconds, not {repr_of(timeout)}"
+            )
+        found = self._call(self._prepare("open", (group_id, kind), {}), is_async=False)
+        return self._like(found, timeout)
+
+    def _unwrap(self, value: Any) -> Any:
+        # NB: nodes identify a class by name, and a `Blocking` subclass has a different name.
+        if inspect.isclass(value) and issubclass(value, Blocking):
+            return next(base for base in value.__mro__ if not issubclass(base, Blocking))
+        return super()._unwrap(value)
+
+    def close(self) -> None:
+        """Close the client or stop the node. Calls in flight in other threads fail. This method is
+        idempotent and thread-safe.
+        """
+        self._close(None)
+
+    def _close(self, error: BaseException | None) -> bool:
+        try:
+            return self._leave(error, math.inf)
+        finally:
+            self._bridge.end()
+
+    def __enter__(self) -> Self:
+        if self._is_node:
+            self._signals.enter_context(on_sigterm(_exit))
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        with self._signals:
+            return self._close(error)
+
+    if not TYPE_CHECKING:  # type checkers should report the mistake too
+
+        def __aenter__(self) -> NoReturn:
+            self.close()  # the caller has no reference to close it with
+            name = "open_manager" if self._is_node else "connect"
+            raise TypeError(
+                "trioraft.blocking is for `with`, not `async with`: on Trio or asyncio, write"
+                f" `async with trioraft.{name}(...)`"
+            )
+
+        __aexit__ = None
+
+
+def _exit(number: int, _frame: FrameType | None) -> NoReturn:
+    raise SystemExit(128 + number)
+
+
+# --- sharded maps ---------------------------------------------------------------------------------
+
+# A `ShardedMap` is created in the caller's thread, and its shards may belong to several loops. Its
+# coroutines await nothing but their shards, so with shards that block they need no loop at all.
+
+_SHARDED_METHODS: Final = dict(inspect.getmembers(ShardedMap, inspect.iscoroutinefunction))
+
+
+class _AwaitableShard:
+    """A blocking proxy whose methods can be awaited, and then block."""
+
+    def __init__(self, shard: object) -> None:
+        self._shard = shard
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+        return partial(self._call, getattr(self._shard, name))
+
+    async def _call(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return method(*args, **kwargs)
+
+
+def _without_loop(
+    method: Callable[..., Any], shards: tuple[_AwaitableShard, ...]
+) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def run(store: ShardedMap[Any], /, *args: Any, **kwargs: Any) -> Any:
+        twin = object.__new__(type(store))
+        state = {name: each for name, each in vars(store).items() if name not in _SHARDED_METHODS}
+        vars(twin).update(state, shards=shards)
+        try:
+            method(twin, *args, **kwargs).send(None)
+        except StopIteration as end:
+            return end.value
+        raise RuntimeError(f"{method.__qualname__}() waited for something other than a shard")
+
+    return run
