@@ -5,9 +5,9 @@
     with trioraft.blocking.connect(["10.0.0.1:5001"], cluster_id="demo") as cluster:
         print(cluster.open(7, Counter).add(5))
 
-`connect` and `open_manager` take the same arguments and raise the same errors as their asynchronous
-counterparts. They return an open `Portal`, so ``with`` is optional. `timeout` limits how long any
-call may take.
+The functions take the same arguments and raise the same errors as their asynchronous counterparts.
+`connect`, `open_manager` and `open_node` return an open `Portal`, so ``with`` is optional.
+`timeout` limits how long any call may take.
 """
 
 from .bridge import (
@@ -15,8 +15,9 @@ from .bridge import (
     connect_blocking as connect,
     open_http_blocking as open_http,
     open_manager_blocking as open_manager,
+    open_node_blocking as open_node,
     timeout,
 )
 from .replicated import Blocking
 
-__all__ = ["Blocking", "Portal", "connect", "open_http", "open_manager", "timeout"]
+__all__ = ["Blocking", "Portal", "connect", "open_http", "open_manager", "open_node", "timeout"]

@@ -30,6 +30,7 @@ proxies of `_asyncio` and `_blocking` share. `_opening` and `_web` wrap the top-
 
 from ..client import connect as _connect
 from ..manager import open_manager as _open_manager
+from ..serve import open_node as _open_node
 from ._asyncio import open_on_asyncio as open_on_asyncio
 from ._blocking import Portal as Portal, timeout as timeout
 from ._opening import for_blocking_code as for_blocking_code, on_either_loop as on_either_loop
@@ -41,6 +42,7 @@ from ._web import (
 
 connect = on_either_loop(_connect, is_node=False)
 open_manager = on_either_loop(_open_manager, is_node=True)
+open_node = on_either_loop(_open_node, is_node=True)
 connect_blocking = for_blocking_code(
     _connect,
     "Connect to a cluster, and return a `Portal`. Arguments and errors are those of"
@@ -52,5 +54,11 @@ open_manager_blocking = for_blocking_code(
     "Start a node in a background thread, and return a `Portal`. Arguments and errors are those"
     " of `trioraft.open_manager`. Inside a ``with`` block on the main thread, SIGTERM raises"
     " `SystemExit` so that the node shuts down cleanly, unless the program has its own handler.",
+    is_node=True,
+)
+open_node_blocking = for_blocking_code(
+    _open_node,
+    "Start a node from its configuration, and return a `Portal` as `open_manager` does. Arguments"
+    " and errors are those of `trioraft.open_node`.",
     is_node=True,
 )
