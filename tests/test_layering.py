@@ -60,7 +60,7 @@ IMPURE_MODULES = {
 FORBIDDEN_EVERYWHERE = {"pickle", "marshal", "shelve", "dill", "cloudpickle", "asyncio"}
 
 # The library runs on Trio only. This file lets asyncio tasks call it.
-ASYNCIO_SIDE = "bridge/_remote.py"
+ASYNCIO_SIDE = "bridge/_asyncio.py"
 
 PURE_LAYERS = {"core", "wire"}
 

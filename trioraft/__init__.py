@@ -39,7 +39,12 @@ from ._errors import (
 )
 from ._machine import ApplyContext as ApplyContext, Codec as Codec, StateMachine as StateMachine
 from ._types import EntryId as EntryId
-from .bridge import connect as connect, open_manager as open_manager
+from .bridge import (
+    connect as connect,
+    http_app as http_app,
+    open_http as open_http,
+    open_manager as open_manager,
+)
 from .client import Cluster as Cluster
 from .core import GroupConfig as GroupConfig, Role as Role
 from .group import (
@@ -111,4 +116,3 @@ from .transport import (
     TcpTransportConfig as TcpTransportConfig,
     TlsConfig as TlsConfig,
 )
-from .web import http_app as http_app, open_http as open_http

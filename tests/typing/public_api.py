@@ -415,6 +415,9 @@ def use_in_blocking_code() -> None:
         shelf.put(5)  # type: ignore[arg-type]  # a title is a str
         assert_type(cluster.open(7, Shelf), Any)
         cluster.open(7, str)  # type: ignore[type-var]  # not a Replicated subclass
+        with trioraft.blocking.timeout(2), trioraft.blocking.open_http(cluster, "*:0") as url:
+            assert_type(url, str)
+        trioraft.http_app(cluster)
         cluster.close()
     trioraft.blocking.connect(5, cluster_id="books")  # type: ignore[arg-type]  # not a list of addresses
 

@@ -383,7 +383,8 @@ class ShardedMap(Generic[V]):
             await manager.add_group(group_id, shard, members={1, 2, 3})
         store = ShardedMap(shards)
 
-    A client passes proxies: ``ShardedMap([cluster.open(100 + n, Map) for n in range(16)])``.
+    A client passes proxies: ``ShardedMap([cluster.open(100 + n, Map) for n in range(16)])``. With
+    those of blocking code, the methods block too.
 
     **Never change the number or order of the shards**: they determine where each key is stored.
     Leaders and replicas may move freely. Each shard has its own versions, and changes in different
@@ -394,6 +395,8 @@ class ShardedMap(Generic[V]):
         if not shards:
             raise ConfigError("a sharded map needs at least one shard")
         self.shards: Final = tuple(shards)
+        if adapt := getattr(self.shards[0], "_trioraft_adapt", None):  # a blocking proxy
+            adapt(self)
 
     def shard(self, key: str) -> Map[V]:
         """Return the shard that owns a key, for access to the full `Map` API."""
@@ -437,7 +440,7 @@ class ShardedMap(Generic[V]):
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[tuple[str, V, int]], str | None]:
         """Return a page of the keys of all shards; see `Map.scan`."""
-        # Sequential, because a nursery would not work on asyncio.
+        # Sequential, because a nursery would not work on asyncio or in blocking code.
         pages = [await shard.scan(prefix, after, limit) for shard in self.shards]
         # Some shards may have more keys than they returned. Everything after the smallest cursor is
         # left for the next page.

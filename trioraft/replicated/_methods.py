@@ -13,7 +13,8 @@ import inspect
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
+from types import MethodType
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -195,6 +196,13 @@ class Method(Generic[P, R]):
         """All bodies, by the version that introduced them."""
         self.__doc__ = function.__doc__
 
+        @wraps(function, updated=())  # for `help` and `inspect.signature`
+        def call(machine: Replicated, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, R]:
+            return self._call(machine, args, kwargs)
+
+        vars(call)["_trioraft_method"] = self
+        self._caller: Final = call
+
     @overload
     def __get__(self, machine: None, owner: type | None = None) -> Self: ...
 
@@ -207,10 +215,10 @@ class Method(Generic[P, R]):
     ) -> Callable[P, Coroutine[Any, Any, R]]: ...
 
     def __get__(self, machine: Any, owner: type | None = None) -> Any:
-        return self if machine is None else partial(self._call, machine)
+        return self if machine is None else MethodType(self._caller, machine)
 
     def _call(
-        self, machine: Replicated, /, *args: P.args, **kwargs: P.kwargs
+        self, machine: Replicated, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Coroutine[Any, Any, R]:
         # NB: deliberately not `async`. A call from inside a method body is never awaited, so these
         # checks would not run.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, ParamSpec, TypeVar
 
@@ -86,9 +85,8 @@ class LocalObject(Generic[T]):
             WireError: an argument or the result is not serializable.
             Exception: whatever the body raises.
         """
-        bound = method.func if isinstance(method, functools.partial) else None
-        found = getattr(bound, "__self__", None)
-        if not isinstance(found, Method) or method.args[0] is not self.object:  # type: ignore[attr-defined]  # a partial
+        found = getattr(method, "_trioraft_method", None)
+        if not isinstance(found, Method) or getattr(method, "__self__", None) is not self.object:
             raise ConfigError(f"{repr_of(method)} is not a command or query of this object")
         version = found.in_use(self._version or found.newest)
         if version is None:
