@@ -222,7 +222,8 @@ async def test_errors_name_their_cause(autojump_clock: object) -> None:
                     await client.open(9, Tally).put(1)
                 for bad, text in (
                     ((1, int), "a Replicated subclass"),
-                    (("x", Tally), "a non-negative integer"),
+                    ((1.0, Tally), "a non-negative integer"),
+                    (("", Tally), "a group name must be"),
                 ):
                     with pytest.raises(ConfigError, match=text):
                         client.open(*bad)

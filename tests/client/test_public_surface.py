@@ -14,7 +14,10 @@ from trioraft.objects import Counter
 
 def test_cluster_defines_only_what_users_call() -> None:
     own = {name for name in vars(trioraft.Cluster) if not name.startswith("_")}
-    assert own == {"open", "create_group", "find_group", "tail"}
+    assert own == {
+        *("open", "tail", "plan", "rebalance", "list_groups"),
+        *("create_group", "find_group", "resize_group", "delete_group"),
+    }
 
 
 def test_the_client_imports_only_value_types_from_group() -> None:

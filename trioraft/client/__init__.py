@@ -18,6 +18,8 @@ Invariants:
 Modules:
 
 - `_cluster`: `connect` and `Cluster`, the public API.
+- `_proxies`: opens proxies by name or id. Nodes use it too, for groups that they do not host.
+- `_locate`: looks up named groups. `_placed` has their value types.
 - `_group`: leader discovery and retries for one group.
 - `_pool`: the connections that all groups share.
 - `_connection`: one connection, with many concurrent calls and streams.
@@ -27,10 +29,17 @@ The message encoding is in `wire`, and the framing that both ends share is in `t
 """
 
 from ._cluster import Cluster as Cluster, connect as connect
-from ._connection import Connection as Connection, connect_node as connect_node
+from ._connection import (
+    Connection as Connection,
+    connect_node as connect_node,
+    connect_peer as connect_peer,
+)
+from ._locate import CONFIRM_TIMEOUT as CONFIRM_TIMEOUT
 from ._placed import (
     PLACED_IDS as PLACED_IDS,
     PlacedGroup as PlacedGroup,
     PlannedMove as PlannedMove,
     is_named as is_named,
 )
+from ._pool import ConnectionPool as ConnectionPool, Link as Link
+from ._proxies import Proxies as Proxies, check_target as check_target

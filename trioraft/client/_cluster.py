@@ -2,41 +2,56 @@
 
 from __future__ import annotations
 
-import inspect
+import math
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final, TypeVar
 
+import attrs
 import trio
 
+from .._discovery import FILES, Target, discover
 from .._errors import (
     ConfigError,
+    GroupExistsError,
+    GroupNotFoundError,
+    GroupStoppedError,
+    NotAllowedError,
+    PlacementError,
+    TransportError,
     check_kind,
     repr_of,
 )
 from .._tasks import beside
-from .._types import GroupId, Index
-from ..replicated import Replicated, calls_of, join_group, make_stub
+from .._types import GroupId, Index, NodeId
+from ..replicated import Replicated
 from ..sessions import LoopGuard
 from ..transport import MemoryNetwork, TcpTransportConfig, TlsConfig, parse_address
-from ._connection import connect_node
+from ._connection import DEFAULT_CONFIG, connect_node
 from ._deprecated import DeprecatedClusterMembers
 from ._group import RemoteGroup, RemoteTail
+from ._locate import read_group
+from ._placed import PlacedGroup, PlannedMove, check_name
 from ._pool import ConnectionPool
+from ._proxies import Proxies, check_class, check_target
 
 T = TypeVar("T", bound=Replicated)
 
-_END_SESSIONS_TIMEOUT: Final = 0.5
-"""Seconds that a client waits for its sessions to close when it disconnects."""
+_STARTING_PAUSE: Final = 0.2
+"""Seconds between two attempts while the cluster is starting."""
+
+_PAGE: Final = 1000
+"""The number of named groups to fetch per request. It is the most that a node allows."""
 
 
 @asynccontextmanager
 async def connect(
-    addresses: Iterable[str],
+    addresses: Iterable[str] | None = None,
     *,
-    cluster_id: str,
+    cluster_id: str | None = None,
     tls: TlsConfig | None = None,
+    wait: float = 0.0,
     patience: float = 60.0,
     calls_max: int = 4096,
     config: TcpTransportConfig | None = None,
@@ -46,17 +61,26 @@ async def connect(
 
         addresses = ["10.0.0.1:5001", "10.0.0.2:5001"]
         async with trioraft.connect(addresses, cluster_id="demo") as cluster:
-            counter = cluster.open(7, Counter)
+            counter = cluster.open("visits", Counter)
             await counter.add(5)
 
     This works on Trio and on asyncio. Blocking code uses `trioraft.blocking.connect`.
 
     Args:
         addresses: seed nodes, as ``host:port`` or ``unix:/path``. One reachable node is enough: the
-            client discovers the others through it.
-        cluster_id: the id that the nodes were started with.
+            client discovers the others through it. By default, the addresses in ``TRIORAFT_NODE``,
+            or else those of a running ``trioraft dev``.
+        cluster_id: the id that the nodes were started with; by default, ``TRIORAFT_CLUSTER``.
+            Without one, any cluster matches, but nodes accept that only from their own host or
+            with a certificate.
         tls: the client's certificate, required if the nodes use TLS. The name in the certificate
-            determines the client's `Rights`.
+            determines the client's `Rights`. If `addresses` is omitted too, it defaults to the
+            directory in ``TRIORAFT_CERTIFICATES``.
+        wait: seconds to allow a cluster that is still starting, counted from this call. During
+            that time, `connect` waits for a node to listen, `Cluster.create_group` for enough
+            nodes, and calls for their group to be created. A rejection, such as for a wrong cluster
+            id or certificate, is raised immediately. An attempt to connect that has begun in time
+            may take its full connect timeout.
         patience: timeout in seconds. A call waits for a leader and retries for this long.
         calls_max: the maximum number of calls in flight per object.
         config: supplies the connection timeouts, and `insecure`, which allows remote addresses
@@ -73,28 +97,60 @@ async def connect(
     the connections.
     """
     LoopGuard().check("trioraft.connect")
-    addresses = [addresses] if isinstance(addresses, str) else list(addresses)
-    if not addresses:
-        raise ConfigError("`addresses` is empty: pass at least one, such as 127.0.0.1:5001")
+    if addresses is not None:
+        addresses = [addresses] if isinstance(addresses, str) else list(addresses)
+        if not addresses:
+            raise ConfigError("`addresses` is empty: pass at least one, such as 127.0.0.1:5001")
+    elif network is not None:
+        raise ConfigError("an in-memory `network` needs `addresses`, such as node-1:1")
     if type(patience) not in (int, float) or not patience >= 0:
         raise ConfigError(f"`patience` must be a number of seconds, not {repr_of(patience)}")
-    for address in addresses if network is None else ():
-        parse_address(address)
-    addresses = list(dict.fromkeys(addresses))
+    if type(wait) not in (int, float) or not 0 <= wait < math.inf:
+        raise ConfigError(f"`wait` must be a finite number of seconds, not {repr_of(wait)}")
+    check_kind("cluster_id", cluster_id, str)
     check_kind("config", config, TcpTransportConfig)
     check_kind("tls", tls, TlsConfig)
-    config = config or TcpTransportConfig(connect_timeout=5, ping_interval=1, read_timeout=4)
-    cluster = Cluster(
-        addresses,
-        partial(connect_node, cluster_id=cluster_id, tls=tls, config=config, network=network),
-        patience=patience,
-        calls_max=calls_max,
-        reach_timeout=min(2.0, config.connect_timeout),
-    )
-    async with beside(cluster._pool.run):
-        await cluster._pool.discover()
-        yield cluster
-        await cluster._end_sessions()
+    config = config or DEFAULT_CONFIG
+    starting_until = trio.current_time() + wait
+    while True:
+        # Discover again in each attempt, because `trioraft dev` may have started meanwhile.
+        if network is None:
+            target = discover(addresses, cluster_id, has_tls=tls is not None)
+            for address in target.addresses:
+                parse_address(address)
+        else:
+            target = Target(tuple(addresses or ()), cluster_id or "", None, "argument")
+        if target.certificates is not None:
+            tls = TlsConfig(*(target.certificates / name for name in FILES))
+        dial = partial(connect_node, tls=tls, config=config, network=network)
+        cluster = Cluster(
+            list(dict.fromkeys(target.addresses)),
+            partial(dial, cluster_id=target.cluster_id),
+            patience=patience,
+            calls_max=calls_max,
+            reach_timeout=min(2.0, config.connect_timeout),
+        )
+        cluster._pool.starting_until = starting_until
+        async with beside(cluster._pool.run):
+            if await _reach(cluster._pool, target):
+                yield cluster
+                await cluster._end_sessions()
+                return
+        await trio.sleep_until(min(trio.current_time() + _STARTING_PAUSE, starting_until))
+
+
+async def _reach(pool: ConnectionPool, target: Target) -> bool:
+    """See `ConnectionPool.discover`. The error mentions where the addresses came from."""
+    try:
+        return await pool.discover()
+    except TransportError as error:
+        if target.source == "default":
+            advice = "pass `addresses`, set TRIORAFT_NODE, or start `trioraft dev`"
+        elif target.source == "variable":
+            advice = "the addresses come from TRIORAFT_NODE"
+        else:
+            raise
+        raise TransportError(error.kind, error.peer, f"{error} ({advice})") from None
 
 
 class Cluster(DeprecatedClusterMembers):
@@ -112,9 +168,10 @@ class Cluster(DeprecatedClusterMembers):
         self._pool = ConnectionPool(
             addresses, dial, patience=patience, calls_max=calls_max, reach_timeout=reach_timeout
         )
-        self._objects: dict[tuple[GroupId, type[Replicated]], Replicated] = {}
+        self._proxies = Proxies(self._pool)
+        self._guard = LoopGuard()
 
-    def open(self, group_id: GroupId, kind: type[T]) -> T:
+    def open(self, group_id: GroupId | str, kind: type[T]) -> T:
         """Return a proxy for the replicated object of a group: ``await counter.add(5)``.
 
         Repeated calls return the same proxy. It has the object's methods but not its attributes,
@@ -122,67 +179,178 @@ class Cluster(DeprecatedClusterMembers):
         and also:
 
         - NotLeaderError: no leader was found within `patience`. Nothing was written to the log.
-        - GroupNotFoundError: no node hosts the group.
+        - GroupNotFoundError: there is no such group, or it was deleted.
         - ConfigError: the group's object is of a different class.
         - NotAllowedError: the client's certificate does not permit the call.
+
+        Args:
+            group_id: the group's name or id. A name is looked up at the first call, which needs no
+                further right. The proxy then stays with that group. Once it has found the group
+                deleted, `open` returns a new proxy.
 
         Raises:
             ConfigError: `kind` is not a `Replicated` subclass, or `group_id` is invalid.
         """
-        given: Any = kind
-        if not (inspect.isclass(given) and issubclass(given, Replicated)):
-            raise ConfigError(f"expected a Replicated subclass, not {repr_of(kind)}")
-        if type(group_id) is not int or group_id < 0:
-            raise ConfigError(f"a group id must be a non-negative integer, not {repr_of(group_id)}")
-        found = self._objects.get((group_id, kind))
-        if found is None:
-            found = self._objects[group_id, kind] = make_stub(kind)
-            join_group(found, RemoteGroup(self._pool, group_id, found))
-        return found  # type: ignore[return-value]  # created as a `kind`
+        return self._proxies.open(group_id, kind)
 
     async def create_group(self, name: str, kind: type[T], *, replicas: int = 3) -> T:
         """Create a named group, and return its proxy as `open` does.
 
         The call is idempotent: it succeeds if a group with the same name, class and number of
-        replicas exists. It requires the ``operate`` right. See `MultiRaftManager.create_group`.
+        replicas exists. Only creating it requires the ``operate`` right. See
+        `MultiRaftManager.create_group`.
 
         Raises:
             PlacementError: too few nodes can host the group.
             GroupExistsError: a different group has this name.
+            NotAllowedError: the client may not create the group, or may not use it.
             ConfigError: an argument is invalid, or the contacted node has no placement configured.
             NotLeaderError: the group directory did not respond within `patience`.
             TransportError: no node is reachable.
 
         *Cancellation:* the group may still be created. Calling again returns it.
         """
-        name_of_class = getattr(kind, "__name__", kind)
-        found = await self._pool.call_any("create-group", name, name_of_class, replicas)
-        return self.open(found["id"], kind)
+        check_name(name)
+        check_class(kind)
+        try:
+            row = await self._call("create-group", name, kind.__name__, replicas)
+        except NotAllowedError as rejection:
+            return self._open_found(await self._existing(name, kind, replicas, rejection), kind)
+        return self._open_found(read_group(row), kind)
+
+    async def _existing(
+        self, name: str, kind: type[Replicated], replicas: int, rejection: NotAllowedError
+    ) -> PlacedGroup:
+        """Return the group that a client would have created, had it had the right."""
+        group = None
+        while group is None:
+            try:
+                group = read_group(await self._call("find-group", name))
+            except GroupNotFoundError:
+                if not self._pool.is_starting:
+                    raise NotAllowedError(
+                        f"there is no group {name!r}, and this client may not create it: create it"
+                        f" on a node, or as a client that may operate on all groups ({rejection})"
+                    ) from None
+                await trio.sleep(_STARTING_PAUSE)
+        if (group.class_name, group.replicas) != (kind.__name__, replicas):
+            raise GroupExistsError(
+                f"group {name!r} exists with class {group.class_name} and {group.replicas}"
+                f" replicas, not {kind.__name__} and {replicas}: to use it as it is, call open()"
+            )
+        return group
 
     async def find_group(self, name: str, kind: type[T]) -> T:
-        """Return the proxy of a named group.
+        """Return the proxy of a named group. Unlike `open`, this looks the name up immediately, and
+        needs a quorum of the group directory.
 
         Raises:
             GroupNotFoundError: no group has this name.
-            ConfigError, NotLeaderError, TransportError: see `create_group`.
+            NotAllowedError, ConfigError, NotLeaderError, TransportError: see `create_group`.
 
         *Cancellation:* has no side effects.
         """
-        return self.open((await self._pool.call_any("find-group", name))["id"], kind)
+        check_name(name)
+        return self._open_found(read_group(await self._call("find-group", name)), kind)
 
-    def tail(self, group_id: GroupId, *, after: Index = 0) -> RemoteTail:
+    def _open_found(self, group: PlacedGroup, kind: type[T]) -> T:
+        self._proxies.renew(group.name, group)
+        return self._proxies.open(group.id, kind, name=group.name)
+
+    async def list_groups(self) -> list[PlacedGroup]:
+        """Return all named groups, sorted by name. It requires the ``read`` right.
+
+        The list is fetched in pages of 1000 groups, so it is not a point-in-time view beyond that.
+
+        Raises:
+            NotAllowedError, ConfigError, NotLeaderError, TransportError: see `create_group`.
+
+        *Cancellation:* has no side effects.
+        """
+        groups = list[PlacedGroup]()
+        while True:
+            page = await self._call("list-groups", groups[-1].name if groups else "", _PAGE)
+            groups += map(read_group, page)
+            if len(page) < _PAGE:
+                return groups
+
+    async def resize_group(self, name: str, *, replicas: int) -> None:
+        """See `MultiRaftManager.resize_group`. It requires the ``operate`` right.
+
+        Raises:
+            PlacementError: `replicas` is lower than the current target.
+            GroupNotFoundError: no group has this name.
+            NotAllowedError, ConfigError, NotLeaderError, TransportError: see `create_group`.
+
+        *Cancellation:* the change may still take effect.
+        """
+        check_name(name)
+        await self._call("resize-group", name, replicas)
+
+    async def delete_group(self, name: str) -> None:
+        """Delete a named group **and all its data**; see `MultiRaftManager.delete_group`. It
+        requires the ``operate`` right.
+
+        Raises:
+            GroupNotFoundError: no group has this name.
+            OutcomeUnknownError: the response was lost. The request is not repeated, because it
+                could delete a new group of the same name.
+            NotAllowedError, ConfigError, NotLeaderError, TransportError: see `create_group`.
+
+        *Cancellation:* the group may still be deleted.
+        """
+        check_name(name)
+        await self._call("delete-group", name, is_idempotent=False)
+        self._proxies.renew(name, None)
+
+    async def plan(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
+        """See `MultiRaftManager.plan`. It requires the ``read`` right.
+
+        Raises:
+            NotAllowedError, ConfigError, NotLeaderError, TransportError: see `create_group`.
+
+        *Cancellation:* has no side effects.
+        """
+        return [*map(_read_move, await self._call("plan", list(without)))]
+
+    async def rebalance(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
+        """See `MultiRaftManager.rebalance`. It requires the ``operate`` right.
+
+        Raises:
+            NotAllowedError, ConfigError, NotLeaderError, TransportError: see `create_group`.
+
+        *Cancellation:* the moves may still be made.
+        """
+        return [*map(_read_move, await self._call("rebalance", list(without)))]
+
+    async def _call(self, method: str, *arguments: Any, is_idempotent: bool = True) -> Any:
+        """Call a method of the group directory, and retry while the cluster is starting."""
+        self._guard.check(f"Cluster.{method.replace('-', '_')}")
+        transient: tuple[type[Exception], ...] = (TransportError, GroupStoppedError)
+        if method == "create-group":
+            transient += (PlacementError,)
+        while True:
+            try:
+                return await self._pool.call_any(method, *arguments, is_idempotent=is_idempotent)
+            except transient:
+                if not (is_idempotent and self._pool.is_starting) or self._pool.has_ended:
+                    raise
+            await trio.sleep(_STARTING_PAUSE)
+
+    def tail(self, group_id: GroupId | str, *, after: Index = 0) -> RemoteTail:
         """Iterate over the entries that a group applies after index `after`, in log order.
 
-        Use it as ``async for entry in cluster.tail(7, after=index)``; see `RaftGroup.tail`. If a
-        node fails, the iterator switches to another without skipping or repeating entries. To
-        resume later, store the last index you saw. If the group is re-created during the iteration,
-        the iterator yields a `Reset` to index 0.
+        Use it as ``async for entry in cluster.tail(7, after=index)``, with a group's name or id;
+        see `RaftGroup.tail`. If a node fails, the iterator switches to another without skipping or
+        repeating entries. To resume later, store the last index you saw. If a numbered group is
+        re-created during the iteration, the iterator yields a `Reset` to index 0.
         """
+        check_target(group_id)
         return RemoteTail(RemoteGroup(self._pool, group_id, None), after)
 
     async def _end_sessions(self) -> None:
-        """Close this client's sessions, so that the groups can drop their cached results."""
-        with trio.move_on_after(_END_SESSIONS_TIMEOUT):
-            async with trio.open_nursery() as nursery:
-                for each in self._objects.values():
-                    nursery.start_soon(calls_of(each).end_session)
+        await self._proxies.end_sessions()
+
+
+def _read_move(row: dict[str, Any]) -> PlannedMove:
+    return PlannedMove(**{field.name: row[field.name] for field in attrs.fields(PlannedMove)})

@@ -6,8 +6,8 @@ import math
 import os
 import socket
 from collections import deque
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import Any, Final, Self
 
@@ -19,7 +19,6 @@ from .._types import GroupKey, NodeId
 from .._wakeup import Wakeup
 from ..sessions import Waiter
 from ..transport import (
-    AnyAddress,
     CallLink,
     Credentials,
     MemoryNetwork,
@@ -54,6 +53,9 @@ from ..wire import (
 
 _WINDOW: Final = 8
 """The flow-control window: how many parts of a stream may be buffered for the reader."""
+
+DEFAULT_CONFIG: Final = TcpTransportConfig(connect_timeout=5, ping_interval=1, read_timeout=4)
+"""The timeouts for calls of replicated objects, which should leave a silent node quickly."""
 
 
 @asynccontextmanager
@@ -91,8 +93,39 @@ async def connect_node(
     if not isinstance(parsed, str):
         check_protected(parsed, config, is_encrypted=tls is not None)
     credentials = None if tls is None else await trio.to_thread.run_sync(Credentials, tls)
+
+    async def open_stream() -> trio.abc.Stream:
+        if network is not None:
+            return await network.dial_client(address)
+        return await _open_stream(parse_address(address))
+
+    if isinstance(parsed, UnixAddress):
+        credentials = None
     hello = Hello(cluster_id, 0, node_id, NO_STORE, 0, CLIENT)
-    stream, welcome = await _dial(parsed, credentials, hello, config.connect_timeout, network)
+    async with _connect(open_stream, address, credentials, hello, config) as connection:
+        yield connection
+
+
+def connect_peer(
+    open_stream: Callable[[], Awaitable[trio.abc.Stream]],
+    address: str,
+    cluster_id: str,
+    node_id: NodeId,
+) -> AbstractAsyncContextManager[Connection]:
+    """Like `connect_node`, for a node whose transport opens and secures the stream."""
+    hello = Hello(cluster_id, 0, node_id, NO_STORE, 0, CLIENT)
+    return _connect(open_stream, address, None, hello, DEFAULT_CONFIG)
+
+
+@asynccontextmanager
+async def _connect(
+    open_stream: Callable[[], Awaitable[trio.abc.Stream]],
+    address: str,
+    credentials: Credentials | None,
+    hello: Hello,
+    config: TcpTransportConfig,
+) -> AsyncIterator[Connection]:
+    stream, welcome = await _dial(open_stream, address, credentials, hello, config.connect_timeout)
     link = CallLink(
         stream,
         frame_bytes_max=welcome.settings.frame_bytes_max,
@@ -105,23 +138,20 @@ async def connect_node(
 
 
 async def _dial(
-    address: AnyAddress | str,
+    open_stream: Callable[[], Awaitable[trio.abc.Stream]],
+    address: str,
     credentials: Credentials | None,
     hello: Hello,
     connect_timeout: float,
-    network: MemoryNetwork | None,
 ) -> tuple[trio.abc.Stream, Welcome]:
     """Open a stream and perform the handshake. Every error message includes the address."""
     cluster_id = hello.cluster_id or (credentials.name.cluster if credentials else "")
     stream: trio.abc.Stream | None = None
     try:
         with trio.fail_after(connect_timeout):
-            if network is not None:
-                stream = await network.dial_client(str(address))
-            else:
-                stream = await _open_stream(parse_address(str(address)))
+            stream = await open_stream()
             try:
-                if credentials is not None and not isinstance(address, UnixAddress):
+                if credentials is not None:
                     stream = await credentials.client_stream(stream)
                 welcome = await greet(stream, hello)
                 mismatch = distrust(stream, cluster_id, welcome.sender)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from ._connection import Connection
 from ._pool import ConnectionPool
@@ -54,7 +54,7 @@ class DeprecatedClusterMembers:
         return self._pool.candidates(first)
 
     async def connection(self, address: str) -> Connection:
-        return await self._pool.connection(address)
+        return cast(Connection, await self._pool.connection(address))
 
     async def run(self) -> None:
         await self._pool.run()

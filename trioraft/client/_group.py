@@ -6,11 +6,17 @@ rejected request, after a lost connection, and periodically.
 
 Commands are applied exactly once because they go through a `Session`, as they do on a member: a
 retried command keeps its sequence number, even on a different connection.
+
+A name is resolved once, at the first call. From then on the view belongs to that group, and never
+to a later one of the same name, whose sessions, indexes and fencing tokens are unrelated.
+
+On a node, a working local replica is preferred to the leader.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -40,10 +46,11 @@ from .._errors import (
 from .._types import EntryId, GroupId, GroupKey, Index, NodeId
 from ..group import AppliedEntry, ReadLevel, Reset, StaleRead
 from ..replicated import Call, CallCodec, Replicated, calls_of
-from ..sessions import LoopGuard, Session, Waiter, encode_open
+from ..sessions import LoopGuard, QueryWaiter, Session, Waiter, encode_open
 from ..wire import RequestKind, encode_value
-from ._connection import Connection
-from ._pool import ConnectionPool
+from ._locate import locate
+from ._placed import PlacedGroup, is_named
+from ._pool import ConnectionPool, Link
 
 T = TypeVar("T")
 logger = logging.getLogger("trioraft.client")
@@ -79,19 +86,31 @@ _WARN_AFTER: Final = 3.0
 class Route:
     """The connection through which a group is reached, and what that node reported about it."""
 
-    connection: Connection
+    connection: Link
     key: GroupKey
     members: dict[NodeId, str]
     entry_bytes_max: int
     knows_versions: bool = False
     """Whether the node supports the ``code-versions`` method."""
+    is_local: bool = False
+    """Whether it leads to a working replica in this process."""
 
 
 class RemoteGroup:
     """Implements `ObjectGroup` for one proxy. Without a proxy, it only locates members."""
 
-    def __init__(self, pool: ConnectionPool, group_id: GroupId, stub: Replicated | None) -> None:
-        self.id: Final = group_id
+    UNKNOWN_ID: Final = -1
+
+    def __init__(
+        self, pool: ConnectionPool, target: GroupId | str, stub: Replicated | None
+    ) -> None:
+        self.id: GroupId = self.UNKNOWN_ID if isinstance(target, str) else target
+        """`UNKNOWN_ID` until `find` has resolved the name."""
+        self.name = target if isinstance(target, str) else None
+        self.is_deleted = False
+        """Whether the directory has confirmed that the group no longer exists."""
+        self._is_absent = False
+        """Whether the directory confirmed in the last search that no group has the name."""
         self.home: Final = LoopGuard()
         self._pool, self._stub = pool, stub
         self._route: Route | None = None
@@ -112,8 +131,11 @@ class RemoteGroup:
         self._calls = 0
         self._has_warned = False
 
-    # --- ObjectGroup
-    # ----------------------------------------------------------------------------------
+    @property
+    def _label(self) -> str:
+        return str(self.id) if self.name is None else repr(self.name)
+
+    # --- ObjectGroup ------------------------------------------------------------------------------
 
     def begin_session(self) -> Session:
         """See `RaftGroup.begin_session`."""
@@ -134,7 +156,7 @@ class RemoteGroup:
         if self._calls >= pool.calls_max:
             await trio.sleep(_BACKOFF_MIN)
             raise BusyError(
-                f"{self._calls} calls to group {self.id} are in flight, which is the calls_max"
+                f"{self._calls} calls to group {self._label} are in flight, which is the calls_max"
                 " limit: reduce the concurrency"
             )
         started, pause = trio.current_time(), _BACKOFF_MIN
@@ -154,11 +176,13 @@ class RemoteGroup:
                 # NB: a node that has just started accepts calls before it has opened its groups.
                 if not isinstance(last_error, GroupNotFoundError):
                     missing_since = now
-                elif now >= missing_since + _WARN_AFTER:
+                elif self.is_deleted or (
+                    not pool.is_starting and (self._is_absent or now >= missing_since + _WARN_AFTER)
+                ):
                     raise last_error
-                if waited >= pool.patience:
-                    text = f"group {self.id} has not responded for {waited:.1f} s: {last_error}"
-                    raise NotLeaderError(None, text) from last_error
+                if waited >= pool.patience and not pool.is_starting:
+                    text = f"group {self._label} has not responded for {waited:.1f} s"
+                    raise NotLeaderError(None, f"{text}: {last_error}") from last_error
                 self._warn_if_slow(waited, last_error)
                 if route is self._route and not isinstance(last_error, BusyError):
                     self._route = None
@@ -170,7 +194,7 @@ class RemoteGroup:
     def _warn_if_slow(self, waited: float, last_error: RaftError) -> None:
         if waited >= _WARN_AFTER and not self._has_warned:
             self._has_warned = True
-            logger.warning("calls to group %d are still being retried: %s", self.id, last_error)
+            logger.warning("calls to group %s are still being retried: %s", self._label, last_error)
 
     async def read(self, query: Any, *, level: ReadLevel = "linearizable") -> Any:
         """See `RaftGroup.read`. ``follower`` and ``stale`` reads are spread over the members, and
@@ -241,18 +265,19 @@ class RemoteGroup:
     def log_failure(self, failure: CommandFailedError, error: Exception) -> None:
         """Do nothing: method bodies never run in a client."""
 
-    # --- routing
-    # --------------------------------------------------------------------------------------
+    # --- routing ----------------------------------------------------------------------------------
 
     async def ask(self, route: Route, kind: RequestKind, payload: bytes) -> Any:
         """Send a request to the leader, without retries, and return the response."""
-        waiter = Waiter()
+        waiter = QueryWaiter(math.inf) if kind is RequestKind.QUERY else Waiter()
         number = await route.connection.ask(route.key, kind, payload, waiter)
         try:
             answer = await waiter.wait()
         except trio.Cancelled:
-            if kind is RequestKind.QUERY:
+            if isinstance(waiter, QueryWaiter):
                 route.connection.cancel(number)
+                if waiter.on_leave is not None:  # set by a local replica
+                    waiter.on_leave()
             raise
         self._has_warned = False
         return answer
@@ -275,16 +300,23 @@ class RemoteGroup:
         """
         started = trio.current_time()
         # Check before locking: even a free trio.Lock admits only one task per event-loop pass.
-        if self._route is None or self._route.connection.has_ended:
+        route = self._usable_route()
+        if route is None:
             async with self._search_lock:
                 if self._last_failure is not None and self._last_failure[0] >= started:
                     raise self._last_failure[1]  # concurrent callers share one search
-                if self._route is None or self._route.connection.has_ended:
-                    self._route = await self._search()
+                route = self._route = self._usable_route() or await self._search()
         elif started >= self._refresh_at:
             self._refresh_at = started + _REFRESH_INTERVAL
             self._pool.start_soon(self._refresh)
-        return self._route
+        return route
+
+    def _usable_route(self) -> Route | None:
+        """Return the cached route, unless it has ended or a local replica has come or gone."""
+        route = self._route
+        if route is None or route.connection.has_ended:
+            return None
+        return route if route.is_local == (self._pool.local(self.id) is not None) else None
 
     async def _refresh(self) -> None:
         """Refresh the leader and the version in use."""
@@ -292,31 +324,86 @@ class RemoteGroup:
             try:
                 self._route = await self._search()
             except RaftError as error:
-                logger.debug("group %d: %s", self.id, error)
+                logger.debug("group %s: %s", self._label, error)
 
     async def _search(self) -> Route:
-        """Query the nodes that may host the group, and return a route to its leader."""
+        """Return a route to the local replica if there is one, and otherwise to the leader."""
         self._refresh_at = trio.current_time() + _REFRESH_INTERVAL
+        try:
+            if self.id == self.UNKNOWN_ID:
+                await self._resolve()
+            elif self.is_deleted:
+                raise self._deleted_error()
+            if (local := self._pool.local(self.id)) is not None:
+                return self._adopt(local, await local.call("object", self.id), is_local=True)
+            return await self._search_nodes()
+        except (NotLeaderError, GroupNotFoundError) as error:
+            self._last_failure = trio.current_time(), error
+            raise
+
+    async def _search_nodes(self) -> Route:
         reasons: dict[str, RaftError] = {}
         for addresses in self._pool.candidates(self._members.values()):
             found = await self._ask_nodes(addresses, reasons)
             if found is not None:
                 connection, info = found
                 return await self._prefer_leader(connection, info)
-        texts = "; ".join(dict.fromkeys(explain(error) for error in reasons.values()))
-        if reasons and all(isinstance(error, GroupNotFoundError) for error in reasons.values()):
-            text = f"no node of the cluster has group {self.id}"
-            last_error: RaftError = GroupNotFoundError(f"{text}: {texts}")
-        else:
-            last_error = NotLeaderError(None, f"no leader of group {self.id} is reachable: {texts}")
-        self._last_failure = trio.current_time(), last_error
-        raise last_error
+        errors = reasons.values()
+        is_hosted = any(isinstance(error, NotLeaderError) for error in errors)
+        is_listed = is_named(self.id) and not is_hosted and await self._confirm_listed()
+        texts = "; ".join(dict.fromkeys(map(explain, errors)))
+        if errors and not is_listed and all(isinstance(e, GroupNotFoundError) for e in errors):
+            raise GroupNotFoundError(f"no node of the cluster has group {self._label}: {texts}")
+        raise NotLeaderError(None, f"no leader of group {self._label} is reachable: {texts}")
+
+    async def _resolve(self) -> None:
+        """Bind this view to the group that has its name now."""
+        self._is_absent = False
+        group = await locate(self._pool, self.name or "")
+        if group is None:
+            self._is_absent = True
+            raise GroupNotFoundError(
+                f"there is no group {self._label}: create it with create_group, or run `trioraft"
+                " list-groups` to see those that exist"
+            )
+        self.id = group.id
+        self._note_members(group)
+
+    async def _confirm_listed(self) -> bool:
+        """Return whether the directory lists a named group that no node seems to have.
+
+        Raises:
+            GroupNotFoundError: it certainly does not.
+        """
+        try:
+            # By name if possible: a client that is restricted to it may not ask about other ids.
+            group = await locate(self._pool, self.name or self.id)
+        except (NotLeaderError, ConfigError):
+            return False
+        # NB: ids grow, so a lower one comes from a lagging directory replica.
+        if group is None or group.id > self.id:
+            # An id that has never been seen in use may still be assigned.
+            self.is_deleted = self.name is not None or self.key is not None
+            if self.is_deleted:
+                raise self._deleted_error()
+            raise GroupNotFoundError(f"there is no group {self.id}: it may have been deleted")
+        self._note_members(group)
+        return True
+
+    def _note_members(self, group: PlacedGroup) -> None:
+        self._members = {node_id: self._pool.address_of(node_id) for node_id in group.nodes}
+
+    def _deleted_error(self) -> GroupNotFoundError:
+        return GroupNotFoundError(
+            f"group {self._label} was deleted: if it has been created again, call open() again to"
+            " use the new group"
+        )
 
     async def _ask_nodes(
         self, addresses: list[str], reasons: dict[str, RaftError]
-    ) -> tuple[Connection, dict[str, Any]] | None:
+    ) -> tuple[Link, dict[str, Any]] | None:
         """Query several nodes concurrently, and return the first response that names a leader."""
-        found: tuple[Connection, dict[str, Any]] | None = None
+        found: tuple[Link, dict[str, Any]] | None = None
         failure: RaftError | None = None
 
         async def ask(address: str) -> None:
@@ -356,7 +443,7 @@ class RemoteGroup:
                 reasons.setdefault(address, TransportError("timeout", None, text))
         return found
 
-    async def _prefer_leader(self, connection: Connection, info: dict[str, Any]) -> Route:
+    async def _prefer_leader(self, connection: Link, info: dict[str, Any]) -> Route:
         """Connect to the leader if possible. Otherwise keep `connection`, whose node forwards
         requests.
         """
@@ -369,6 +456,10 @@ class RemoteGroup:
                     connection = leader
                 except RaftError as error:
                     logger.debug("cannot connect to the leader of group %d: %s", self.id, error)
+        return self._adopt(connection, info, is_local=False)
+
+    def _adopt(self, connection: Link, info: dict[str, Any], *, is_local: bool) -> Route:
+        """Check and record what a node has reported about the group, and return the route."""
         key = GroupKey(self.id, info["incarnation"])
         if key != self.key:  # the group was re-created, so cached indexes and versions are invalid
             self.key, self._seen, self._seen_before = key, 0, max(self._seen, self._seen_before)
@@ -377,8 +468,9 @@ class RemoteGroup:
                 calls.version = calls.level = 0
         self._check(info)
         self._members = info["members"]
+        knows_versions = "feature_level" in info
         return Route(
-            connection, key, info["members"], info["entry_bytes_max"], "feature_level" in info
+            connection, key, info["members"], info["entry_bytes_max"], knows_versions, is_local
         )
 
     def _check(self, info: dict[str, Any]) -> None:
@@ -392,18 +484,18 @@ class RemoteGroup:
         own = type(self._stub).__name__
         if info["class"] != own:
             raise ConfigError(
-                f"group {self.id} has a {info['class']}, but was opened as {own}: use the class"
-                " that the nodes pass to add_group"
+                f"group {self._label} has a {info['class']}, but was opened as {own}: use the class"
+                f" that {'it was created with' if self.name else 'the nodes pass to add_group'}"
             )
         calls = calls_of(self._stub)
         calls.version = max(calls.version, info["version"])
         calls.level = max(calls.level, info.get("feature_level", 0))
 
-    async def member(self) -> Connection:
-        """Return a connection to a member, chosen round-robin."""
+    async def member(self) -> Link:
+        """Return a link to the local replica, or else to a member that is chosen round-robin."""
         route = await self.find()
         addresses = [address for address in route.members.values() if address]
-        if not addresses:
+        if route.is_local or not addresses:
             return route.connection
         with trio.move_on_after(self._pool.reach_timeout):
             try:

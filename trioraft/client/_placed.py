@@ -6,6 +6,7 @@ from typing import Final
 
 import attrs
 
+from .._errors import ConfigError, repr_of
 from .._types import GroupId, NodeId
 
 PLACED_IDS: Final = range(10**12, 2 * 10**12)
@@ -44,3 +45,11 @@ class PlannedMove:
 def is_named(group_id: object) -> bool:
     """Whether this id can belong to a named group."""
     return type(group_id) is int and PLACED_IDS.start < group_id < PLACED_IDS.stop
+
+
+def check_name(name: object) -> None:
+    """Raise `ConfigError` unless a group can have this name."""
+    if type(name) is not str or not name.isprintable() or not 1 <= len(name) <= 200:
+        raise ConfigError(
+            f"a group name must be a printable string of 1 to 200 characters, not {repr_of(name)}"
+        )

@@ -40,12 +40,13 @@ leader's node. The router there submits it with a `RemoteToken`, which sends the
 - Groups: `_admission` (adding and removing), `_hosting` (running), `_balance` (bulk leadership
   transfers), `_lease_promise`, `_versions` (application code versions).
 - Traffic: `_node` (the node as its groups see it), `_router` (incoming), `_dispatcher` (outgoing),
-  `_forwards`, `_snapshot_traffic`.
+  `_forwards`, `_snapshot_traffic`, `_calling` (calls to groups on any node).
 - Peers and time: `_peers` (node heartbeats and liveness), `_address_book`, `_certificates`,
   `_clock`, `_ticker`.
 - `admin/`: status, health checks, backups and the client service. `placement/`: named groups.
 """
 
+from ..client import PlacedGroup as PlacedGroup, PlannedMove as PlannedMove
 from ._certificates import read_certificates as read_certificates
 from ._config import (
     MachineFactory as MachineFactory,
@@ -67,5 +68,4 @@ from .admin._report import (
     why_not_live as why_not_live,
     why_not_ready as why_not_ready,
 )
-from .placement._directory import DIRECTORY as DIRECTORY, PlacedGroup as PlacedGroup
-from .placement._plan import PlannedMove as PlannedMove
+from .placement._directory import DIRECTORY as DIRECTORY

@@ -23,13 +23,13 @@ from .._errors import (
 )
 from .._machine import StateMachine
 from .._types import NOTHING, EntryId, GroupId, GroupKey, Member, NodeId
+from ..client import PLACED_IDS
 from ..core import Configuration, GroupConfig
 from ..group import Driver, RaftGroup, defines
 from ..storage import EVERY_NUMBER, GroupRecord, MultiRaftStorage, RecoveredGroup
 from ._hosting import Hosting, check_machine
 from ._lease_promise import LeasePromise
 from ._peers import Peers
-from .placement._directory import PLACED_IDS
 
 
 class Admission:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import TypeVar
+from typing import Any, TypeVar, cast
 
 import attrs
 import trio
@@ -22,17 +22,18 @@ from .._errors import (
 )
 from .._machine import StateMachine
 from .._types import EntryId, GroupId, NodeId
+from ..client import PlacedGroup, PlannedMove, check_target
 from ..core import GroupConfig
 from ..group import RaftGroup
 from ..observe import Counters, SettingDiffers
+from ..replicated import Replicated
 from ._balance import hand_over, plan_balance
+from ._calling import GroupCaller
 from ._config import Rights
 from ._parts import ManagerBase, NodeParts
 from ._peers import PeerStatus
 from .admin._service import NodeService
-from .placement._directory import PlacedGroup
 from .placement._placement import Placement
-from .placement._plan import PlannedMove
 
 T = TypeVar("T", bound=StateMachine)
 
@@ -78,6 +79,7 @@ class MultiRaftManager(ManagerBase):
         self, parts: NodeParts, clients: Mapping[str, Rights], placement: Placement | None
     ) -> None:
         super().__init__(parts, NodeService(self, clients), placement)
+        self._caller = GroupCaller(parts, self.service)
         self.bound_addresses: tuple[str, ...] = ()
         """The addresses that the node listens on, with the ports actually bound."""
 
@@ -116,19 +118,41 @@ class MultiRaftManager(ManagerBase):
         """
         return self._parts.admission.get(group_id)
 
-    def open(self, group_id: GroupId, kind: type[T]) -> T:
-        """Return the replicated object of a group on this node, like `Cluster.open` for clients.
+    def open(self, group_id: GroupId | str, kind: type[T]) -> T:
+        """Return the replicated object of a group, wherever its replicas are.
+
+        For a name, or the id of a group that is not on this node, the result is a proxy like that
+        of `Cluster.open`, but its calls have no timeout. It uses the local replica whenever there
+        is one, and follows the group when it moves. It has all rights.
+
+        For the id of a group on this node, the result is the replica's own object, which has the
+        attributes too. It stops with that replica, so open a named group by its name.
+
+        Args:
+            group_id: the group's name or id.
 
         Raises:
-            ConfigError: the group's object is not an instance of `kind`.
-            GroupNotFoundError, CorruptLogError: as for `get_group`.
+            ConfigError: an argument is invalid, or the local object is not an instance of `kind`.
+            GroupNotFoundError, CorruptLogError: as for `get_group`, if the group is on this node's
+                disk or the node has no peers. Otherwise, the proxy's calls raise the errors.
         """
+        check_target(group_id)
+        if isinstance(group_id, str) or self._is_elsewhere(group_id, kind):
+            return cast(T, self._caller.open(group_id, cast(Any, kind)))
         machine = self.get_group(group_id).machine
         if not isinstance(machine, kind):
             raise ConfigError(
                 f"group {group_id} has an object of class {class_of(machine)}, not {repr_of(kind)}"
             )
         return machine
+
+    def _is_elsewhere(self, group_id: GroupId, kind: Any) -> bool:
+        """Whether only other nodes can have the group, and a proxy could call it there."""
+        found = self._parts.storage.recovered.get(group_id)
+        is_here = group_id in self.groups or (found is not None and found.tombstone is None)
+        has_peers = bool(self.addresses.keys() - {self.node_id})
+        has_no_proxy = isinstance(kind, type) and not issubclass(kind, Replicated)
+        return has_peers and not (is_here or has_no_proxy)
 
     def status(self) -> NodeStatus:
         """Return the node's current status."""
@@ -326,7 +350,9 @@ class MultiRaftManager(ManagerBase):
         *Cancellation:* the group may still be created. Calling again returns it.
         """
         self._guard.check()
-        return await self.placement.create(name, kind, replicas)
+        group = await self.placement.create(name, kind, replicas)
+        self._caller.renew(name, group)
+        return group
 
     async def resize_group(self, name: str, *, replicas: int) -> None:
         """Raise a named group's target number of replicas.
@@ -355,7 +381,9 @@ class MultiRaftManager(ManagerBase):
         *Cancellation:* has no effect.
         """
         self._guard.check()
-        return await self.placement.find(name)
+        group = await self.placement.find(name)
+        self._caller.renew(name, group)
+        return group
 
     async def list_groups(self) -> list[PlacedGroup]:
         """Return all named groups, sorted by name.
@@ -382,6 +410,7 @@ class MultiRaftManager(ManagerBase):
         """
         self._guard.check()
         await self.placement.delete(name)
+        self._caller.renew(name, None)
 
     async def plan(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
         """Return the moves that `rebalance` would make, with their reasons, without making them.

@@ -140,6 +140,8 @@ class NodeRuntime:
                 given.settings(),
             ),
             storage=given.storage,
+            transport=given.transport,
+            nursery=groups,
             clock=self._clock,
             node=self._node,
             router=self._router,

@@ -184,7 +184,9 @@ def test_each_method_requires_a_valid_right() -> None:
 
 
 @pytest.mark.parametrize(
-    "arguments", [{"may": {"write"}}, {"may": 5}, {"groups": 7}, {"groups": {"7"}}], ids=repr
+    "arguments",
+    [{"may": {"write"}}, {"may": 5}, {"groups": 7}, {"groups": {7.0}}, {"groups": "jobs"}],
+    ids=repr,
 )
 def test_invalid_rights_are_rejected(arguments: Any) -> None:
     with pytest.raises(ConfigError):

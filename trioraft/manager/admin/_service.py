@@ -5,7 +5,7 @@ row. The function receives the manager and the client's arguments, which are dec
 validated. It must return a serializable value, and its errors are sent to the client.
 
 Rights are assigned by the name in the client's certificate (`clients` of `open_manager`), and
-default to ``read``. Without TLS, every client has all rights.
+default to ``read``. Without TLS, every client has all rights. `_access` has the checks.
 
 In file order: the methods, their table, and `NodeService`, which dispatches requests.
 """
@@ -13,10 +13,11 @@ In file order: the methods, their table, and `NodeService`, which dispatches req
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import attrs
 import trio
@@ -26,13 +27,13 @@ from ..._errors import (
     ConfigError,
     EntryTooLargeError,
     GroupNotFoundError,
-    NotAllowedError,
     OutcomeUnknownError,
     RaftError,
     check_flag,
     repr_of,
 )
 from ..._types import GroupId, GroupKey, Index, NodeId
+from ...client import CONFIRM_TIMEOUT, PlacedGroup, check_target
 from ...group import AppliedEntry, RaftGroup, ReadLevel, driver_of
 from ...replicated import Replicated, calls_of, check_call, library_method
 from ...sessions import OWNERS_LEVEL, check_entry, command_of, encode_open, is_opening, with_owner
@@ -40,7 +41,8 @@ from ...transport import Caller, Reply, SendPiece
 from ...wire import Ask, RequestKind
 from .._config import Right, Rights
 from .._parts import parts_of
-from ..placement._directory import DIRECTORY, PlacedGroup
+from ..placement._directory import DIRECTORY, Directory
+from ._access import Access
 from ._backup import send_backup
 from ._report import ROWS_MAX, group_report, group_rows, node_report
 
@@ -131,6 +133,25 @@ async def _create_group(
 
 async def _find_group(manager: MultiRaftManager, name: str) -> dict[str, Any]:
     return _describe(await manager.find_group(name))
+
+
+async def _locate_group(manager: MultiRaftManager, target: GroupId | str) -> dict[str, Any]:
+    """Look up a named group by name or id, even if the directory has no quorum.
+
+    Returns the ``group`` or None, whether the directory's leader confirmed that this
+    ``is_current``, and the ``index`` that it reflects.
+    """
+    check_target(target)
+    _ = manager.placement  # raises if this node has none
+    replica, is_current = manager.get_group(DIRECTORY), False
+    driver = driver_of(replica)
+    with trio.move_on_after(CONFIRM_TIMEOUT), suppress(RaftError):
+        await driver.retries.read(replica.read_barrier)
+        is_current = True
+    directory = cast(Directory, replica.machine)
+    group_id = directory.names.get(target) if isinstance(target, str) else target
+    group = _describe(directory.describe(group_id)) if group_id in directory.groups else None
+    return {"group": group, "is_current": is_current, "index": driver.applier.applied_index}
 
 
 async def _list_groups(
@@ -344,6 +365,10 @@ class Method:
     restricted to groups, unless `right` is None.
     """
     is_stream: bool = False
+    is_lookup: bool = False
+    """Whether it looks up the named group in its first argument, which the client must have access
+    to.
+    """
 
 
 METHODS: Final[dict[str, Method]] = {
@@ -357,7 +382,8 @@ METHODS: Final[dict[str, Method]] = {
     "forget-node": Method(_forget_node, "operate"),
     "forget-store": Method(_forget_store, "operate"),
     "create-group": Method(_create_group, "operate"),
-    "find-group": Method(_find_group, "read"),
+    "find-group": Method(_find_group, None, is_lookup=True),
+    "locate-group": Method(_locate_group, None, is_lookup=True),
     "list-groups": Method(_list_groups, "read"),
     "resize-group": Method(_resize_group, "operate"),
     "delete-group": Method(_delete_group, "operate"),
@@ -382,14 +408,11 @@ _REQUEST_RIGHTS: Final[dict[RequestKind, Right]] = {
 """The group requests that clients may send, and the right that each requires."""
 
 
-_READER: Final = Rights()
-
-
 class NodeService:
     """Implements `Service`: checks a client's rights and dispatches its requests."""
 
     def __init__(self, manager: MultiRaftManager, clients: Mapping[str, Rights]) -> None:
-        self._manager, self._clients = manager, clients
+        self._manager, self._access = manager, Access(manager, clients)
 
     async def call(
         self, caller: Caller, method: str, arguments: Sequence[Any], send: SendPiece | None
@@ -403,7 +426,7 @@ class NodeService:
             )
         if caller.name is not None:
             group_id = arguments[0] if found.of_group and arguments else None
-            self._check_rights(caller.name, repr(method), found.right, group_id)
+            self._access.check(caller.name, repr(method), found.right, group_id)
         if found.is_stream is (send is None):
             right = "Connection.stream" if found.is_stream else "Connection.call"
             raise ConfigError(f"{method!r} must be called with {right}")
@@ -415,8 +438,26 @@ class NodeService:
         await trio.lowlevel.checkpoint()
         if found.of_group:
             self._check_group(arguments[0])
+        if found.is_lookup and caller.name is not None:
+            return await self._look_up(caller.name, partial(found.run, *given), arguments[0])
         result = found.run(*given)
         return await result if inspect.isawaitable(result) else result
+
+    async def _look_up(self, client: str, run: Callable[[], Awaitable[Any]], target: Any) -> Any:
+        """Run ``find-group`` or ``locate-group``, and hide groups that the client may not use."""
+        allowed = self._access.check_lookup(client, target)
+        if allowed is None:
+            return await run()
+        try:
+            result = await run()
+        except GroupNotFoundError:
+            raise self._access.rejection(client) from None
+        group = result.get("group", result)
+        if group is not None and not allowed.isdisjoint((group["id"], group["name"])):
+            return result
+        if result.get("is_current", True):
+            raise self._access.rejection(client)
+        return result | {"group": None}
 
     def ask(self, caller: Caller, request: Ask, reply: Reply) -> None:
         """See `Service.ask`."""
@@ -436,7 +477,7 @@ class NodeService:
         if caller.name is not None:
             # NB: a directory command can delete any group.
             needed: Right = "operate" if key.group_id == DIRECTORY else right
-            self._check_rights(caller.name, f"this {right}", needed, key.group_id)
+            self._access.check(caller.name, f"this {right}", needed, key.group_id)
         group = self._manager.get_group(key.group_id)
         machine = _replicated(group)
         if group.key != key:
@@ -457,25 +498,10 @@ class NodeService:
             # NB: an unknown command would stop every replica.
             announced = partial(parts_of(self._manager).node.versions.announced, driver_of(group))
             if (name := check_call(machine, command, announced)) and caller.name is not None:
-                self._check_rights(caller.name, f"{name}()", "operate", key.group_id)
+                self._access.check(caller.name, f"{name}()", "operate", key.group_id)
         if caller.name is not None and driver_of(group).leader_supports(OWNERS_LEVEL):
             payload = with_owner(caller.name, payload)
         return group, payload
-
-    def _check_rights(self, name: str, what: str, right: Right | None, group_id: Any) -> None:
-        rights, node = self._clients.get(name, _READER), self._manager.node_id
-        if right not in rights.may and (right is not None or not rights.may):
-            raise NotAllowedError(
-                f"client {name!r} has no right to {right or 'do anything'} on node {node}, which"
-                f" {what} requires: grant it in `clients` of open_manager"
-            )
-        if rights.groups is None or (right is None and group_id is None):
-            return
-        if type(group_id) is not int or group_id not in rights.groups:
-            allowed = ", ".join(map(str, sorted(rights.groups))) or "none"
-            raise NotAllowedError(
-                f"client {name!r} may only access these groups on node {node}: {allowed}"
-            )
 
     def _check_group(self, group_id: Any) -> None:
         if type(group_id) is not int:

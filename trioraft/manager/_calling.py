@@ -1,0 +1,150 @@
+"""How a node calls any group of its cluster, wherever the replicas are.
+
+The node is a client of its own cluster: it uses the client's proxies, sessions and retries, with a
+pool that has two kinds of links. `_OwnLink` enters the node's own client service without a
+connection, and is used whenever the node has a working replica. Other links are client connections
+that the node's transport opens.
+
+A session lives in the group and not in a link, so a command is applied once even if its attempts
+take different links.
+
+Peers see the node's certificate, which has all rights. That grants nothing new, because a node can
+already send any Raft message.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Any, Final, TypeVar
+
+import trio
+
+from .._errors import GroupStoppedError, RaftError, TransportError
+from .._types import GroupId, GroupKey, NodeId
+from ..client import Connection, ConnectionPool, Link, PlacedGroup, Proxies, connect_peer
+from ..replicated import Replicated
+from ..transport import Caller, Reply, Service
+from ..wire import Ask, RequestKind
+from ._parts import NodeParts
+
+T = TypeVar("T", bound=Replicated)
+
+_HERE: Final = "this node"
+"""The address of `_OwnLink` in the pool."""
+
+_CALLER: Final = Caller(_HERE, None)
+
+
+class GroupCaller:
+    """Opens proxies on a node. It has no task or connection until the first one is opened."""
+
+    def __init__(self, parts: NodeParts, service: Service) -> None:
+        self._parts, self._service = parts, service
+        self._proxies: Proxies | None = None
+
+    def open(self, target: GroupId | str, kind: type[T]) -> T:
+        """Return a proxy that follows its group; see `MultiRaftManager.open`.
+
+        Raises:
+            RaftError: the node is stopping.
+        """
+        if self._parts.hosting.is_stopping:
+            raise RaftError(f"node {self._parts.node_id} is stopping")
+        if self._proxies is None:
+            pool = _NodePool(self._parts, self._service)
+            self._parts.nursery.start_soon(pool.run)
+            self._proxies = Proxies(pool)
+        return self._proxies.open(target, kind)
+
+    def renew(self, name: str, current: PlacedGroup | None) -> None:
+        """See `Proxies.renew`."""
+        if self._proxies is not None:
+            self._proxies.renew(name, current)
+
+
+class _NodePool(ConnectionPool):
+    """Takes its addresses from the address book. Like calls on a member, calls have no timeout."""
+
+    def __init__(self, parts: NodeParts, service: Service) -> None:
+        super().__init__(
+            [],
+            self._connect,
+            patience=math.inf,
+            calls_max=parts.hosting.config.calls_max,
+            reach_timeout=2.0,
+        )
+        self._parts, self._own = parts, _OwnLink(parts, service)
+
+    @property
+    def has_ended(self) -> bool:
+        return self._parts.hosting.is_stopping
+
+    def local(self, group_id: GroupId) -> Link | None:
+        hosting = self._parts.hosting
+        if hosting.is_stopping:
+            raise GroupStoppedError(group_id, RaftError(f"node {self._own.node_id} is stopping"))
+        group = hosting.running.get(group_id)
+        if group is None and (key := hosting.key_of(group_id)) is not None:
+            group = hosting.find(key)
+        if group is None or group.core.is_removed or group.applier.halted is not None:
+            return None
+        return self._own if self._own.node_id in group.members() else None
+
+    def address_of(self, node_id: NodeId) -> str:
+        return self._parts.book.addresses().get(node_id, "")
+
+    def candidates(self, first: Iterable[str]) -> Iterator[list[str]]:
+        yield from self._peers(first)
+        # Last, because a replica that `local` has passed over may name a former leader.
+        yield [_HERE]
+
+    def directory_candidates(self) -> Iterator[list[str]]:
+        yield [_HERE]
+        yield from self._peers(())
+
+    def _peers(self, first: Iterable[str]) -> Iterator[list[str]]:
+        addresses = dict(self._parts.book.addresses())
+        addresses.pop(self._own.node_id, None)
+        self._known = [*addresses.values()]
+        return super().candidates(each for each in first if each in self._known)
+
+    async def connection(self, address: str) -> Link:
+        if address in (_HERE, self.address_of(self._own.node_id)):
+            await trio.lowlevel.checkpoint()
+            return self._own
+        return await super().connection(address)
+
+    def _connect(self, address: str) -> AbstractAsyncContextManager[Connection]:
+        parts = self._parts
+        for node_id, known in parts.book.addresses().items():
+            if known == address:
+                opener = partial(parts.transport.open_client_stream, node_id, address)
+                return connect_peer(opener, address, parts.identity.cluster_id, node_id)
+        raise TransportError("away", None, f"node {parts.node_id} knows no peer at {address}")
+
+
+class _OwnLink:
+    """Implements `Link` by calling this node's client service directly."""
+
+    has_ended: Final = False
+
+    def __init__(self, parts: NodeParts, service: Service) -> None:
+        self.node_id: Final = parts.node_id
+        self._running, self._service = parts.hosting.running, service
+
+    async def call(self, method: str, *arguments: Any) -> Any:
+        return await self._service.call(_CALLER, method, arguments, None)
+
+    async def ask(self, group: GroupKey, kind: RequestKind, payload: bytes, reply: Reply) -> int:
+        driver = self._running.get(group.group_id)
+        if driver is not None and driver.leader is None:
+            driver.requests.seek_leader()  # a replica that was removed unawares learns it this way
+        reply.begun = trio.current_time()
+        self._service.ask(_CALLER, Ask(0, group, kind, payload), reply)
+        return 0
+
+    def cancel(self, number: int) -> None:
+        """Do nothing: the group watches a local caller's own waiter."""
