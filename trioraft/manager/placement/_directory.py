@@ -29,7 +29,7 @@ from typing import Final, TypeAlias, TypedDict
 
 from ..._errors import GroupExistsError, GroupNotFoundError, PlacementError
 from ..._types import GroupId, NodeId
-from ...client import PLACED_IDS as PLACED_IDS, PlacedGroup as PlacedGroup
+from ...client import PLACED_IDS, PlacedGroup
 from ...replicated import Replicated, command
 
 DIRECTORY: Final[GroupId] = PLACED_IDS.start

@@ -49,6 +49,7 @@ from ..._errors import (
 )
 from ..._machine import StateMachine
 from ..._types import GroupId, GroupKey, NodeId
+from ...client import PLACED_IDS, PlacedGroup, PlannedMove
 from ...core import Campaign
 from ...group import RaftGroup, driver_of
 from ...observe import Repeats
@@ -59,14 +60,12 @@ from .._config import PlacementConfig
 from ._directory import (
     DIRECTORY,
     DIRECTORY_CLASS,
-    PLACED_IDS,
     Change,
     Directory,
     GroupRow,
     Mark,
-    PlacedGroup,
 )
-from ._plan import PlannedMove, Planner
+from ._plan import Planner
 
 if TYPE_CHECKING:
     from .._parts import NodeParts

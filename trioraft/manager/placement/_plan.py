@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 
 from ..._types import GroupId, NodeId
-from ...client import PlannedMove as PlannedMove
+from ...client import PlannedMove
 from ._directory import Directory, GroupRow, choose
 
 

@@ -207,7 +207,8 @@ def recording_clients(
     def init_and_listen(group: RemoteGroup, *arguments: Any, **options: Any) -> None:
         init(group, *arguments, **options)
         dial: Any = group._pool._dial
-        is_ours = dial.keywords["network"] is network and group.id in histories
+        # A node dials through its transport, without these options.
+        is_ours = getattr(dial, "keywords", {}).get("network") is network and group.id in histories
         if is_ours and group._stub is not None:
             histories[group.id].listen(group._stub)
 
