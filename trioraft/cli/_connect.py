@@ -7,14 +7,16 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from .._discovery import DEFAULT_ADDRESS, FILES as FILES, Target, discover, split_addresses
+from .. import _discovery
+from .._discovery import Target, discover, split_addresses
 from .._errors import ConfigError, GroupNotFoundError, TransportError
 from .._paths import absolute_path
 from .._types import GroupId, NodeId
 from ..client import Cluster, Connection, connect as connect_cluster, connect_node
 from ..transport import TcpTransportConfig, TlsConfig, parse_address
 
-NODE: Final = DEFAULT_ADDRESS
+NODE: Final = _discovery.DEFAULT_ADDRESS
+FILES: Final = _discovery.FILES
 
 _CONNECT_TIMEOUT: Final = 10.0
 """The connect timeout, in seconds, for the node that the user named."""

@@ -1,0 +1,3 @@
+"""``trioraft dev``: a local cluster of ``trioraft serve`` processes."""
+
+from ._command import add_commands as add_commands
