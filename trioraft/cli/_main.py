@@ -28,6 +28,7 @@ from . import (
     _backup,
     _certificate_commands,
     _completion,
+    _dev,
     _fsck,
     _inspect,
     _node,
@@ -39,6 +40,7 @@ from ._output import EXIT_PROBLEM, EXIT_UNUSABLE, print_error, progress
 from ._parsing import EXIT_CODES_HELP
 
 _SUBJECTS: Final = (
+    _dev,
     _serve,
     _node,
     _objects,
