@@ -1,0 +1,44 @@
+"""Reads the names of groups from a stored replica of the group directory, without a node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from ..._machine import ApplyContext
+from ..._types import GroupId
+from ...core import Entry, EntryKind
+from ...replicated import CallCodec, calls_of
+from ...sessions import SessionTable
+from ...wire import SnapshotDecoder
+from ._directory import DIRECTORY, Directory
+
+
+def replay_names(snapshot: bytes, entries: Iterable[Entry]) -> dict[str, GroupId]:
+    """Return the id of each named group.
+
+    Args:
+        snapshot: the directory's snapshot file, or empty if it has none.
+        entries: its log after the snapshot.
+
+    Raises:
+        SnapshotBytesError, RaftError: the data is corrupt, or from a newer release.
+    """
+    directory, sessions = Directory(), SessionTable(Directory.declared_errors)
+    if snapshot:
+        records = SnapshotDecoder(len(snapshot)).feed(snapshot)
+        sessions = sessions.restored(records)
+        calls_of(directory).level = sessions.level
+        directory.restore(records)
+
+    def run(entry: Entry, payload: bytes) -> tuple[bytes, None]:
+        calls_of(directory).level = sessions.level
+        context = ApplyContext(DIRECTORY, entry.index, entry.term, 0, entry.time)
+        return directory.apply(CallCodec().decode(payload), context), None
+
+    for entry in entries:
+        if entry.kind is EntryKind.SESSION:
+            sessions.apply(entry.index, entry.payload, partial(run, entry))
+        elif entry.kind is EntryKind.COMMAND:
+            run(entry, entry.payload)
+    return directory.names
