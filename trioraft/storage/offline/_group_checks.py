@@ -239,6 +239,8 @@ class GroupDirectoryChecker:
                         f" {entry.index}@{metadata.outline.at(entry.index)}",
                     )
                 group.digests[entry.index - start - 1] = digest_of(entry)
+                if group.entries is not None:
+                    group.entries[entry.index] = entry
 
         self.context.progress(path)
         try:

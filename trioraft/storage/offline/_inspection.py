@@ -58,12 +58,14 @@ async def inspect_directory(
     *,
     deep: bool = False,
     progress: Callable[[str, int], None] = lambda path, size: None,
+    keep: GroupId | None = None,
 ) -> DirectoryReport:
     """Inspect a node's directory without modifying it.
 
     Args:
         deep: read and verify every byte.
         progress: called before each file is read, with its path and the total bytes read so far.
+        keep: a group whose entries a deep inspection returns, in `GroupReport.entries`.
 
     Raises:
         StorageError: ``foreign``: this is not a node's directory; ``format``: a later version wrote
@@ -74,7 +76,7 @@ async def inspect_directory(
     if base_dir.startswith("~"):
         base_dir = locate(base_dir)
     for _ in range(TRIES_MAX):
-        inspector = _Inspector(base_dir, deep, progress)
+        inspector = _Inspector(base_dir, deep, progress, keep)
         try:
             return await inspector.run()
         except FileNotFoundError as error:
@@ -99,6 +101,7 @@ class _Inspector:
     base_dir: str
     deep: bool
     progress: Callable[[str, int], None]
+    keep: GroupId | None
     disk: ReadOnlyDisk = attrs.Factory(ReadOnlyDisk)
     context: InspectionContext = attrs.field(init=False)
 
@@ -356,6 +359,7 @@ class _Inspector:
             }.values()
         )
         if self.deep:
+            group.entries = {} if metadata.group_id == self.keep else None
             group.digests = array(
                 "Q", bytes(8 * (metadata.outline.last_index - metadata.outline.start.index))
             )

@@ -186,7 +186,10 @@ class EntryChecker:
             ]:
                 self._miss(metadata, extent, offset)
                 continue
-            digests = self._context.report.groups[metadata.group_id].digests
+            group = self._context.report.groups[metadata.group_id]
+            if group.entries is not None:
+                group.entries.update((entry.index, entry) for entry in counting)
+            digests = group.digests
             position = extent.first - metadata.outline.start.index - 1
             digests[position : position + len(counting)] = array("Q", map(digest_of, counting))
 

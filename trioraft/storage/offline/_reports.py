@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import attrs
 
 from ..._types import EntryId, GroupId, GroupKey, Index, NodeId, Term
-from ...core import Configuration
+from ...core import Configuration, Entry
 from ...wire import SnapshotManifest
 from .._contract import NodeRecord, PeerRecord, RecoveredGroup
 
@@ -83,6 +83,8 @@ class GroupReport:
     """After a deep inspection: the digest of each entry after the start of the log, or 0 for an
     unreadable entry.
     """
+    entries: dict[Index, Entry] | None = None
+    """The readable entries, if the inspection was asked to keep them."""
     is_damaged: bool = False
     """The group would fail at startup, or a file that it needs is corrupt or missing."""
 
