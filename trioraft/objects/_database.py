@@ -52,7 +52,7 @@ from ..replicated import (
 )
 from ..wire import encode_value
 from ._quota import check_quota
-from ._sqlite import _codes, _import, _in_memory, _quota
+from ._sqlite import _codes, _import, _in_memory, _quota, _select
 from ._sqlite._connection import Connection, Options
 from ._sqlite._levels import behavior_at
 from ._sqlite._store import Database
@@ -322,6 +322,11 @@ class ReplicatedDatabase(Replicated, is_base=True):
         target = absolute_path(path, "the path of the copy")
         await group.insist(group.read_barrier)
         await trio.to_thread.run_sync(database.copy_to, target)
+
+    @of_library(2)
+    @query
+    def _trioraft_select(self, sql: str, parameters: Any) -> tuple[list[str], list[Any]]:
+        return _select.select(cast(Connection, self._trioraft_reader), sql, parameters)
 
     @of_library(1)
     @command
