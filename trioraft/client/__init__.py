@@ -43,3 +43,4 @@ from ._placed import (
 )
 from ._pool import ConnectionPool as ConnectionPool, Link as Link
 from ._proxies import Proxies as Proxies, check_target as check_target
+from ._untyped import identify as identify

@@ -69,3 +69,4 @@ from .admin._report import (
     why_not_ready as why_not_ready,
 )
 from .placement._directory import DIRECTORY as DIRECTORY
+from .placement._replay import replay_names as replay_names
