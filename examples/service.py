@@ -1,4 +1,5 @@
-"""A node for systemd or Kubernetes, configured by environment variables (see ``deploy/``).
+"""A service with an embedded node, configured by environment variables. To run a node without
+writing a program, use ``trioraft serve`` (see ``deploy/``).
 
 It hosts one replicated counter. You can also run a whole cluster on one host:
 

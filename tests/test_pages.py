@@ -465,11 +465,14 @@ def test_the_fencing_token_sql_statement() -> None:
     assert changed == [1, 0, 1, 1]
 
 
-def test_alerts_use_the_metrics_of_their_page() -> None:
-    documented = set(re.findall(r"`(trioraft_\w+)", PAGES["monitoring.md"].read_text()))
+def test_the_scrape_configuration_fits_the_alert_rules() -> None:
     [block] = blocks("monitoring.md", "yaml")
-    for alert in yaml.safe_load(block.code):
-        assert set(re.findall(r"trioraft_\w+", alert["expr"])) <= documented
+    config = yaml.safe_load(block.code)
+    [file], [scrape] = config["rule_files"], config["scrape_configs"]
+    rules = (ROOT / "examples" / "deploy" / file).read_text()
+    assert set(re.findall(r'job="(\w+)"', rules)) == {scrape["job_name"]}
+    documented = set(re.findall(r"`(trioraft_\w+)", PAGES["monitoring.md"].read_text()))
+    assert set(re.findall(r"trioraft_\w+", rules)) <= documented
 
 
 def test_all_kinds_of_blocks_are_known() -> None:

@@ -1,26 +1,51 @@
-# Three nodes on Kubernetes. Create the certificates and the HTTP token first:
+# Three nodes on Kubernetes. Build and push the image from the Dockerfile, and name it below. Then:
 #
-#   trioraft certificates init authority --cluster counter
-#   for node in 1 2 3; do trioraft certificates add-node authority --node $node; done
-#   kubectl create secret generic counter-tls \
-#     $(for node in 1 2 3; do for file in certificate key authorities; do
-#         echo --from-file=node-$node-$file=authority/node-$node/$file.pem; done; done)
-#   kubectl create secret generic counter-token --from-literal=token=$(openssl rand -hex 16)
+#   trioraft certificates init authority --cluster shop
+#   for node in 1 2 3; do trioraft certificates add-node authority --node $node --out tls/trioraft-$((node - 1)); done
+#   kubectl create secret generic trioraft-tls $(cd tls; for file in */*.pem; do echo --from-file=${file/\//-}=tls/$file; done)
+#   kubectl create secret generic trioraft-token --from-literal=token=$(openssl rand -hex 16)
 #   kubectl apply -f kubernetes.yaml
 #
 # A pod keeps its name and its volume when it moves, but its IP address can change, so the nodes address
 # each other by name. An upgrade replaces one pod at a time, and waits until each is ready.
 # A pod whose code cannot replay the log never becomes ready, so a bad release halts at the first pod:
-# `kubectl rollout undo statefulset/counter` reverts it, and `trioraft mark-ready` overrides the check.
+# `kubectl rollout undo statefulset/trioraft` reverts it, and `trioraft mark-ready` overrides the check.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: trioraft
+data:
+  # Clients learn these addresses from the nodes. For clients in other namespaces, write them in full:
+  # trioraft-0.trioraft.NAMESPACE.svc:5001.
+  node.toml: |
+    cluster_id = "shop"
+    listen = "*:5001"
+    data_dir = "/data/node"
+    tls_dir = "/tls"
+    http = "*:8001"
+    http_token_file = "/token/token"
+    log_format = "json"
+
+    [nodes]
+    1 = "trioraft-0.trioraft:5001"
+    2 = "trioraft-1.trioraft:5001"
+    3 = "trioraft-2.trioraft:5001"
+
+    [clients.ops]
+    may = ["read", "operate"]
+
+    [clients.app]
+    may = ["command", "query"]
+---
 apiVersion: v1
 kind: Service
 metadata:
-  name: counter
+  name: trioraft
 spec:
   clusterIP: None
   # The nodes have to find each other before they are ready.
   publishNotReadyAddresses: true
-  selector: {app: counter}
+  selector: {app: trioraft}
   ports:
     - {name: raft, port: 5001}
     - {name: http, port: 8001}
@@ -28,51 +53,66 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: counter
+  name: trioraft
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app: counter}
+    matchLabels: {app: trioraft}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: counter
+  name: trioraft
 spec:
-  serviceName: counter
+  serviceName: trioraft
   replicas: 3
   # After a full stop, no pod becomes ready without a majority, so they must all start at once.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {app: counter}
+    matchLabels: {app: trioraft}
   template:
     metadata:
-      labels: {app: counter}
+      labels: {app: trioraft}
     spec:
       terminationGracePeriodSeconds: 60
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels: {app: counter}
+                matchLabels: {app: trioraft}
       containers:
-        - name: counter
-          image: counter:1  # your image, with Python, trioraft[http,metrics] and service.py
-          command: [python, service.py]
+        - name: trioraft
+          image: trioraft:1  # your image
+          command: [trioraft, serve, /etc/trioraft/node.toml]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           env:
-            - {name: TRIORAFT_NODES, value: "1=counter-0.counter:5001,2=counter-1.counter:5001,3=counter-2.counter:5001"}
-            - {name: TRIORAFT_LISTEN, value: "*:5001"}
-            - {name: TRIORAFT_DATA, value: /data/node}
-            - {name: TRIORAFT_CLUSTER, value: counter}
-            - {name: TRIORAFT_TLS, value: /tls}
-            - {name: TRIORAFT_HTTP, value: "*:8001"}
-            - name: TRIORAFT_TOKEN
+            # The node finds its id by looking up this name in `nodes`.
+            - name: TRIORAFT_NODE_ID
               valueFrom:
-                secretKeyRef: {name: counter-token, key: token}
+                fieldRef: {fieldPath: metadata.name}
           ports:
             - {name: raft, containerPort: 5001}
             - {name: http, containerPort: 8001}
+          resources:
+            requests: {cpu: 500m, memory: 512Mi}
+          # A node with a large log takes a while to open it.
+          startupProbe:
+            httpGet: {path: /health/live, port: http}
+            periodSeconds: 2
+            failureThreshold: 300
           readinessProbe:
             httpGet: {path: /health/ready, port: http}
             periodSeconds: 2
@@ -82,21 +122,24 @@ spec:
             failureThreshold: 6
           volumeMounts:
             - {name: data, mountPath: /data}
-            - {name: tls, mountPath: /tls, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+            - {name: config, mountPath: /etc/trioraft, readOnly: true}
+            - {name: token, mountPath: /token, readOnly: true}
+            # Only this pod's files are mounted, although its host's kubelet reads the whole Secret.
+            # Such mounts are not updated: after a renewal, run
+            # `kubectl rollout restart statefulset/trioraft`.
+            - {name: tls, mountPath: /tls/certificate.pem, subPathExpr: $(TRIORAFT_NODE_ID)-certificate.pem, readOnly: true}
+            - {name: tls, mountPath: /tls/key.pem, subPathExpr: $(TRIORAFT_NODE_ID)-key.pem, readOnly: true}
+            - {name: tls, mountPath: /tls/authorities.pem, subPathExpr: $(TRIORAFT_NODE_ID)-authorities.pem, readOnly: true}
       volumes:
+        - name: tmp
+          emptyDir: {}
+        - name: config
+          configMap: {name: trioraft}
+        - name: token
+          secret: {secretName: trioraft-token, defaultMode: 0440}
         - name: tls
-          secret:
-            secretName: counter-tls
-            items:
-              - {key: node-1-certificate, path: node-1/certificate.pem}
-              - {key: node-1-key, path: node-1/key.pem}
-              - {key: node-1-authorities, path: node-1/authorities.pem}
-              - {key: node-2-certificate, path: node-2/certificate.pem}
-              - {key: node-2-key, path: node-2/key.pem}
-              - {key: node-2-authorities, path: node-2/authorities.pem}
-              - {key: node-3-certificate, path: node-3/certificate.pem}
-              - {key: node-3-key, path: node-3/key.pem}
-              - {key: node-3-authorities, path: node-3/authorities.pem}
+          secret: {secretName: trioraft-tls, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -122,7 +122,7 @@ def test_the_documented_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
             assert ran.code == 0, ran.err
     for node in (1, 2, 3):
         made = Credentials(tls_in(tmp_path / f"authority/node-{node}"))
-        assert made.name == PeerName("counter", "node", str(node))
+        assert made.name == PeerName("shop", "node", str(node))
     # During a CA rotation, nodes with old and new certificates accept each other.
     old, new = tls_in(tmp_path / "authority/node-1"), tls_in(tmp_path / "new/node-2")
     with pytest.raises(ssl.SSLError):

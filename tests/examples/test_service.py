@@ -1,10 +1,8 @@
-"""The service starts with the commands from its systemd and Kubernetes files."""
+"""The example service runs with TLS and health checks, and notifies systemd."""
 
 from __future__ import annotations
 
-import configparser
 import os
-import shlex
 import signal
 import socket
 import subprocess
@@ -14,10 +12,8 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
 from launcher.ports import free_ports
 
 from trioraft.cli import main
@@ -38,10 +34,7 @@ def processes() -> Iterator[list[subprocess.Popen[bytes]]]:
         process.wait()
 
 
-def start(command: str | list[str], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    """Run a command from the deployment files, with this interpreter and this checkout."""
-    words = shlex.split(command) if isinstance(command, str) else command
-    assert [Path(word).name for word in words] == ["python", "service.py"]
+def start(environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
         [sys.executable, str(SERVICE)], env={**os.environ, **environment}, stderr=subprocess.DEVNULL
     )
@@ -66,30 +59,20 @@ def until(url: str, status: int) -> None:
 
 
 def make_certificates(directory: Path) -> None:
-    """Create certificates as the comments in the deployment files describe."""
     assert main(["certificates", "init", str(directory), "--cluster", "counter"]) == 0
     for node_id in "123":
         assert main(["certificates", "add-node", str(directory), "--node", node_id]) == 0
 
 
-def test_kubernetes_runs_three_nodes(
+def test_three_nodes_take_their_ids_from_their_host_names(
     tmp_path: Path, processes: list[subprocess.Popen[bytes]]
 ) -> None:
-    documents = list(yaml.safe_load_all((EXAMPLES / "deploy" / "kubernetes.yaml").read_text()))
-    pod: dict[str, Any] = documents[-1]["spec"]["template"]["spec"]
-    (container,) = pod["containers"]
-    make_certificates(tmp_path / "authority")
-    for item in pod["volumes"][0]["secret"]["items"]:
-        node, number, name = item["key"].split("-")
-        made = tmp_path / "authority" / f"{node}-{number}" / f"{name}.pem"
-        target = tmp_path / "tls" / item["path"]
-        target.parent.mkdir(parents=True, exist_ok=True)
-        target.write_bytes(made.read_bytes())
+    make_certificates(tmp_path / "tls")
     ports = free_ports(6)
     nodes = ",".join(f"{number}=127.0.0.1:{port}" for number, port in enumerate(ports[:3], 1))
-    given = {row["name"]: row.get("value", "a token for this test") for row in container["env"]}
     for place in range(3):
-        environment = given | {
+        environment = {
+            "TRIORAFT_TOKEN": "a token for this test",
             "HOSTNAME": f"counter-{place}",
             "TRIORAFT_NODES": nodes,
             "TRIORAFT_LISTEN": f"127.0.0.1:{ports[place]}",
@@ -97,10 +80,10 @@ def test_kubernetes_runs_three_nodes(
             "TRIORAFT_TLS": str(tmp_path / "tls"),
             "TRIORAFT_HTTP": f"127.0.0.1:{ports[3 + place]}",
         }
-        processes.append(start(container["command"], environment))
+        processes.append(start(environment))
     for port in ports[3:]:
-        for probe in ("readinessProbe", "livenessProbe"):
-            until(f"http://127.0.0.1:{port}{container[probe]['httpGet']['path']}", 200)
+        for probe in ("ready", "live"):
+            until(f"http://127.0.0.1:{port}/health/{probe}", 200)
         assert ask(f"http://127.0.0.1:{port}/status") == 401, "the reports need the token"
     for process in processes:
         process.send_signal(signal.SIGTERM)
@@ -110,14 +93,10 @@ def test_kubernetes_runs_three_nodes(
 def test_systemd_is_notified_when_the_node_is_ready(
     tmp_path: Path, processes: list[subprocess.Popen[bytes]]
 ) -> None:
-    unit = configparser.ConfigParser(strict=False, interpolation=None)
-    unit.optionxform = str  # type: ignore[assignment,method-assign]  # the idiom from Python's documentation
-    unit.read(EXAMPLES / "deploy" / "counter.service")
-    service = unit["Service"]
-    rows = (EXAMPLES / "deploy" / Path(service["EnvironmentFile"]).name).read_text().splitlines()
     (port,) = free_ports(1)
     make_certificates(tmp_path / "authority")
-    environment = dict(row.split("=", 1) for row in rows) | {
+    environment = {
+        "TRIORAFT_NODE_ID": "1",
         "TRIORAFT_NODES": f"1=127.0.0.1:{port}",
         "TRIORAFT_DATA": str(tmp_path / "data"),
         "TRIORAFT_TLS": str(tmp_path / "authority"),
@@ -127,10 +106,9 @@ def test_systemd_is_notified_when_the_node_is_ready(
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
         notify.bind(environment["NOTIFY_SOCKET"])
         notify.settimeout(SECONDS)
-        process = start(service["ExecStart"], environment)
+        process = start(environment)
         processes.append(process)
         assert notify.recv(100) == b"READY=1"
-        assert service["ExecReload"] == "/bin/kill -HUP $MAINPID"
         process.send_signal(signal.SIGHUP)
         process.send_signal(signal.SIGTERM)
         assert notify.recv(100) == b"STOPPING=1"
