@@ -8,10 +8,15 @@ Shared modules:
 - `_parsing`: building blocks for the parsers of commands.
 - `_arguments`: argument types.
 - `_connect`: connections to running nodes, and group lookup.
+- `_client`: opens a replicated object without its class, and bounds each wait.
+- `_names`: group names for the commands that work without a leader.
 - `_output`: text, tables and JSON.
+- `_values`: application values as arguments and as output.
 
 Commands:
 
+- `_map`, `_call`, `_sql`: ``get``, ``put``, ``delete``, ``scan``, ``watch``, ``call`` and ``sql``.
+- `_lock`, `_process_group`: run a command while holding a lock.
 - `_node`: status, membership and placement, on a running node.
 - `_objects`: ``upgrade`` and ``quota``.
 - `_inspect`, `_fsck`: read-only checks of data directories.

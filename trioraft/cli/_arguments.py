@@ -42,6 +42,24 @@ def seconds(text: str) -> float:
     raise argparse.ArgumentTypeError(f"{text!r} is not a duration from 0 to 86400 seconds")
 
 
+def timeout(text: str, *, shortest: float = 0.001, longest: float = 86400) -> float:
+    with suppress(ValueError):
+        if shortest <= (number := float(text)) <= longest:
+            return number
+    raise argparse.ArgumentTypeError(
+        f"{text!r} is not a number of seconds from {shortest:g} to {longest:.0f}"
+    )
+
+
+def utf8(text: str) -> str:
+    """Reject an argument that Python could not decode."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise argparse.ArgumentTypeError(f"{text!r} is not UTF-8 text") from None
+    return text
+
+
 def id_or_name(text: str) -> int | str:
     """Parse a group. A number is always an id."""
     with suppress(ValueError):

@@ -46,7 +46,8 @@ from .._errors import (
 )
 from .._types import EntryId, GroupId, GroupKey, Member, NodeId
 from ..client import Connection
-from ..core import Configuration
+from ..core import Configuration, Entry
+from ..manager import DIRECTORY
 from ..storage import (
     DirectoryStorage,
     FileStorage,
@@ -80,6 +81,7 @@ from ._arguments import (
     path_text,
 )
 from ._connect import connect
+from ._names import has_name, ids_of, ids_on_node, replay
 from ._node import read_groups
 from ._output import (
     EXIT_OK,
@@ -120,8 +122,9 @@ async def back_up_groups(options: Namespace) -> int:
     path: Path = options.file
     missing = dict[GroupId, RaftError]()
     async with connect(options, options.address) as connection:
+        group_ids = await ids_on_node(options.group, connection)
         copies = await back_up(
-            connection, path, group_ids=options.group, stale=options.stale, missing=missing
+            connection, path, group_ids=group_ids, stale=options.stale, missing=missing
         )
     for group_id, error in missing.items():
         print_error(f"group {group_id} is not in the backup: {error}")
@@ -347,6 +350,8 @@ def _write(file: Any, data: bytes) -> None:
 async def restore(options: Namespace) -> int:
     targets = directories_of(options.into)
     contents = await read_contents(options.file)
+    if has_name(options.group):
+        options.group = ids_of(options.group, await _read_names(contents.path), contents.path)
     cluster_id, old_id = await make_cluster(contents, targets, options), contents.head.cluster_id
     count = counted(len(contents.copies), "group")
     lines = [
@@ -437,6 +442,22 @@ async def read_contents(path: str) -> Contents:
     if not isinstance(head, BackupHead):
         raise StorageError("backup", path, "it has no backup header")
     return Contents(path, head, tuple(copies), tail[-_DIGEST_BYTES:].hex(), total, rest.end.missing)
+
+
+async def _read_names(path: str) -> dict[str, GroupId] | None:
+    """Return the names in a backup, or None if it lacks the group directory."""
+    snapshot, entries, is_inside = bytearray(), list[Entry](), False
+    async with _parts(path) as parts:
+        async for part in parts:
+            if isinstance(part, GroupCopy):
+                is_inside = part.key.group_id == DIRECTORY
+            elif is_inside and isinstance(part, GroupCopied):
+                return replay(bytes(snapshot), entries)
+            elif is_inside and isinstance(part, bytes):
+                snapshot += part
+            elif is_inside and isinstance(part, tuple):
+                entries += part
+    return None
 
 
 async def make_cluster(

@@ -25,8 +25,10 @@ from ..storage import (
 )
 from ._arguments import (
     Once,
+    id_or_name,
     path_text,
 )
+from ._names import ids_in_directories
 from ._output import EXIT_OK, EXIT_PROBLEM, NONE, counted, finish, position, progress, size, table
 from ._parsing import (
     Commands,
@@ -38,6 +40,7 @@ async def run(options: Namespace) -> int:
     report = await inspect_directory(options.directory, progress=progress)
     code, only = EXIT_PROBLEM if report.findings else EXIT_OK, options.group
     if only is not None:
+        [only] = await ids_in_directories([only], [options.directory])
         if only not in report.groups:
             raise ConfigError(
                 f"{options.directory}: there is no group {only}, and no tombstone of one"
@@ -322,5 +325,9 @@ def add_commands(commands: Commands) -> None:
     inspect = add_command(commands, "inspect", run, "show the contents of a data directory")
     inspect.add_argument("directory", metavar="DIR", type=path_text, help="a node's data directory")
     inspect.add_argument(
-        "--group", type=int, action=Once, metavar="ID", help="show only this group, in detail"
+        "--group",
+        type=id_or_name,
+        action=Once,
+        metavar="GROUP",
+        help="show only the group with this id or name, in detail",
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import platform
 import signal
 import sys
 from collections.abc import Sequence
@@ -24,6 +25,7 @@ from .._errors import (
     StorageError,
     TransportError,
 )
+from .._features import FEATURE_LEVEL
 from . import (
     _backup,
     _certificate_commands,
@@ -31,17 +33,23 @@ from . import (
     _dev,
     _fsck,
     _inspect,
+    _lock,
+    _map,
     _node,
     _objects,
     _recover,
     _serve,
+    _sql,
 )
-from ._output import EXIT_PROBLEM, EXIT_UNUSABLE, print_error, progress
+from ._output import EXIT_PROBLEM, EXIT_UNUSABLE, CommandError, finish, print_error, progress
 from ._parsing import EXIT_CODES_HELP
 
 _SUBJECTS: Final = (
     _dev,
     _serve,
+    _map,
+    _lock,
+    _sql,
     _node,
     _objects,
     _inspect,
@@ -62,6 +70,9 @@ _NOT_REACHED: Final = (
 )
 """Errors that mean bad usage, or something unreadable or unreachable: exit code 2."""
 
+_EXIT_BROKEN_PIPE: Final = 141
+"""128 plus SIGPIPE, which Windows lacks."""
+
 _ADVICE: Final = {
     "away": "; is the node running, and is that its `bind_addr`? Set the address with {}",
     "plain-text": "; pass your certificate directory with --certificates",
@@ -78,35 +89,74 @@ def main(arguments: Sequence[str] | None = None) -> int:
         import argcomplete
 
         argcomplete.autocomplete(parser)
-    options = parser.parse_args(arguments)
+    arguments = list(sys.argv[1:] if arguments is None else arguments)
+    options = parser.parse_args(arguments, argparse.Namespace(arguments=arguments))
     run = options.run
     try:
         code: int = trio.run(run, options) if iscoroutinefunction(run) else run(options)
         sys.stdout.flush()
+    except CommandError as error:
+        print_error(str(error))
+        return error.code
     except RaftError as error:
-        advice = _ADVICE.get(error.kind, "") if isinstance(error, TransportError) else ""
+        advice = _advice(error) if isinstance(error, TransportError) else ""
         print_error(f"{error}{advice.format('--node' if 'node' in options else 'ADDRESS')}")
         # NB: from an online command, this error means that the node reported a disk problem.
         is_remote = isinstance(error, StorageError) and "insecure" in options
         return EXIT_UNUSABLE if isinstance(error, _NOT_REACHED) and not is_remote else EXIT_PROBLEM
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
+    except BaseExceptionGroup as group:
+        if group.split(KeyboardInterrupt)[1] is not None:
+            raise
+        return 128 + signal.SIGINT
     except BrokenPipeError:
         # The reader of the output has closed the pipe. The rest of the output goes to the null
         # device, so that the flush at exit does not fail as well.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 128 + signal.SIGPIPE
+        return _EXIT_BROKEN_PIPE
     finally:
         progress.clear()
     return code
 
 
+def _advice(error: TransportError) -> str:
+    # A client of the whole cluster reports "away" whatever the reasons of the single nodes are.
+    if error.kind == "away" and "rejected by" in str(error):
+        return "; check --certificates and --cluster"
+    return _ADVICE.get(error.kind, "")
+
+
+class _ShowVersion(argparse.Action):
+    """Like argparse's ``version`` action, but reads the package metadata only if it is used."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        *_: object,
+        **__: object,
+    ) -> None:
+        from importlib import metadata
+
+        try:
+            release = metadata.version("trioraft")
+        except metadata.PackageNotFoundError:  # a checkout that is not installed
+            release = "unknown"
+        python = platform.python_version()
+        document = {"trioraft": release, "feature_level": FEATURE_LEVEL, "python": python}
+        text = f"trioraft {release} (feature level {FEATURE_LEVEL}, Python {python})"
+        namespace.json = "--json" in getattr(namespace, "arguments", ())
+        parser.exit(finish(namespace, document, [text]))
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="trioraft",
-        description="Operate the nodes of a trioraft cluster, and check their data directories.",
+        description="Run, use and operate a trioraft cluster, and check its data directories.",
         epilog=EXIT_CODES_HELP,
     )
+    parser.add_argument("--version", action=_ShowVersion, nargs=0, help="print the version")
     commands = parser.add_subparsers(required=True, metavar="COMMAND", dest="command")
     for subject in _SUBJECTS:
         subject.add_commands(commands)

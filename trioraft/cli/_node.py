@@ -45,6 +45,7 @@ from ._arguments import (
     pairs,
     seconds,
 )
+from ._client import add_client_command, bounded
 from ._connect import Report, at_member, connect
 from ._output import (
     EXIT_OK,
@@ -505,6 +506,23 @@ async def take_snapshot(options: Namespace) -> int:
 # --- named groups ---------------------------------------------------------------------------------
 
 
+async def list_groups(options: Namespace) -> int:
+    groups = list[Report]()
+    async with connect(options) as connection:
+        while True:
+            with bounded(options.timeout):
+                page = await connection.call("list-groups", groups[-1]["name"] if groups else "")
+            if not page:
+                break
+            groups += page
+    rows = [
+        (row["name"], row["id"], row["class_name"], row["replicas"], listed(row["nodes"]))
+        for row in groups
+    ]
+    lines = table(("name", "group", "class", "replicas", "nodes"), rows, indent="")
+    return finish(options, {"groups": groups}, lines if groups else ["no named groups"])
+
+
 async def create_group(options: Namespace) -> int:
     async with connect(options) as connection:
         group = await connection.call(
@@ -582,6 +600,7 @@ def add_commands(commands: Commands) -> None:
     _add_status(commands)
     _add_top(commands)
     _add_groups(commands)
+    add_client_command(commands, "list-groups", list_groups, "list the named groups of the cluster")
     _add_members(commands)
     _add_explain(commands)
     _add_transfer(commands)

@@ -20,6 +20,9 @@ EXIT_OK, EXIT_PROBLEM, EXIT_UNUSABLE = 0, 1, 2
 could not be read or reached.
 """
 
+EXIT_MISSING, EXIT_UNKNOWN = 3, 4
+"""The key does not exist; a write may or may not have been applied."""
+
 NONE: Final = "-"
 
 JSON_VERSION: Final = 1
@@ -28,6 +31,14 @@ JSON_VERSION: Final = 1
 
 class RefusedError(RaftError):
     """The command declined to act. The message says why, and what to do."""
+
+
+class CommandError(RaftError):
+    """A failure with a specific exit code."""
+
+    def __init__(self, text: str, code: int) -> None:
+        super().__init__(text)
+        self.code: Final = code
 
 
 class _Progress:

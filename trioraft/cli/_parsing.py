@@ -13,7 +13,8 @@ from ._output import listed
 
 EXIT_CODES_HELP: Final = (
     "Exit codes: 0 success; 1 a problem was found, or the request was rejected; 2 usage error, or"
-    " something could not be read or reached."
+    " something could not be read or reached; 3 the key does not exist; 4 a write may or may"
+    " not have been applied."
 )
 INSECURE_HELP: Final = "allow a connection to another host without TLS"
 _NODE_HELP: Final = (
@@ -75,6 +76,22 @@ def add_online(
     return add_command(commands, name, run, text, *shared, connection)
 
 
+def add_optional(
+    parser: argparse.ArgumentParser,
+    name: str,
+    metavar: str,
+    text: str,
+    *,
+    is_repeated: bool = False,
+) -> None:
+    """Add a last positional argument that defaults to None.
+
+    With ``nargs="?"`` or ``"*"``, argparse in Python 3.11 rejects ``put KEY --ttl 5 VALUE``.
+    """
+    action = parser.add_argument(name, metavar=metavar, help=text)
+    action.nargs, action.required = "+" if is_repeated else None, False
+
+
 def group_argument() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument("group", type=id_or_name, metavar="GROUP", help=GROUP_HELP)
@@ -85,10 +102,10 @@ def group_filter() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(add_help=False)
     parser.add_argument(
         "--group",
-        type=int,
-        metavar="ID",
+        type=id_or_name,
+        metavar="GROUP",
         action="append",
         default=[],
-        help="only this group; may be repeated",
+        help="only the group with this id or name; may be repeated",
     )
     return parser

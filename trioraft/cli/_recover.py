@@ -59,6 +59,7 @@ from ._arguments import (
 )
 from ._connect import certificates_in
 from ._fsck import compare, present_members
+from ._names import ids_in_directories
 from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,
@@ -107,6 +108,7 @@ async def _recover(options: Namespace) -> int:
                 f"{base_dir}: a recovery was interrupted here: run it again without --dry-run"
             )
         recovered = await execute(await inspect_directory(base_dir), {})
+    options.group = await ids_in_directories(options.group, options.directories)
     plan = await make_plan(
         [
             await inspect_directory(directory, deep=True, progress=progress)

@@ -1,0 +1,327 @@
+"""The commands that use replicated objects, against three nodes."""
+
+from __future__ import annotations
+
+import io
+import json
+import math
+import os
+import pty
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import trio
+
+import trioraft
+from trioraft.cli import main
+from trioraft.objects import Map
+
+from .kit import Ran, run
+from .shell_kit import Nodes, three_nodes
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+    with three_nodes(tmp_path_factory.mktemp("nodes")) as started:
+        yield started
+
+
+def with_map(nodes: Nodes, work, name="kv", kind=Map):
+    async def client():
+        with trio.fail_after(60):
+            async with trioraft.connect(nodes.addresses, cluster_id="demo") as cluster:
+                return await work(await cluster.find_group(name, kind))
+
+    return trio.run(client)
+
+
+def strict(text: str):
+    return json.loads(text, parse_constant=lambda name: pytest.fail(f"{name} is not JSON"))
+
+
+# --- maps -----------------------------------------------------------------------------------------
+
+
+def test_put_get_and_delete(nodes: Nodes) -> None:
+    assert nodes.run("put", "a", "007") == Ran(0, "OK\n", "")
+    assert nodes.run("get", "a") == Ran(0, "007\n", "")
+    assert nodes.run("get", "a", "-n").out == "007"
+    assert with_map(nodes, lambda store: store.get("a")) == "007"
+    assert nodes.run("delete", "a") == Ran(0, "1\n", "")
+    assert nodes.run("delete", "a") == Ran(0, "0\n", "")
+    assert nodes.run("get", "a") == Ran(3, "", "trioraft: there is no key 'a'\n")
+    missing = nodes.run("get", "a", "--json")
+    assert (missing.code, missing.document["value"]) == (3, None)
+    assert nodes.run("put", "a", "--ttl", "0.001", "--", "-5").code == 0
+    deadline = time.monotonic() + 30
+    while nodes.run("get", "a").code != 3:
+        assert time.monotonic() < deadline
+
+
+def test_conditional_writes(nodes: Nodes) -> None:
+    version = nodes.run("put", "cas", "1", "--if-version", "0", "--json").document["key_version"]
+    assert nodes.run("put", "cas", "2", "--if-version", "0").code == 1
+    assert nodes.run("delete", "cas", "--if-version", str(version + 1)).code == 1
+    assert nodes.run("get", "cas", "--json").document["key_version"] == version
+    assert nodes.run("put", "cas", "3", "--if-version", str(version)).code == 0
+    assert nodes.run("get", "cas").out == "3\n"
+
+
+def test_other_maps_are_selected_by_name_or_id(nodes: Nodes) -> None:
+    groups = nodes.run("list-groups", "--json").document["groups"]
+    ids = {row["name"]: str(row["id"]) for row in groups}
+    assert sorted(ids) == ["1042", "books", "kv", "locks", "shop", "users"]
+    assert nodes.run("put", "--map", "users", "ada", "x").code == 0
+    assert nodes.run("get", "--group", ids["users"], "ada").out == "x\n"
+    assert nodes.run("get", "ada").code == 3
+    assert nodes.run("put", "--map", "name:1042", "ada", "y").code == 0
+    assert nodes.run("get", "--map", ids["1042"], "ada").out == "y\n"
+    mistyped = nodes.run("put", "--map", "userz", "ada", "x")
+    assert (mistyped.code, "userz" in mistyped.err) == (2, True)
+    assert "userz" not in nodes.run("list-groups").out
+    for words in (["put", "a", "b"], ["get", "a"]):
+        wrong = nodes.run(*words, "--map", "7")
+        assert wrong.code == 2
+        assert "group 7 is a Counter, and this command needs a Map" in wrong.err
+
+
+def test_json_keeps_every_serializable_value(nodes: Nodes) -> None:
+    value = {
+        "bytes": b"\xff\x00",
+        "floats": [math.nan, math.inf, -math.inf, 1.0],
+        "keys": {1: "int", "1": "text", None: 2**64 - 1, b"k": True},
+        "lookalike": {"$bytes": "text"},
+    }
+    with_map(nodes, lambda store: store.put("all", value))
+    shown = strict(nodes.run("get", "all", "--json").out)["value"]
+    assert shown["bytes"] == {"$bytes": "/wA="}
+    assert strict(nodes.run("get", "all").out) == shown
+    assert nodes.run("put", "copy", "--type", "json", json.dumps(shown)).code == 0
+    assert repr(with_map(nodes, lambda store: store.get("copy"))) == repr(value)
+
+
+@pytest.mark.parametrize(
+    ("words", "stdin", "text"),
+    [
+        (["k", "{", "--type=json"], b"", "not valid JSON"),
+        (["k", "NaN", "--type=json"], b"", '{"$float": "nan"}'),
+        (["k", '{"$bytes": "?"}', "--type=json"], b"", "not valid JSON"),
+        (["k", '{"$dict": [[[], 1]]}', "--type=json"], b"", "not valid JSON"),
+        (["k", "null", "--type=json"], b"", "trioraft delete"),
+        (["k"], b"\xff", "--type bytes"),
+        (["k"], b"", "give a VALUE"),
+        (["", "v"], b"", "cannot be empty"),
+        (["\udcff", "v"], b"", "not UTF-8"),
+        (["k", "v", "--ttl=0"], b"", "not a number of seconds"),
+    ],
+)
+def test_bad_values_are_rejected(nodes, monkeypatch, words, stdin, text) -> None:
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin)))
+    ran = nodes.run("put", *words)
+    assert (ran.code, ran.out) == (2, "")
+    assert text in ran.err
+
+
+def test_a_pipe_is_exact_and_a_terminal_is_escaped(nodes, monkeypatch, capsysbinary) -> None:
+    data = bytes(range(256))
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
+    assert nodes.run("put", "esc/bytes", "--type", "bytes").code == 0
+    assert nodes.run("put", "esc/\x1b]", "é\x1b[2J\r\n\x9b").code == 0
+    assert main(["get", nodes.option, "esc/bytes"]) == 0
+    assert capsysbinary.readouterr().out == data
+    assert main(["get", nodes.option, "esc/\x1b]"]) == 0
+    assert capsysbinary.readouterr().out == "é\x1b[2J\r\n\x9b\n".encode()
+
+    ours, theirs = pty.openpty()
+    with os.fdopen(theirs, "w", encoding="utf-8") as terminal, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", terminal)
+        assert main(["get", nodes.option, "esc/\x1b]"]) == 0
+        assert main(["scan", nodes.option, "esc/"]) == 0
+        assert main(["sql", nodes.option, "books", "SELECT title FROM books"]) == 0
+        shown = b""
+        while not shown.endswith(b"a\\x1bb\r\n"):
+            shown += os.read(ours, 4096)
+    os.close(ours)
+    lines = shown.decode().split("\r\n")
+    assert lines[:3] == [r"é\x1b[2J\r", r"\x9b", "esc/\\x1b]\té\\x1b[2J\\r\\n\\x9b"]
+    assert all(part.isprintable() for line in lines for part in line.split("\t"))
+
+
+def test_scan_reads_all_pages(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("trioraft.cli._map._PAGE", 4)
+    keys = [f"page/{number:02}" for number in range(10)]
+
+    async def fill(store):
+        for number, key in enumerate(keys):
+            await store.put(key, number)
+
+    with_map(nodes, fill)
+    assert nodes.run("scan", "page/").out == "".join(f"{k}\t{n}\n" for n, k in enumerate(keys))
+    first = nodes.run("scan", "page/", "--json", "--limit", "5").document
+    assert [item["value"] for item in first["items"]] == [0, 1, 2, 3, 4]
+    rest = nodes.run("scan", "page/", "--keys-only", "--after", first["next"])
+    assert rest.out.split() == keys[5:]
+    nothing = nodes.run("scan", "nothing", "--json").document
+    assert (nothing["items"], nothing["next"]) == ([], None)
+
+
+@pytest.mark.parametrize("end", ["interrupt", "close"])
+def test_watch_flushes_and_ends_cleanly(nodes: Nodes, end: str) -> None:
+    after = str(nodes.run("scan", "w/", "--json").document["map_version"])
+    with nodes.start("watch", "w/", "--after", after) as watch:
+        nodes.run("put", "other", "0")
+        nodes.run("put", "w/a", "1")
+        assert watch.stdout.readline() == b"put\tw/a\t1\n"
+        nodes.run("delete", "w/a")
+        assert watch.stdout.readline() == b"delete\tw/a\n"
+        watch.send_signal(signal.SIGINT) if end == "interrupt" else watch.stdout.close()
+        assert watch.wait(30) == (130 if end == "interrupt" else 141)
+        assert watch.stderr.read() == b""
+    lines = nodes.run("watch", "w/", "--after", after, "--limit", "2", "--json").out.splitlines()
+    assert [(row["event"], row["value"]) for row in map(strict, lines)] == [
+        ("put", "1"),
+        ("delete", None),
+    ]
+
+
+# --- SQL ------------------------------------------------------------------------------------------
+
+
+def test_sql_reads(nodes: Nodes) -> None:
+    query = "SELECT title, price, cover, NULL AS x FROM books WHERE id = ?"
+    assert nodes.run("sql", "books", query, "1") == Ran(0, "Emma\t9.5\tx'00ff'\tNULL\n", "")
+    document = nodes.run("sql", "books", query, "--json", "1").document
+    assert document["columns"] == ["title", "price", "cover", "x"]
+    assert document["rows"] == [["Emma", 9.5, {"$bytes": "AP8="}, None]]
+    assert nodes.run("sql", "books", "SELECT id FROM books WHERE title = :t", "t=Emma").out == "1\n"
+    assert nodes.run("sql", "books", "SELECT * FROM words('raft')").out == "raft consensus\n"
+    assert "cover" in nodes.run("sql", "books", "PRAGMA table_info(books)").out
+    assert "books\n" in nodes.run("sql", "books", "SELECT name FROM sqlite_master").out
+    assert "no such table: nope" in nodes.run("sql", "books", "SELECT * FROM nope").err
+    assert "bindings" in nodes.run("sql", "books", "SELECT ?").err
+    assert "needs a ReplicatedDatabase" in nodes.run("sql", "kv", "SELECT 1").err
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "DELETE FROM books",
+        "WITH one AS (SELECT 1) UPDATE books SET price = 0 RETURNING id",
+        "INSERT INTO words VALUES ('x')",
+        "DROP TABLE books",
+        "CREATE TEMP TABLE t (x)",
+        "ATTACH '{directory}/other.db' AS other",
+        "VACUUM INTO '{directory}/copy.db'",
+        "PRAGMA query_only = OFF",
+        "COMMIT",
+        "SELECT * FROM trioraft_state",
+    ],
+)
+def test_sql_only_reads_the_applications_tables(nodes, tmp_path: Path, statement: str) -> None:
+    ran = nodes.run("sql", "books", statement.format(directory=tmp_path))
+    assert (ran.code, ran.out) == (1, "")
+    assert "may only read" in ran.err
+    assert nodes.run("sql", "books", "SELECT count(*), sum(price) FROM books").out == "2\t9.5\n"
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_sql_is_bounded_in_size_and_time(nodes: Nodes) -> None:
+    endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT {} FROM n"
+    assert "LIMIT" in nodes.run("sql", "books", endless.format("zeroblob(9999)")).err
+    ran = nodes.run("sql", "books", endless.format("count(*)"), "--timeout", "0.2")
+    assert (ran.code, "no response within 0.2 s" in ran.err) == (2, True)
+    assert nodes.run("sql", "books", "SELECT 1").out == "1\n"
+
+
+# --- lock -----------------------------------------------------------------------------------------
+
+
+def test_lock_passes_the_token_the_arguments_and_the_status(nodes: Nodes, capfd) -> None:
+    script = 'echo "$TRIORAFT_FENCING_TOKEN" "$@"; exit 42'
+    assert nodes.run("lock", "a", "--", "sh", "-c", script, "sh", "--", "--json").code == 42
+    token, *words = capfd.readouterr().out.split()
+    assert words == ["--", "--json"]
+    assert main(["lock", nodes.option, "a", "--json", "--", "sh", "-c", "echo x; kill $$"]) == 143
+    out, err = capfd.readouterr()
+    assert (json.loads(out)["outcome"], err) == ("finished", "x\n")
+    assert json.loads(out)["token"] > int(token)
+    assert nodes.run("lock", "a", "--", "./no-such-program").code == 127
+    assert nodes.run("lock", "a", "--", "/").code == 126
+    assert nodes.run("lock", "a", "--group", "kv", "--", "true").code == 125
+    assert nodes.run("lock", "a", "echo", "--", "true").code == 2
+
+
+def test_lock_excludes_others_and_forwards_signals(nodes: Nodes, tmp_path: Path) -> None:
+    script = "trap 'exit 7' TERM; echo held; read _"
+    with nodes.start("lock", "b", "--", "sh", "-c", script) as holder:
+        assert holder.stdout.readline() == b"held\n"
+        assert nodes.run("lock", "b", "--timeout=0.5", "--", "touch", tmp_path / "x").code == 124
+        assert not (tmp_path / "x").exists()
+        holder.terminate()
+        assert holder.wait(30) == 7
+    assert nodes.run("lock", "b", "--timeout=9", "--", "true").code == 0, "it was released"
+
+
+def test_the_command_does_not_survive_a_killed_lock_process(nodes: Nodes) -> None:
+    with nodes.start("lock", "c", "--", "sh", "-c", "sleep 600 & echo held; wait") as holder:
+        assert holder.stdout.readline() == b"held\n"
+        holder.kill()
+        assert holder.communicate(timeout=30)[0] == b"", "every process has closed the pipe"
+
+
+def test_the_command_can_use_the_terminal(nodes: Nodes) -> None:
+    ours, theirs = pty.openpty()
+    words = ("d", "--", "sh", "-c", 'read word; echo "got $word"; read _')
+    with nodes.start("lock", *words, preexec_fn=lambda: os.login_tty(theirs)) as holder:
+        os.write(ours, b"it\n")
+        shown = b""
+        while b"got it" not in shown:
+            shown += os.read(ours, 100)
+        os.write(ours, b"\x1a\x03")  # Ctrl-Z is ignored, and Ctrl-C reaches the command
+        assert holder.wait(30) == 130
+    os.close(ours)
+    os.close(theirs)
+
+
+# --- failures, with clusters of their own ---------------------------------------------------------
+
+
+def test_tls_limited_rights_and_dead_nodes(tmp_path: Path) -> None:
+    authority = tmp_path / "authority"
+    assert run("certificates", "init", authority, "--cluster", "demo").code == 0
+    for node_id in "123":
+        assert run("certificates", "add-node", authority, "--node", node_id).code == 0
+    for name in ("reader", "writer"):
+        assert run("certificates", "add-client", authority, "--name", name).code == 0
+    reader, writer = (f"--certificates={authority}/client-{n}" for n in ("reader", "writer"))
+    with three_nodes(tmp_path) as nodes:
+        assert nodes.run("put", writer, "a", "1") == Ran(0, "OK\n", "")
+        assert nodes.run("put", reader, "a", "2").code == 2
+        assert nodes.run("get", writer, "--map", "users", "a").code == 2
+        assert "--certificates" in nodes.run("get", "a").err
+
+        nodes.stop(1)
+        assert nodes.run("put", writer, "b", "2").code == 0
+        assert nodes.run("scan", reader).out == "a\t1\nb\t2\n"
+        assert nodes.run("sql", reader, "books", "SELECT count(*) FROM books").out == "2\n"
+
+        # The shell exits at SIGTERM, but its child ignores that.
+        script = "(trap '' TERM; echo held; exec sleep 600) & trap 'echo term; exit' TERM; wait"
+        with nodes.start("lock", writer, "--ttl=3", "a", "--", "sh", "-c", script) as holder:
+            assert holder.stdout.readline() == b"held\n"
+            nodes.stop(2)
+            out, err = holder.communicate(timeout=30)
+            assert (holder.returncode, out) == (123, b"term\n")
+            assert b"was lost" in err
+        assert nodes.run("get", reader, "a", "--timeout=0.3").code == 2
+
+
+def test_version() -> None:
+    assert run("--version").out.startswith("trioraft ")
+    assert run("--version", "--json").document["feature_level"] >= 2

@@ -1,0 +1,101 @@
+"""What the commands that use replicated objects share: opening one, and bounded waits."""
+
+from __future__ import annotations
+
+import shlex
+from argparse import ArgumentParser, Namespace
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from typing import Final, TypeVar, cast
+
+import trio
+
+from .._errors import GroupNotFoundError, NotLeaderError, OutcomeUnknownError, VersionError
+from .._types import GroupId
+from ..client import check_target, identify
+from ..replicated import Replicated
+from ._arguments import timeout
+from ._connect import open_cluster
+from ._output import EXIT_UNKNOWN, EXIT_UNUSABLE, CommandError
+from ._parsing import Commands, Run, add_online
+
+T = TypeVar("T", bound=Replicated)
+
+TIMEOUT: Final = 15.0
+"""The default timeout, in seconds. It covers several elections."""
+
+_MARGIN: Final = 0.5
+"""Seconds by which `bounded` outlasts the client's retries, whose error names the cause."""
+
+
+def add_client_command(commands: Commands, name: str, run: Run, text: str) -> ArgumentParser:
+    """Add a command that has ``--timeout``."""
+    parser = add_online(commands, name, run, text)
+    parser.add_argument(
+        "--timeout",
+        type=timeout,
+        default=TIMEOUT,
+        metavar="SECONDS",
+        help=f"the longest wait for each request, with its retries (default: {TIMEOUT:g})",
+    )
+    return parser
+
+
+@contextmanager
+def bounded(seconds: float, *, is_write: bool = False) -> Iterator[None]:
+    """Limit the time of a request, and distinguish an unknown outcome from a rejection."""
+    try:
+        with trio.move_on_after(seconds + _MARGIN):
+            yield
+            return
+    except NotLeaderError as error:
+        raise CommandError(str(error), EXIT_UNUSABLE) from None
+    except OutcomeUnknownError as error:
+        raise CommandError(str(error), EXIT_UNKNOWN if is_write else EXIT_UNUSABLE) from None
+    text = f"no response within {seconds:g} s"
+    if is_write:
+        raise CommandError(f"{text}: the command may or may not be applied", EXIT_UNKNOWN)
+    raise CommandError(f"{text}: check `trioraft status`, or raise --timeout", EXIT_UNUSABLE)
+
+
+@asynccontextmanager
+async def open_object(
+    options: Namespace, kind: type[T], *, seconds: float, default: str | None = None
+) -> AsyncIterator[T]:
+    """Yield a proxy with the methods of `kind` for the group `options.group`, or else `default`.
+
+    The group's class may be a subclass of `kind`, which only the nodes have.
+    """
+    group = default if options.group is None else options.group
+    target = _parse_group(str(group))
+    check_target(target)
+    async with open_cluster(options, patience=seconds) as cluster:
+        with bounded(seconds):
+            try:
+                group_id, name = await identify(cluster, target)
+            except GroupNotFoundError:
+                if options.group is not None:
+                    raise
+                raise GroupNotFoundError(
+                    f"the default group {group!r} does not exist: choose another with --group, or"
+                    f" run `trioraft create-group {shlex.quote(str(group))} {kind.__name__}`"
+                ) from None
+        is_same = name == kind.__name__
+        try:
+            yield cluster.open(
+                group_id, kind if is_same else cast(type[T], type(name, (kind,), {}))
+            )
+        except VersionError as error:
+            if is_same or kind is Replicated or "feature level" in str(error):
+                raise
+            text = f"group {group} is a {name}, and this command needs a {kind.__name__}"
+            raise CommandError(f"{text} ({error})", EXIT_UNUSABLE) from None
+
+
+def _parse_group(group: str) -> GroupId | str:
+    """A number is an id, unless it is written as ``name:7``."""
+    number = group.removeprefix("id:")
+    if number.isascii() and number.isdecimal():
+        return int(number)
+    name = group.removeprefix("name:")
+    return name if name.isdecimal() else group

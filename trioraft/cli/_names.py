@@ -1,0 +1,107 @@
+"""Resolves group names for the commands that must work without a leader.
+
+Names are state of the group directory, so the offline commands replay its snapshot and log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import count, takewhile
+from typing import Final
+
+import trio
+
+from .._errors import GroupNotFoundError, NotAllowedError, RaftError
+from .._types import NOTHING, GroupId
+from ..client import Connection
+from ..core import Entry
+from ..manager import DIRECTORY, replay_names
+from ..storage import inspect_directory
+from ..wire import SnapshotBytesError
+from ._node import read_groups
+from ._output import listed, progress
+
+_NAMES_SHOWN: Final = 20
+
+
+def has_name(groups: Iterable[GroupId | str]) -> bool:
+    return any(isinstance(group, str) for group in groups)
+
+
+def ids_of(
+    groups: Iterable[GroupId | str], names: Mapping[str, GroupId] | None, where: str
+) -> list[GroupId]:
+    """Replace names by ids.
+
+    Args:
+        names: None if the group directory is missing or unreadable.
+
+    Raises:
+        GroupNotFoundError: a name is unknown.
+    """
+    known = {"directory": DIRECTORY, **(names or {})}
+    for group in groups:
+        if isinstance(group, str) and group not in known:
+            if names is None:
+                raise GroupNotFoundError(
+                    f"cannot look up the name {group!r}: there is no intact group directory in"
+                    f" {where}. Give the group's id"
+                )
+            raise GroupNotFoundError(f"there is no group {group!r} in {where}: {_choices(known)}")
+    return [known[group] if isinstance(group, str) else group for group in groups]
+
+
+def _choices(names: Collection[str]) -> str:
+    more = [f"{len(names) - _NAMES_SHOWN:,} more"] * (len(names) > _NAMES_SHOWN)
+    return f"the names are {listed([*sorted(names)[:_NAMES_SHOWN], *more])}"
+
+
+def replay(snapshot: bytes, entries: Iterable[Entry]) -> dict[str, GroupId] | None:
+    """Return the names in a copy of the group directory, or None if it is unreadable."""
+    try:
+        return replay_names(snapshot, entries)
+    except (SnapshotBytesError, RaftError):
+        return None
+
+
+async def ids_in_directories(
+    groups: Sequence[GroupId | str], directories: Sequence[str]
+) -> list[GroupId]:
+    """Resolve names with the most up-to-date group directory in these data directories."""
+    newest, names = NOTHING, None
+    for path in directories if has_name(groups) else ():
+        report = await inspect_directory(path, deep=True, progress=progress, keep=DIRECTORY)
+        found = report.groups.get(DIRECTORY)
+        if found is None or found.is_damaged or found.entries is None:
+            continue
+        durable, kept = found.found.durable, found.entries
+        indexes = takewhile(kept.__contains__, count(durable.snapshot.index + 1))
+        entries = [kept[index] for index in indexes]
+        last = entries[-1].id if entries else durable.snapshot
+        if last <= newest:
+            continue
+        snapshot = b""
+        for file in found.snapshots:
+            if file.at == durable.snapshot:
+                with suppress(OSError):  # a running node may have replaced it
+                    snapshot = await trio.Path(file.path).read_bytes()
+        if snapshot or durable.snapshot == NOTHING:
+            replayed = replay(snapshot, entries)
+            if replayed is not None:
+                newest, names = last, replayed
+    return ids_of(groups, names, listed(directories))
+
+
+async def ids_on_node(groups: Sequence[GroupId | str], connection: Connection) -> list[GroupId]:
+    """Resolve the names of groups that a node hosts."""
+    names = dict[str, GroupId]()
+    if has_name(groups):
+        try:
+            rows = await read_groups(connection)
+        except NotAllowedError:  # the client may only access some groups
+            rows = [await connection.call("find-group", g) for g in groups if isinstance(g, str)]
+            names = {row["name"]: row["id"] for row in rows}
+        else:
+            names = {row["name"]: row["group"] for row in rows if "name" in row}
+    return ids_of(groups, names, f"the groups of node {connection.node_id}")
