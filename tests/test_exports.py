@@ -114,6 +114,7 @@ PUBLIC = {
     "migration",
     "open_manager",
     "query",
+    "register_type",
     "serve_manager",
 }
 

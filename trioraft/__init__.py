@@ -97,6 +97,7 @@ from .replicated import (
     command as command,
     migration as migration,
     query as query,
+    register_type as register_type,
 )
 from .sessions import Session as Session
 from .storage import (

@@ -33,6 +33,7 @@ Modules:
 
 - `_replicated`: the `Replicated` base class, with its class checks and snapshots.
 - `_methods`: `@command`, `@query`, and the path from a call to the group.
+- `_conversion`: annotated values, such as dataclasses, to and from serializable ones.
 - `_results`: the encoding of return values and exceptions.
 - `_state`: serializable values, `SortedDict`, snapshot records and digests.
 - `_upgrade` and `_migrations`: the caller's and the replica's side of a version upgrade.
@@ -40,7 +41,14 @@ Modules:
 - `_limits`: nesting limits, by feature level.
 """
 
-from ._limits import limits_at as limits_at
+from ._conversion import (
+    Converter as Converter,
+    Record as Record,
+    Unsupported as Unsupported,
+    converter_for as converter_for,
+    register_type as register_type,
+)
+from ._limits import DEPTH_MAX as DEPTH_MAX, limits_at as limits_at
 from ._methods import (
     LIBRARY_PREFIX as LIBRARY_PREFIX,
     TRIAL as TRIAL,
