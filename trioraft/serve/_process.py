@@ -7,6 +7,7 @@ import logging
 import os
 import signal
 import threading
+import time
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final
@@ -29,6 +30,9 @@ _FREEZE_EVERY: Final = 500
 """The number of newly opened groups after which their objects are exempted from collections."""
 
 _DESCRIPTORS_MAX: Final = 65_536
+
+_EXIT_MARGIN: Final = 10.0
+"""Seconds beyond `shutdown_timeout` after which a node without its launcher exits regardless."""
 
 
 def run_node(config: NodeConfig, *, watch_stdin: bool = False) -> None:
@@ -79,7 +83,8 @@ async def _run(config: NodeConfig, watch_stdin: bool) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(requests.receive, signals)
             if watch_stdin:
-                arguments = trio.lowlevel.current_trio_token(), requests.stop
+                timeout = config.manager.shutdown_timeout + _EXIT_MARGIN
+                arguments = trio.lowlevel.current_trio_token(), requests.stop, timeout
                 threading.Thread(target=_watch_stdin, args=arguments, daemon=True).start()
             async with open_node(config) as manager, trio.open_nursery() as chores:
                 chores.start_soon(_reload_on_request, manager, requests, config.tls is not None)
@@ -96,12 +101,15 @@ async def _run(config: NodeConfig, watch_stdin: bool) -> None:
             nursery.cancel_scope.cancel()
 
 
-def _watch_stdin(token: trio.lowlevel.TrioToken, stop: trio.Event) -> None:
+def _watch_stdin(token: trio.lowlevel.TrioToken, stop: trio.Event, timeout: float) -> None:
     with suppress(OSError):
         while os.read(0, 4096):
             pass
     with suppress(trio.RunFinishedError):
         token.run_sync_soon(stop.set)
+        # A command may hang the event loop, and the launcher is no longer there to kill this node.
+        time.sleep(timeout)
+        os._exit(1)
 
 
 async def _reload_on_request(manager: MultiRaftManager, requests: _Requests, has_tls: bool) -> None:
