@@ -47,6 +47,17 @@ async def test_a_lease_saves_the_round_trip_until_it_expires(
             )
 
 
+async def test_a_leader_whose_clock_misses_suspension_uses_no_lease(autojump_clock, monkeypatch):
+    monkeypatch.setattr("trioraft.group._requests.SUSPENSION_CLOCK", None)
+    async with running_cluster(machine=Shelf, group_config=LEASES) as cluster:
+        with trio.fail_after(60):
+            leader, _ = await leader_and_other(cluster)
+            for _ in range(3):
+                start = trio.current_time()
+                assert await leader.group().read("count", level="lease") == 1
+                assert trio.current_time() > start
+
+
 @pytest.mark.parametrize(("percent", "holds"), [(10, True), (50, False)])
 async def test_lease_drift_percent_is_how_much_earlier_a_lease_ends(
     autojump_clock: trio.testing.MockClock, percent: int, holds: bool

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Final, TypeAlias
+
+from .._platform import at_fork
 
 _Handler: TypeAlias = Callable[[int, FrameType | None], object]
 
@@ -62,4 +63,4 @@ def _in_child() -> None:
     _unblock()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_unblock, after_in_child=_in_child)
+at_fork(before=_before_fork, after_in_parent=_unblock, after_in_child=_in_child)

@@ -19,7 +19,6 @@ no directory is usable until all are complete.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import secrets
 import shlex
@@ -44,6 +43,7 @@ from .._errors import (
     TransportError,
     WireError,
 )
+from .._platform import require_posix_files
 from .._types import EntryId, GroupId, GroupKey, Member, NodeId
 from ..client import Connection
 from ..core import Configuration, Entry
@@ -312,6 +312,9 @@ class _File:
 
 def _open(path: Path) -> Any:
     """Open the file with an exclusive lock."""
+    require_posix_files()
+    import fcntl  # the other commands also run on Windows
+
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         # NB: unbuffered, so that written data survives if this process is killed.

@@ -32,6 +32,7 @@ from .._errors import (
     repr_of,
 )
 from .._features import FEATURE_LEVEL
+from .._platform import SUSPENSION_CLOCK
 from .._types import NEVER, Index, NodeId
 from ..core import (
     ChangeMembers,
@@ -340,7 +341,8 @@ class Requests:
 
     @property
     def _holds_lease(self) -> bool:
-        return self._host.now() < self._core.lease_until
+        # A clock that stops while the host sleeps would keep a lease valid beyond its end.
+        return SUSPENSION_CLOCK is not None and self._host.now() < self._core.lease_until
 
     async def _read_here(self, index: Index, query: Any, begun: float) -> tuple[Any, Index]:
         """Query the local state machine once `index` is applied. Return the result and the index

@@ -7,15 +7,11 @@ from typing import Final
 
 import trio
 
+from .._platform import SUSPENSION_CLOCK
 from .._types import Millis
 from ..core import (
     WallClock,
 )
-
-_BOOTTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""A clock that keeps running while the host is suspended. Only its offset from the monotonic clock
-is used.
-"""
 
 # The initial offset is the minimum of this many samples, since the process may be preempted between
 # the two readings.
@@ -23,15 +19,18 @@ _TRIES = 3
 
 
 def _offset_at_least() -> float:
-    """Return an upper bound for how far `_BOOTTIME` is ahead of the monotonic clock."""
+    """Return an upper bound for how far `SUSPENSION_CLOCK` is ahead of the monotonic clock."""
+    if SUSPENSION_CLOCK is None:
+        return 0.0
     behind = time.clock_gettime(time.CLOCK_MONOTONIC)
-    return time.clock_gettime(_BOOTTIME) - behind
+    return time.clock_gettime(SUSPENSION_CLOCK) - behind
 
 
 class NodeClock:
     """Milliseconds since the node started, including time for which the host was suspended.
 
-    Trio's clock stops during a suspension on Linux, but a lease must still expire.
+    Trio's clock stops during a suspension on Linux, but a lease must still expire. Other systems
+    have no clock that reveals the suspension, so their leaders do not use leases.
     """
 
     def __init__(self) -> None:
@@ -48,10 +47,11 @@ class NodeClock:
     def now(self) -> Millis:
         # NB: the order of the readings underestimates the suspended time, so a mock clock stays
         # exact. The estimate never decreases, which keeps `now` monotonic.
-        ahead = time.clock_gettime(_BOOTTIME)
-        slept = ahead - time.clock_gettime(time.CLOCK_MONOTONIC) - self._offset
-        if slept > self._slept:
-            self._slept = slept
+        if SUSPENSION_CLOCK is not None:
+            ahead = time.clock_gettime(SUSPENSION_CLOCK)
+            slept = ahead - time.clock_gettime(time.CLOCK_MONOTONIC) - self._offset
+            if slept > self._slept:
+                self._slept = slept
         return int((self.current_time() - self._start + self._slept) * 1000) + 1
 
     def follow_wall_clock(self) -> None:

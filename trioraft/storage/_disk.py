@@ -23,11 +23,9 @@ Two kinds of failure must never be confused:
 from __future__ import annotations
 
 import errno
-import fcntl
 import logging
 import os
 import posixpath
-import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
@@ -39,7 +37,11 @@ import trio
 from .._errors import ConfigError, repr_of
 from .._fairness import yielding_gil
 from .._paths import StrPath
+from .._platform import at_fork, require_posix_files
 from ._disk_thread import DiskThread, Ring, wait_for_descriptor
+
+with suppress(ImportError):  # clients import this module on Windows
+    import fcntl
 
 T = TypeVar("T")
 
@@ -107,7 +109,7 @@ def _close_all() -> None:
         _close(file)
 
 
-os.register_at_fork(after_in_child=_close_all)
+at_fork(after_in_child=_close_all)
 
 
 class Disk(Protocol):
@@ -245,6 +247,7 @@ class RealDisk:
     sync_method = "thread"
 
     def __init__(self, *, io_uring: bool = True) -> None:
+        require_posix_files()
         if type(io_uring) is not bool:
             raise ConfigError(f"io_uring must be True or False, not {repr_of(io_uring)}")
         self._limiter: trio.CapacityLimiter | None = None
@@ -563,7 +566,7 @@ async def _translating_no_space(operation: Awaitable[T]) -> T:
 
 
 def _sync_data(descriptor: int) -> None:
-    if sys.platform == "darwin":
+    if hasattr(fcntl, "F_FULLFSYNC"):
         # On macOS, `fsync` only reaches the drive's cache.
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
     else:

@@ -24,6 +24,7 @@ from weakref import WeakSet
 import outcome
 import trio
 
+from .._platform import at_fork
 from ..observe import Repeats
 
 T = TypeVar("T")
@@ -302,4 +303,4 @@ def _keep_all() -> None:
 
 # A forked child shares the memory of its parent's rings. If the child freed one, it would consume a
 # completion for which the parent would then wait forever.
-os.register_at_fork(after_in_child=_keep_all)
+at_fork(after_in_child=_keep_all)

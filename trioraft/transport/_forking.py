@@ -19,6 +19,8 @@ from weakref import WeakSet
 
 import trio
 
+from .._platform import at_fork
+
 _sockets: Final = WeakSet[trio.socket.SocketType]()
 _no_fork: Final = threading.RLock()
 
@@ -84,6 +86,4 @@ def _close_all() -> None:
     _no_fork.release()
 
 
-os.register_at_fork(
-    before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_close_all
-)
+at_fork(before=_no_fork.acquire, after_in_parent=_no_fork.release, after_in_child=_close_all)

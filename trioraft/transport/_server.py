@@ -18,9 +18,7 @@ from __future__ import annotations
 
 import errno
 import logging
-import math
 import os
-import resource
 from collections import Counter
 from contextlib import suppress
 from typing import Final, Protocol
@@ -29,6 +27,7 @@ import attrs
 import trio
 
 from .._errors import ConfigError, TransportError, WireError
+from .._platform import resource_limit
 from .._types import NodeId
 from ..observe import Repeats
 from ..wire import (
@@ -97,7 +96,7 @@ def warn_of_low_limit(peers: int) -> None:
     """Log a warning if the open-file limit is too low for a node with `peers` peers."""
     taken = limit = _limit()
     with suppress(OSError):  # no descriptor is left
-        free = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+        free = os.open(os.devnull, os.O_RDONLY)
         os.close(free)
         taken = free  # the system gives the lowest free number
     needed = taken + DESCRIPTORS_RESERVED + _UNAUTHENTICATED_MIN + _PER_PEER * peers
@@ -114,8 +113,7 @@ def warn_of_low_limit(peers: int) -> None:
 
 
 def _limit() -> float:
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return math.inf if limit == resource.RLIM_INFINITY else limit
+    return resource_limit("RLIMIT_NOFILE")
 
 
 def _is_reserved(newest: trio.abc.Stream) -> bool:

@@ -553,7 +553,7 @@ def peer_name(stream: trio.abc.Stream) -> PeerName | None:
         if name is None:
             raise TlsError("wrong-certificate", f"the certificate of the other side {_NO_IDENTITY}")
         return name
-    if (user := _user_of(stream)) not in (None, 0, os.geteuid()):
+    if (user := _user_of(stream)) is not None and user not in (0, os.geteuid()):
         raise TlsError(
             "wrong-user",
             f"the process at the other end belongs to user {user}, and this one to user"
@@ -583,10 +583,10 @@ def _user_of(stream: trio.abc.Stream) -> int | None:
     """Return the uid at the other end of a Unix socket. None for other streams, and on platforms
     without ``SO_PEERCRED``, where only the file's permissions apply.
     """
-    if not isinstance(stream, trio.SocketStream) or stream.socket.family != socket.AF_UNIX:
-        return None
     option = getattr(socket, "SO_PEERCRED", None)
-    if option is None:
+    if option is None or not isinstance(stream, trio.SocketStream):
+        return None
+    if stream.socket.family != getattr(socket, "AF_UNIX", None):
         return None
     form = struct.Struct("3i")  # process, user, group
     try:

@@ -8,11 +8,13 @@ unparsable file counts as no limit.
 from __future__ import annotations
 
 import contextlib
+import math
 import re
-import resource
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
+
+from ..._platform import resource_limit
 
 PROC = Path("/proc")
 
@@ -65,9 +67,8 @@ def read_limits() -> list[Limit]:
     resident = status.get("RssAnon", status.get("VmRSS", 0))
     limits = list[Limit]()
     for name, field in (("RLIMIT_AS", "VmSize"), ("RLIMIT_DATA", "VmData")):
-        size = resource.getrlimit(getattr(resource, name))[0]
-        if size != resource.RLIM_INFINITY and field in status:
-            limits.append(Limit(name, size, status[field], status[field]))
+        if (rlimit := resource_limit(name)) < math.inf and field in status:
+            limits.append(Limit(name, int(rlimit), status[field], status[field]))
     if {"MemTotal", "MemAvailable"} <= host.keys():
         used = host["MemTotal"] - host["MemAvailable"]
         limits.append(Limit("physical memory", host["MemTotal"], used, resident))

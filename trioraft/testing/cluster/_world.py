@@ -132,15 +132,17 @@ def _clocks(now: Callable[[], float]) -> dict[Any, Any]:
     def wall() -> float:
         return EPOCH + now() + wall_clock_skew.get()
 
-    return {
+    clocks: dict[Any, Any] = {
         time.time: wall,
         time.time_ns: lambda: int(wall() * 1e9),
         time.monotonic: now,
         time.monotonic_ns: lambda: int(now() * 1e9),
         time.perf_counter: now,
         time.perf_counter_ns: lambda: int(now() * 1e9),
-        time.clock_gettime: lambda _: now(),
     }
+    if hasattr(time, "clock_gettime"):  # not on Windows
+        clocks[time.clock_gettime] = lambda _: now()
+    return clocks
 
 
 class _CpuClock:
