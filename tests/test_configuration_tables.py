@@ -29,6 +29,7 @@ CONFIGS: dict[str, type[Any]] = {
     and attrs.has(value)
     and name.endswith("Config")
     and not name.startswith("_")
+    and name != "NodeConfig"  # loaded from keys, whose table tests/serve/test_page.py checks
 }
 
 REQUIRED = "required"

@@ -57,6 +57,7 @@ PUBLIC = {
     "MultiRaftManager",
     "MultiRaftStorage",
     "MultiplexedTransport",
+    "NodeConfig",
     "NodeStatus",
     "NotAllowedError",
     "NotLeaderError",
@@ -112,7 +113,9 @@ PUBLIC = {
     "http_app",
     "open_http",
     "migration",
+    "load_config",
     "open_manager",
+    "open_node",
     "query",
     "register_type",
     "serve_manager",
@@ -139,7 +142,7 @@ OBJECTS = {
 
 FLOORS = [
     *("core", "wire", "observe", "storage", "transport", "group", "manager", "client", "web"),
-    *("bridge", "blocking", "testing", "cli"),
+    *("serve", "bridge", "blocking", "testing", "cli"),
 ]
 
 

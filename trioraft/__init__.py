@@ -44,6 +44,7 @@ from .bridge import (
     http_app as http_app,
     open_http as open_http,
     open_manager as open_manager,
+    open_node as open_node,
 )
 from .client import Cluster as Cluster
 from .core import GroupConfig as GroupConfig, Role as Role
@@ -99,6 +100,7 @@ from .replicated import (
     query as query,
     register_type as register_type,
 )
+from .serve import NodeConfig as NodeConfig, load_config as load_config
 from .sessions import Session as Session
 from .storage import (
     FileStorage as FileStorage,

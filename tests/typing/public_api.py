@@ -428,3 +428,11 @@ async def use_on_any_loop(manager: trioraft.MultiRaftManager) -> None:
     async with trioraft.connect(["10.0.0.1:5001"], cluster_id="books") as cluster:
         assert_type(cluster, trioraft.Cluster)
         assert_type(await cluster.open(7, Shelf).put("Emma"), int)
+
+
+async def a_node_from_a_file() -> None:
+    config = trioraft.load_config("node.toml", overrides={"node_id": 2}, environ={})
+    assert_type(config, trioraft.NodeConfig)
+    assert_type(config.group, trioraft.GroupConfig)
+    async with trioraft.open_node(config) as manager:
+        assert_type(manager, trioraft.MultiRaftManager)

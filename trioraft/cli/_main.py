@@ -90,7 +90,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
         argcomplete.autocomplete(parser)
     arguments = list(sys.argv[1:] if arguments is None else arguments)
-    options = parser.parse_args(arguments, argparse.Namespace(arguments=arguments))
+    options, unknown = parser.parse_known_args(arguments, argparse.Namespace(arguments=arguments))
+    if unknown and "explain_unknown" in options:
+        print_error(options.explain_unknown(unknown))
+        return EXIT_UNUSABLE
+    if unknown:
+        parser.error(f"unrecognized arguments: {' '.join(unknown)}")
     run = options.run
     try:
         code: int = trio.run(run, options) if iscoroutinefunction(run) else run(options)
