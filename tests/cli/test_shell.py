@@ -113,7 +113,7 @@ def test_json_keeps_every_serializable_value(nodes: Nodes) -> None:
         (["k", "NaN", "--type=json"], b"", '{"$float": "nan"}'),
         (["k", '{"$bytes": "?"}', "--type=json"], b"", "not valid JSON"),
         (["k", '{"$dict": [[[], 1]]}', "--type=json"], b"", "not valid JSON"),
-        (["k", "null", "--type=json"], b"", "trioraft delete"),
+        (["k", "null", "--type=json"], b"", "cannot store null"),
         (["k"], b"\xff", "--type bytes"),
         (["k"], b"", "give a VALUE"),
         (["", "v"], b"", "cannot be empty"),

@@ -84,7 +84,7 @@ def _read_value(options: Namespace) -> Any:
     if options.type == "json":
         value = parse_json(data, "the value")
         if value is None:
-            raise ConfigError("a map cannot store null: use `trioraft delete` to remove the key")
+            raise ConfigError("a map cannot store null: it stands for a missing key")
         return value
     try:
         return data.decode()
@@ -193,7 +193,7 @@ def add_commands(commands: Commands) -> None:
     parser.add_argument("--ttl", type=_ttl, metavar="SECONDS", help="let the key expire")
     _add_condition(parser, "only if the key has this version; 0 means that it does not exist")
 
-    parser = _add_for_key(commands, "delete", delete, "delete a key, and print 1, or 0 if missing")
+    parser = _add_for_key(commands, "delete", delete, "remove a key, and print 1, or 0 if missing")
     _add_condition(parser, "only if the key has this version")
 
     parser = _add_for_prefix(commands, "scan", scan, "list keys and values in key order")
