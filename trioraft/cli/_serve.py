@@ -2,20 +2,32 @@
 
 from __future__ import annotations
 
+import difflib
 import json
 import logging
 import os
 import sys
-from argparse import Namespace
+from argparse import BooleanOptionalAction, Namespace
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, Final
 
 import trio
 
 from .._errors import ConfigError, RaftError, StorageError, TransportError
-from ..serve import TOP_KEYS, NodeConfig, Override, Setting, check_files, resolve, run_node
+from ..serve import (
+    TOP_KEYS,
+    NodeConfig,
+    Override,
+    Setting,
+    check_files,
+    nearest_key,
+    resolve,
+    run_node,
+)
 from ._output import EXIT_OK, EXIT_PROBLEM, EXIT_UNUSABLE, finish, print_error
 from ._parsing import Commands, add_command
+
+_OWN_FLAGS: Final = ("--check", "--config", "--help", "--json", "--set", "--watch-stdin")
 
 
 def serve(options: Namespace) -> int:
@@ -62,8 +74,26 @@ def _overrides(options: Namespace) -> Iterator[Override]:
             )
         yield Override(name, value, f"--set {name}")
     for key in TOP_KEYS:
-        if values := getattr(options, f"key_{key.name}", None):
-            yield Override(key.name, ",".join(values) if key.is_list else values[-1], key.flag)
+        value = getattr(options, f"key_{key.name}", None)
+        if isinstance(value, list):
+            value = ",".join(value) if key.is_list else value[-1]
+        if value is not None:
+            yield Override(key.name, value, key.flag)
+
+
+def _explain_unknown(words: list[str]) -> str:
+    """Suggest a flag. Values are not quoted, because one may be a token."""
+    flag = next((word.partition("=")[0] for word in words if word.startswith("-")), None)
+    if flag is None:
+        return "serve takes one file, and a flag takes one value: separate several with commas"
+    key = nearest_key(flag.lstrip("-"))
+    if own := difflib.get_close_matches(flag, _OWN_FLAGS, n=1, cutoff=0.8):
+        advice = f"did you mean {own[0]}?"
+    elif key.is_secret:
+        advice = f"other users can read a command line: set {key.variable}"
+    else:
+        advice = f"did you mean {key.flag}{'=VALUE' if '.' in key.name else ''}?"
+    return f"{flag}: unknown flag: {advice}"
 
 
 def _line(setting: Setting) -> str:
@@ -84,6 +114,7 @@ def _toml(value: Any) -> str:
 
 def add_commands(commands: Commands) -> None:
     parser = add_command(commands, "serve", serve, "run a node")
+    parser.set_defaults(explain_unknown=_explain_unknown)
     parser.allow_abbrev = False  # a new key must not change what a unit file means
     parser.epilog = (
         "Flags override TRIORAFT_* variables, which override the file. --data-dir is data_dir in"
@@ -99,15 +130,13 @@ def add_commands(commands: Commands) -> None:
         "--check", action="store_true", help="validate, print the effective values, and exit"
     )
     for key in TOP_KEYS:
-        if not key.is_secret:
-            switch: dict[str, Any] = {"nargs": "?", "const": "true"} if key.is_switch else {}
+        name = f"key_{key.name}"
+        if key.is_switch:
+            parser.add_argument(key.flag, dest=name, action=BooleanOptionalAction, help=key.help)
+        elif not key.is_secret:
+            metavar = key.name.rpartition("_")[2].upper()
             parser.add_argument(
-                key.flag,
-                dest=f"key_{key.name}",
-                action="append",
-                metavar="BOOL" if key.is_switch else key.name.rpartition("_")[2].upper(),
-                help=key.help,
-                **switch,
+                key.flag, dest=name, action="append", metavar=metavar, help=key.help
             )
     parser.add_argument(
         "--set",

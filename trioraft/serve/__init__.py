@@ -21,4 +21,4 @@ from ._node import check_files as check_files, open_node as open_node
 from ._objects import import_objects as import_objects
 from ._process import run_node as run_node
 from ._settings import Setting as Setting
-from ._sources import Override as Override
+from ._sources import Override as Override, nearest_key as nearest_key

@@ -26,7 +26,7 @@ from ..transport import (
     parse_address,
 )
 from ..web import check_site
-from ..wire import check_cluster_id
+from ..wire import FRAME_OVERHEAD_MAX, RECORD_HEADER_SIZE, check_cluster_id
 from ._file import read_text
 from ._objects import BUILTINS, import_objects
 from ._settings import Setting, Settings
@@ -144,6 +144,7 @@ def resolve(
         settings=settings.effective(),
     )
     _check_protected(settings, config)
+    _check_frames(settings, config)
     return config
 
 
@@ -266,4 +267,20 @@ def _check_protected(settings: Settings, config: NodeConfig) -> None:
                 raise ConfigError(
                     f"{address} is not a loopback address, and plain TCP is unprotected: set"
                     " tls_dir (see `trioraft certificates`), or accept the risk with insecure"
+                )
+
+
+def _check_frames(settings: Settings, config: NodeConfig) -> None:
+    """Reject sizes with which no group could open."""
+    group, carried = config.group, config.transport.frame_bytes_max - FRAME_OVERHEAD_MAX
+    batch = group.append_bytes_max + group.append_entries_max * RECORD_HEADER_SIZE
+    for size, names in (
+        (group.entry_bytes_max, ["group.entry_bytes_max"]),
+        (batch, ["group.append_bytes_max", "group.append_entries_max"]),
+    ):
+        with settings.blame(*names, "transport.frame_bytes_max"):
+            if size > carried:
+                raise ConfigError(
+                    f"a message may have {size} bytes ({', '.join(names)}), but a frame carries at"
+                    f" most {carried}: lower that, or raise transport.frame_bytes_max"
                 )

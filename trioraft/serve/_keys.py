@@ -59,7 +59,7 @@ class Key:
     @property
     def is_list(self) -> bool:
         """Whether the flag may be repeated."""
-        return self.name in ("nodes", "objects", "builtins", "clients", "http_pages")
+        return isinstance(self.default, tuple | dict)
 
 
 def _listen(value: object) -> str:
@@ -81,7 +81,7 @@ _levels: Final = one_of("debug", "info", "warning", "error")
 
 TOP_KEYS: Final = (
     Key("cluster_id", _values.text, "the cluster's name, the same on all nodes"),
-    Key("nodes", _addresses, "the address of every node: 1=HOST:PORT,2=HOST:PORT,..."),
+    Key("nodes", _addresses, "the address of every node: 1=HOST:PORT,2=HOST:PORT,...", {}),
     Key("node_id", _values.node_or_host, "this node's id, or its host name in `nodes`"),
     Key("data_dir", _values.path, "this node's data directory"),
     Key("listen", _listen, "where to listen, if not on this node's address in `nodes`"),

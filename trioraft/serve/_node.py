@@ -19,6 +19,7 @@ from ..storage import WalStorage
 from ..transport import TcpTransport
 from ..web import open_http
 from ._config import HttpSettings, NodeConfig
+from ._settings import label
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Tracer
@@ -72,6 +73,12 @@ async def open_node(
         _log.info(
             "node %d of cluster %s is listening on %s", config.node_id, config.cluster_id, bound
         )
+        if len(config.nodes) < 3 and _source(config, "placement.directory") == "nodes":
+            _log.warning(
+                "before you add nodes to this cluster, set placement.directory = %s on all of them,"
+                " or they may bootstrap a second group directory",
+                list(config.placement.directory),
+            )
         if (http := config.http) is not None:
             server = open_http(
                 manager,
@@ -94,18 +101,21 @@ async def check_files(config: NodeConfig) -> ssl.SSLContext | None:
     Raises:
         ConfigError: a certificate is unusable, or the data directory cannot be written.
     """
-    sources = {each.key: f"{each.source}: {each.key}" for each in config.settings}
     key = "data_dir"
     try:
         await trio.to_thread.run_sync(_check_writable, Path(config.storage.base_dir))
         if config.tls is not None:
-            is_derived = sources["tls.certificate"].startswith("tls_dir:")
+            is_derived = _source(config, "tls.certificate") == "tls_dir"
             key = "tls_dir" if is_derived else "tls.certificate"
             await read_certificates(config.tls, config.cluster_id, config.node_id)
         key = "http_certificate"
         return await trio.to_thread.run_sync(_https_context, config.http)
     except ConfigError as error:
-        raise ConfigError(f"{sources[key]}: {error}") from None
+        raise ConfigError(f"{label(_source(config, key), key)}: {error}") from None
+
+
+def _source(config: NodeConfig, key: str) -> str:
+    return next(each.source for each in config.settings if each.key == key)
 
 
 def _check_writable(directory: Path) -> None:

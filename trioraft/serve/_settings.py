@@ -110,12 +110,15 @@ class Settings:
         )
 
 
-def _label(given: Given, inner: tuple[str, ...] = ()) -> str:
+def label(place: str, name: str) -> str:
     """Name a place, and the key too unless a variable or a flag spells it."""
+    return place if place in (KEYS[name].variable, KEYS[name].flag) else f"{place}: {name}"
+
+
+def _label(given: Given, inner: tuple[str, ...] = ()) -> str:
     while inner and inner not in given.inner_places:
         inner = inner[:-1]
-    place = given.inner_places.get(inner, given.place)
-    return place if place in (given.key.variable, given.key.flag) else f"{place}: {given.key.name}"
+    return label(given.inner_places.get(inner, given.place), given.key.name)
 
 
 def _parse(given: Given) -> Any:
