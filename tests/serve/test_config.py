@@ -162,7 +162,7 @@ def test_paths(tmp_path, monkeypatch):
         ("manager.forward_timeout = nan", "5: manager.forward_timeout: must be a number of sec"),
         ("quota = 0", "5: quota: .*from 1 to"),
         ('[manager]\nheartbeat_interval = "1s"', "6: manager.heartbeat_interval: .*election"),
-        ('[clients.a]\nmay = []\n[clients.b]\nmay = ["raed"]', "8: .* did you mean read?"),
+        ('[clients.a]\nmay = []\n[clients.b]\nmay = ["reads"]', "8: .* did you mean read?"),
         ("[clients.a]\n\nmya = []", "7: clients: client 'a': unknown key 'mya': did you mean may?"),
         ('tls.key = "k"', "5: tls.key: TLS also needs tls.certificate and tls.authorities"),
         ('listen = "*:5001"', "5: listen: .* not a loopback address.* set tls_dir"),

@@ -98,7 +98,7 @@ def test_a_node_under_systemd(start):
     assert (record["level"], record["node"], record["event"]) == ("info", 1, "RoleChanged")
 
     second = start("node.toml")
-    assert second.logged("in use")["level"] == "error"
+    assert second.logged(str(Path("data").absolute()))["level"] == "error"
     assert second.process.wait(SECONDS) == 2
 
     node.process.send_signal(signal.SIGHUP)
@@ -147,8 +147,8 @@ def test_a_cluster_with_tls_starts_one_by_one_and_drains(start, tmp_path):
     for node_id in (1, 2, 3):
         begin(node_id)
     with trioraft.blocking.connect(addresses, cluster_id="test", tls=mint.make("app")) as cluster:
-        group = cluster.create_group("shop", shop_class)
-        shop = cluster.open(group.id, shop_class)
+        shop = cluster.create_group("shop", shop_class)
+        [group] = cluster.list_groups()
         assert shop.sell() == 1
         stops = 0
         for node_id in (1, 2, 3):

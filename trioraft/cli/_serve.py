@@ -74,11 +74,11 @@ def _overrides(options: Namespace) -> Iterator[Override]:
             )
         yield Override(name, value, f"--set {name}")
     for key in TOP_KEYS:
-        value = getattr(options, f"key_{key.name}", None)
-        if isinstance(value, list):
-            value = ",".join(value) if key.is_list else value[-1]
-        if value is not None:
-            yield Override(key.name, value, key.flag)
+        given = getattr(options, f"key_{key.name}", None)
+        if isinstance(given, list):
+            given = ",".join(given) if key.is_list else given[-1]
+        if given is not None:
+            yield Override(key.name, given, key.flag)
 
 
 def _explain_unknown(words: list[str]) -> str:

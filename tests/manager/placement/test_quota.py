@@ -100,12 +100,11 @@ async def test_the_first_leader_crashes(monkeypatch, has_set):
     original, first = Placement._set_quota, []
 
     async def hang_once(self, group):
-        if first:
-            return await original(self, group)
-        if has_set:
+        if first or has_set:
             await original(self, group)
-        first.append(self._me)
-        await trio.sleep_forever()
+        if not first:
+            first.append(self._me)
+            await trio.sleep_forever()
 
     monkeypatch.setattr(Placement, "_set_quota", hang_once)
     async with placing(3, placement=with_quotas({1: 1000, 2: 2000, 3: 3000})) as cluster:
