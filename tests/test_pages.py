@@ -47,6 +47,7 @@ ELSEWHERE = {
     "README.md": "test_readme.py",
     "quickstart.md": "test_readme.py",
     "backup.md": "examples/test_recovery_drill.py",
+    "configuration.md": "serve/test_page.py",
     "testing.md": "testing/test_guide.py",
     "troubleshooting.md": "manager/admin/test_troubleshooting.py",
 }
