@@ -25,9 +25,24 @@ Modules:
 """
 
 from ._annotations import converter_for as converter_for, register_type as register_type
+from ._containers import Entries as Entries, FixedTuple as FixedTuple, Items as Items
 from ._converter import (
+    ANYTHING as ANYTHING,
+    Anything as Anything,
     ConversionError as ConversionError,
     Converter as Converter,
+    MisfitError as MisfitError,
     Unsupported as Unsupported,
 )
-from ._records import Field as Field, Record as Record
+from ._custom import Custom as Custom
+from ._pydantic import Model as Model
+from ._records import (
+    Field as Field,
+    Instance as Instance,
+    Record as Record,
+    Struct as Struct,
+    TypedKeys as TypedKeys,
+    annotations_of as annotations_of,
+)
+from ._scalars import Choice as Choice
+from ._unions import Alias as Alias, Union as Union
