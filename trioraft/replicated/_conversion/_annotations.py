@@ -150,7 +150,7 @@ class _Scope:
             inner._aliases = self._aliases
             return self._read_alias((alias, bound), alias.__name__, inner, lambda: alias.__value__)
         if _is_union(annotation):
-            return Union([self.read(member) for member in args])
+            return _union(frozenset(map(self.read, args)))
         if (construct := _construct_name(origin or annotation)) in _WRAPPERS:
             return self.read(args[0] if args else Any)
         if construct == "LiteralString":
@@ -158,10 +158,9 @@ class _Scope:
         if construct == "Literal" and all(
             type(value) in SCALARS or isinstance(value, enum.Enum) for value in args
         ):
-            return Choice(f"Literal[{', '.join(sorted(map(repr, args)))}]", args)
+            return _literal(*args)
         if origin is tuple and annotation is not typing.Tuple and ... not in args:  # noqa: UP006
-            items = [self.read(item) for item in args]
-            return FixedTuple(f"tuple[{', '.join(item.name for item in items) or '()'}]", items)
+            return _fixed_tuple(*map(self.read, args))
         if isinstance(kind := origin or annotation, type):
             return _for_class(kind, tuple(self.read(arg) for arg in args if arg is not ...))
         name = construct or type(annotation).__name__
@@ -185,6 +184,25 @@ class _Scope:
             target = Unsupported(name, f"the annotation {name!r} refers only to itself")
         self._aliases[key] = alias.target = target
         return target
+
+
+# NB: equal annotations must share one converter, or a recursive generic class would have infinitely
+# many.
+
+
+@lru_cache(maxsize=4096)
+def _union(members: frozenset[Converter]) -> Converter:
+    return Union(members)
+
+
+@lru_cache(maxsize=4096, typed=True)
+def _literal(*values: Any) -> Converter:
+    return Choice(f"Literal[{', '.join(sorted(map(repr, values)))}]", values)
+
+
+@lru_cache(maxsize=4096)
+def _fixed_tuple(*items: Converter) -> Converter:
+    return FixedTuple(f"tuple[{', '.join(item.name for item in items) or '()'}]", items)
 
 
 def _is_union(annotation: Any) -> bool:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
 from ._converter import ANYTHING, Converter, MisfitError, Unsupported, Walk, run_user_code, show
 from ._custom import Custom
 from ._records import MISSING, Field, Hints, Instance, constant_factory, make_field
+from ._scalars import Choice
 
 UNSET: Final = "$unset"
 """The key that lists the fields that were left at their defaults. Without it, a decoded model would
@@ -73,6 +74,8 @@ class Model(Instance):
             converter = self.hints.read(info.annotation)
             if "ImportString" in repr((info.annotation, info.metadata)):
                 converter = _Forbidden()
+            elif self.kind.model_config.get("use_enum_values") and _has_only_enums(converter):
+                converter = _EnumValues(converter)
             default = MISSING if info.is_required() else info.default
             yield name, make_field(converter, default, info.default_factory)
 
@@ -112,6 +115,34 @@ class Model(Instance):
                 for step in reversed(first["loc"])
             ]
             raise MisfitError(f"not a valid {self.name}: {first['msg']}", *steps) from None
+
+
+def _has_only_enums(converter: Converter) -> bool:
+    """Whether a field has enums, and nothing else that needs conversion."""
+    changing = (each for each in converter.reachable() if each.changes_values)
+    return not converter.is_plain and all(isinstance(each, Choice) for each in changing)
+
+
+class _EnumValues(Converter):
+    """A field under ``use_enum_values``, which holds values where its annotation says members."""
+
+    def __init__(self, members: Converter) -> None:
+        self.members, self.name, self.forms = members, members.name, members.forms
+
+    def parts(self) -> Iterable[Converter]:
+        return (self.members,)
+
+    def encode(self, value: Any, depth: int, walk: Walk) -> Any:
+        try:
+            return ANYTHING.encode(value, depth, walk)
+        except MisfitError as misfit:
+            if not misfit.is_final:
+                misfit.text = "with use_enum_values, a member would come back as its value: set"
+                misfit.text += " validate_default and validate_assignment too"
+            raise
+
+    def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
+        return self.members.decode(plain, depth, walk)
 
 
 class _Forbidden(Converter):

@@ -10,7 +10,7 @@ Encoding rejects a value that these rules would give to another member.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from functools import cached_property
 from typing import Any
 
@@ -46,7 +46,7 @@ class Union(Converter):
 
     changes_values = False
 
-    def __init__(self, members: Sequence[Converter]) -> None:
+    def __init__(self, members: Iterable[Converter]) -> None:
         self._given = sorted(members, key=lambda each: (each.name == "None", each.name))
         self.name = " | ".join(member.name for member in self._given)
 
