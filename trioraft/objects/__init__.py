@@ -5,6 +5,7 @@
 - `_lock`: `Lock`, `Semaphore` and `Election`, and the lease handling they share with `Queue`.
 - `_queue`: `Queue`.
 - `_database`: `ReplicatedDatabase`. The SQLite layer below it is in `_sqlite`.
+- `_values`: typed values, as in ``Map[Order]``.
 - `_collections` and `_quota`: pagination, key checks and size limits for the collections.
 
 The framework itself is in `trioraft.replicated`. Its names are re-exported here because released
@@ -58,3 +59,4 @@ from ._lock import (
 from ._map import Map as Map, ShardedMap as ShardedMap
 from ._queue import Job as Job, Queue as Queue, QueueFullError as QueueFullError
 from ._set import Set as Set
+from ._values import StoredValueError as StoredValueError, untyped as untyped, view_as as view_as

@@ -18,7 +18,8 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar
+from functools import wraps
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar
 from zlib import crc32
 
 import trio
@@ -44,6 +45,7 @@ from ._collections import (
     take_page,
 )
 from ._quota import WithQuota, check_quota, check_room
+from ._values import Typed, Values, encoding, specialize
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -67,12 +69,21 @@ class Map(WithQuota, Generic[V]):
         await users.put("ada", {"name": "Ada"})
         print(await users.get("ada"))
 
+    A ``Map[Order]``, created as ``Map[Order]()`` or opened as ``cluster.open(7, Map[Order])``,
+    converts its values at the caller. Writing a value that does not fit raises `WireError`, and
+    reading one raises `StoredValueError`.
+
     Keys can expire: ``await sessions.put(token, user, ttl=3600)``. The leader's clock sets the
     deadline. Reads after it do not return the key, provided that the reader's clock is not behind.
     """
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (ChangesLostError, ConfigError)
     _trioraft_counted = ("_items",)
+
+    if not TYPE_CHECKING:
+
+        def __class_getitem__(cls, arguments):
+            return specialize(super().__class_getitem__(arguments), Map, lambda: _TypedMap)
 
     def __init__(self) -> None:
         self._items: SortedDict[str, tuple[V, int, float]] = SortedDict()
@@ -372,6 +383,50 @@ class Watch(Generic[V]):
             self._shown = await self._map.wait_change(self._shown)
 
 
+_REPAIR: Final = "Replace or delete it, or open the group as a plain Map to read it"
+
+
+class _TypedMap(Typed, Map[V]):
+    """What ``Map[Order]`` adds to `Map`."""
+
+    put = encoding(Map.put, "value")
+    put_if = encoding(Map.put_if, "value")
+
+    @wraps(Map.find)
+    async def find(self, key: str) -> tuple[V, int] | None:
+        if (found := await super().find(key)) is None:
+            return None
+        plain, version = found
+        return self._trioraft_values.decode(plain, key, version, _REPAIR), version
+
+    @wraps(Map.scan)
+    async def scan(
+        self, prefix: str = "", after: str = "", limit: int = 100
+    ) -> tuple[list[tuple[str, V, int]], str | None]:
+        rows, end = await super().scan(prefix, after, limit)
+        decode = self._trioraft_values.decode
+        return [(key, decode(plain, key, at, _REPAIR), at) for key, plain, at in rows], end
+
+    @wraps(Map.watch)
+    def watch(self, prefix: str = "", after: int | None = None) -> Watch[V]:
+        return _TypedWatch(self, prefix, after, self._trioraft_values)
+
+
+class _TypedWatch(Watch[V]):
+    """A watch that converts values. A change that does not fit is reported once, and skipped."""
+
+    def __init__(self, watched: Map[V], prefix: str, after: int | None, values: Values) -> None:
+        super().__init__(watched, prefix, after)
+        self._values = values
+
+    async def __anext__(self) -> Change[V]:
+        version, key, plain = await super().__anext__()
+        if plain is None:
+            return Change(version, key, None)
+        advice = f"To go on after this change, iterate again, or call watch(after={version})"
+        return Change(version, key, self._values.decode(plain, key, version, advice))
+
+
 class ShardedMap(Generic[V]):
     """A map that is partitioned over several groups. They commit in parallel, and their leaders can
     be on different nodes.
@@ -384,7 +439,7 @@ class ShardedMap(Generic[V]):
         store = ShardedMap(shards)
 
     A client passes proxies: ``ShardedMap([cluster.open(100 + n, Map) for n in range(16)])``. With
-    those of blocking code, the methods block too.
+    those of blocking code, the methods block too. For typed values, make each shard a ``Map[Order]``.
 
     **Never change the number or order of the shards**: they determine where each key is stored.
     Leaders and replicas may move freely. Each shard has its own versions, and changes in different

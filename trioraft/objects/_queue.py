@@ -16,7 +16,7 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 import trio
 
@@ -44,6 +44,7 @@ from ._lock import (
     release_lease,
 )
 from ._quota import WithQuota, check_room
+from ._values import StoredValueError, Typed, Values, decoding, encoding, specialize
 
 # NB: commands depend on these values, so changing one requires new versions of the commands.
 DELAY_MAX: Final = 10 * 365 * 86_400.0
@@ -63,6 +64,11 @@ _GENERATED_PREFIX: Final = "#"
 
 _DEAD_LETTERS_PER_COMMAND: Final = 100
 """The maximum number of jobs that one command turns into dead letters."""
+
+_MISFIT_DELAY: Final = 1.0
+"""Seconds until a job whose body did not fit a worker's type is due again. Without a pause, that
+worker would use up the attempts before one with newer code got the job.
+"""
 
 _KEYS: Final = random.SystemRandom()
 
@@ -121,6 +127,10 @@ class Queue(WithQuota, Generic[V]):
 
     A failed job is retried until it runs out of attempts and becomes a dead letter. List those with
     `dead_letters`, and resolve them with `retry` or `remove`.
+
+    A ``Queue[Mail]``, created as ``Queue[Mail]()`` or opened as ``cluster.open(7, Queue[Mail])``,
+    converts the bodies at the caller. If a stored body does not fit, `take` and `work` count a
+    failed attempt and raise `StoredValueError`. The next call gets the next job.
     """
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (
@@ -129,6 +139,11 @@ class Queue(WithQuota, Generic[V]):
         QueueFullError,
     )
     _trioraft_counted = ("_jobs", "_dead")
+
+    if not TYPE_CHECKING:
+
+        def __class_getitem__(cls, arguments):
+            return specialize(super().__class_getitem__(arguments), Queue, lambda: _TypedQueue)
 
     def __init__(self, size: int = 10_000, attempts: int = 5) -> None:
         """Both arguments must be equal on all nodes.
@@ -410,6 +425,29 @@ class Queue(WithQuota, Generic[V]):
         del self._schedule[record.place]
         self._taken.pop(record.key, None)
         return record
+
+
+def _decode_letters(values: Values, letters: list[tuple[str, Any, str]]) -> list[Any]:
+    advice = "Remove it, or open the group as a plain Queue to list it"
+    return [(id, values.decode(body, id, None, advice), reason) for id, body, reason in letters]
+
+
+class _TypedQueue(Typed, Queue[V]):
+    """What ``Queue[Mail]`` adds to `Queue`."""
+
+    put = encoding(Queue.put, "body")
+    dead_letters = decoding(Queue.dead_letters, _decode_letters)
+
+    async def _wait_for_job(self, lease: float) -> tuple[float, Job[V]]:
+        sent, job = await super()._wait_for_job(lease)
+        advice = "The attempt has failed, and the job becomes a dead letter if no worker can read it"
+        try:
+            body = self._trioraft_values.decode(job.body, job.id, None, advice)
+        except StoredValueError as error:
+            reason = str(error).removesuffix(f". {advice}")
+            await release_lease(partial(self.fail, job.key, reason, _MISFIT_DELAY), lease)
+            raise
+        return sent, job._replace(body=body)
 
 
 def _place(due: float, index: int) -> str:

@@ -1,0 +1,227 @@
+"""What ``Map[Order]`` and ``Queue[Order]`` mean at run time.
+
+Values are converted at the caller, and the group stores their plain form. So replicas need neither
+the class nor a feature level, and typed and untyped callers can share a group.
+
+``Map[Order]`` is a subclass of `Map` that is also named ``Map``. It therefore works wherever a class
+does, and nodes, which know classes by name, see no difference. If the values need no conversion, as
+in ``Map[int]``, it is `Map` itself.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import typing
+from collections.abc import Awaitable, Callable, Coroutine
+from types import MethodType
+from typing import Any, ClassVar, Final, TypeVar
+
+from .._errors import WireError, repr_of
+from ..replicated import (
+    DEPTH_MAX,
+    Command,
+    Converter,
+    Method,
+    Query,
+    Record,
+    Replicated,
+    Unsupported,
+    converter_for,
+)
+
+T = TypeVar("T")
+
+
+class StoredValueError(WireError):
+    """A value in a ``Map[T]`` or a ``Queue[T]`` does not fit ``T``. Another program wrote it, or an
+    earlier version of the class. The stored value is unchanged.
+    """
+
+    key: str = ""
+    """The key in the map, or the id of the job."""
+    value: Any = None
+    """The value as it is stored."""
+    version: int | None = None
+    """The version of the key, or of the change that a watch has skipped. None for a job."""
+
+
+class Values:
+    """Converts the values of one type."""
+
+    def __init__(self, annotation: Any, module: str | None) -> None:
+        self._annotation, self._module = annotation, module
+
+    @functools.cached_property
+    def _converter(self) -> Converter | None:
+        # NB: read at first use, when forward references and `register_type` have had their turn.
+        module = sys.modules.get(self._module or "")
+        converter = converter_for(self._annotation, module and module.__dict__)
+        is_ignored = converter.is_plain and not _has(converter, Unsupported)
+        return None if is_ignored else converter
+
+    def encode(self, value: Any, path: str) -> Any:
+        """Return the plain form of a value.
+
+        Raises:
+            WireError: it does not fit the type.
+        """
+        if self._converter is None:
+            return value
+        return self._converter.to_plain(value, path, depth_max=DEPTH_MAX)
+
+    def decode(self, plain: Any, key: str, version: int | None, advice: str) -> Any:
+        """Return the value that is stored under a map's key, or as a job if `version` is None.
+
+        Raises:
+            StoredValueError: it does not fit the type.
+        """
+        if self._converter is None or self._converter.is_plain:
+            return plain
+        try:
+            return self._converter.from_plain(plain, "body" if version is None else "value")
+        except WireError as cause:
+            what = f"{'job' if version is None else 'key'} {repr_of(key)}"
+            error = StoredValueError(
+                f"{what} does not hold a valid {self._converter.name}: {cause}. {advice}"
+            )
+            error.key, error.value, error.version = key, plain, version
+            raise error from cause.__cause__
+
+
+def _has(converter: Converter, *kinds: type) -> bool:
+    return any(isinstance(each, kinds) for each in converter.reachable())
+
+
+class Typed:
+    """The base of the mixins that override the methods of a collection that handle values."""
+
+    __slots__ = ()
+
+    _trioraft_values: ClassVar[Values]
+    _trioraft_untyped: ClassVar[type[Any]]
+    """The class that was subscripted."""
+
+
+_made: Final[dict[tuple[Any, ...], type]] = {}
+
+
+def specialize(alias: Any, collection: type, mixin: Callable[[], type]) -> Any:
+    """Return what a subscripted collection class stands for.
+
+    Args:
+        alias: the result of `Generic.__class_getitem__`, for `collection` or a generic subclass.
+        mixin: returns the subclass of `Typed` for `collection`, whose own bases are subscripted.
+    """
+    kind = typing.get_origin(alias)
+    if alias.__parameters__ or issubclass(kind, Typed):
+        return alias
+    annotation = _value_type(alias, collection)
+    converter = converter_for(annotation)
+    # NB: this stops at the first record, whose fields may name classes that do not exist yet.
+    if not _has(converter, Record, Unsupported) and converter.is_plain:
+        return kind if kind is collection else alias
+    # A name in quotes belongs to the module that wrote the subscript.
+    is_quoted = "ForwardRef(" in repr(annotation) or "['" in repr(annotation)
+    module = sys._getframe(2).f_globals.get("__name__") if is_quoted else None
+    make = functools.partial(_subclass, kind, mixin(), Values(annotation, module))
+    try:
+        return _made[alias, module]
+    except KeyError:
+        return _made.setdefault((alias, module), make())
+    except TypeError:  # the metadata of `Annotated` may be unhashable
+        return make()
+
+
+def _value_type(alias: Any, collection: type) -> Any:
+    """Return the type argument that reaches `collection` through the bases of a generic class."""
+    kind, args = typing.get_origin(alias), typing.get_args(alias)
+    if kind is collection:
+        return args[0]
+    bound = dict(zip(kind.__parameters__, args, strict=False))
+    for base in kind.__orig_bases__:
+        origin = typing.get_origin(base)
+        if isinstance(origin, type) and issubclass(origin, collection):
+            given = tuple(bound.get(parameter, Any) for parameter in base.__parameters__)
+            return _value_type(base[given] if given else base, collection)
+    return Any
+
+
+def _subclass(kind: Any, mixin: type, values: Values) -> type:
+    namespace = {name: getattr(kind, name) for name in ("__module__", "__qualname__", "__doc__")}
+    namespace |= {"_trioraft_values": values, "_trioraft_untyped": kind}
+    bases = (mixin,) if issubclass(mixin, kind) else (kind, mixin)
+    made: type = type(kind)(kind.__name__, bases, namespace)
+    return made
+
+
+def untyped(kind: type[T]) -> type[T]:
+    """Return `Map` for ``Map[Order]``, and any other class as it is."""
+    found: type[T] = getattr(kind, "__dict__", {}).get("_trioraft_untyped", kind)
+    return found
+
+
+def view_as(machine: object, kind: type[T]) -> T | None:
+    """Return a local object as an instance of `kind`, or None if it is of another class. If the two
+    differ in their value types, the result is a proxy that shares the object's group and session.
+    """
+    if not isinstance(machine, untyped(kind)):
+        return None
+    wanted, given = (getattr(each, "_trioraft_values", None) for each in (kind, machine))
+    if wanted is given or not (isinstance(machine, Replicated) and issubclass(kind, Replicated)):
+        return machine
+    if wanted is None and not hasattr(kind, "_trioraft_counted"):
+        return machine  # a base class that knows nothing of values
+    view = object.__new__(kind)
+    view._trioraft = machine._trioraft
+    return view
+
+
+class _Converting:
+    """A command or query of a typed collection. It is the same method in the log and on replicas,
+    and differs only in what a call does.
+    """
+
+    def __init__(self, method: Method[..., Any], call: Callable[..., Awaitable[Any]]) -> None:
+        vars(self).update(vars(method))
+        self._convert = functools.wraps(method.body.function, updated=())(call)
+
+    def __get__(self, machine: Any, owner: type | None = None) -> Any:
+        return self if machine is None else MethodType(self._convert, machine)
+
+
+class _ConvertingCommand(_Converting, Command[..., Any]):
+    pass
+
+
+class _ConvertingQuery(_Converting, Query[..., Any]):
+    pass
+
+
+def encoding(method: Command[..., Any], name: str) -> Any:
+    """Return a command that converts its argument `name` before it is proposed."""
+    position = method.body.names.index(name)
+
+    def call(machine: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        encode = machine._trioraft_values.encode
+        if name in kwargs:
+            kwargs[name] = encode(kwargs[name], name)
+        elif position < len(args):
+            args = (*args[:position], encode(args[position], name), *args[position + 1 :])
+        plain: Callable[..., Coroutine[Any, Any, Any]] = method.__get__(machine)
+        return plain(*args, **kwargs)
+
+    return _ConvertingCommand(method, call)
+
+
+def decoding(method: Query[..., Any], decode: Callable[[Values, Any], Any]) -> Any:
+    """Return a query whose result is passed through `decode`."""
+
+    async def finish(values: Values, result: Awaitable[Any]) -> Any:
+        return decode(values, await result)
+
+    def call(machine: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
+        plain: Callable[..., Awaitable[Any]] = method.__get__(machine)
+        return finish(machine._trioraft_values, plain(*args, **kwargs))
+
+    return _ConvertingQuery(method, call)
