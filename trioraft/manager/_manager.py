@@ -25,6 +25,7 @@ from .._types import EntryId, GroupId, NodeId
 from ..client import PlacedGroup, PlannedMove, check_target
 from ..core import GroupConfig
 from ..group import RaftGroup
+from ..objects import view_as
 from ..observe import Counters, SettingDiffers
 from ..replicated import Replicated
 from ._balance import hand_over, plan_balance
@@ -140,11 +141,11 @@ class MultiRaftManager(ManagerBase):
         if isinstance(group_id, str) or self._is_elsewhere(group_id, kind):
             return cast(T, self._caller.open(group_id, cast(Any, kind)))
         machine = self.get_group(group_id).machine
-        if not isinstance(machine, kind):
+        if (found := view_as(machine, kind)) is None:
             raise ConfigError(
                 f"group {group_id} has an object of class {class_of(machine)}, not {repr_of(kind)}"
             )
-        return machine
+        return found
 
     def _is_elsewhere(self, group_id: GroupId, kind: Any) -> bool:
         """Whether only other nodes can have the group, and a proxy could call it there."""

@@ -52,6 +52,7 @@ from ..._types import GroupId, GroupKey, NodeId
 from ...client import PLACED_IDS, PlacedGroup, PlannedMove
 from ...core import Campaign
 from ...group import RaftGroup, driver_of
+from ...objects import untyped
 from ...observe import Repeats
 from ...replicated import Call, Replicated, library_method, upgrade_to
 from ...sessions import Waiter
@@ -191,7 +192,7 @@ class Placement:
         return "directory" if group_id == DIRECTORY else None if row is None else row["name"]
 
     def _class_name(self, kind: type[StateMachine]) -> str:
-        if kind not in self._config.objects:
+        if untyped(kind) not in map(untyped, self._config.objects):
             raise ConfigError(
                 f"{repr_of(kind)} is not in `objects` of PlacementConfig on node {self._me}: add"
                 " it on every node that should host such groups"
