@@ -16,6 +16,7 @@ import trio
 
 import trioraft
 from tests.manager.cluster import eventually
+from trioraft._features import FEATURE_LEVEL
 from trioraft.objects import ReplicatedDatabase, calls_of
 from trioraft.testing import LocalObject
 
@@ -78,8 +79,8 @@ async def test_a_restarted_database_knows_its_level_without_a_new_entry(tmp_path
             await group.machine.add()
             await group.read_barrier()
         async with node(tmp_path, network, 1, {1, 2}) as group:
-            await eventually(lambda: group.status().feature_level == 1)
-            assert calls_of(group.machine).level == 1
+            await eventually(lambda: group.status().feature_level == FEATURE_LEVEL)
+            assert calls_of(group.machine).level == FEATURE_LEVEL
 
 
 async def test_a_failed_migration_stays_failed_when_a_corrected_script_replays_the_log(tmp_path):

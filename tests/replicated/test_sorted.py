@@ -10,11 +10,11 @@ import pytest
 from tests.replicated.kit import OneLog, through_bytes
 from trioraft import Replicated, command
 from trioraft.objects import SortedDict
-from trioraft.replicated import _state
+from trioraft.replicated import _values
 
 
 def test_sorted_dict_matches_a_dict(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_state, "LEAF_MAX", 4)
+    monkeypatch.setattr(_values, "LEAF_MAX", 4)
     rng = random.Random(1)
     ours, plain = SortedDict[int, Any](), dict[int, Any]()
     copies: list[tuple[SortedDict[int, Any], dict[int, Any]]] = []

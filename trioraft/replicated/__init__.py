@@ -23,8 +23,8 @@ Invariants:
 - The object's attributes are the state. Only `__init__`, commands and migrations change them.
 - Method bodies are deterministic, so an exception is a result too. That excludes an error that
   is local to the process, such as `MemoryError`.
-- Arguments, results and attributes are serializable values. They are always copied, and keep their
-  exact types.
+- Arguments, results and attributes are serializable values, or are described by annotations. They
+  are always copied, and keep their exact types.
 - A call that is rejected at the caller never reaches the log.
 - A replica whose code is too old for an entry stops before it changes anything.
 - The version in use is replicated state: a log entry raises it, and snapshots include it.
@@ -35,12 +35,18 @@ Modules:
 - `_methods`: `@command`, `@query`, and the path from a call to the group.
 - `_conversion`: annotated values, such as dataclasses, to and from serializable ones.
 - `_results`: the encoding of return values and exceptions.
-- `_state`: serializable values, `SortedDict`, snapshot records and digests.
+- `_values`: serializable values and `SortedDict`.
+- `_typed`, `_instances` and `_annotated`: packing of all other values, by their annotations.
+- `_conversion`: reads annotations, and converts between values and their plain form.
+- `_fields`: keeps a new field or enum member out of the log until an upgrade.
+- `_state`: snapshot records and digests.
+- `_by_name`: calls from a program that does not have the class.
 - `_upgrade` and `_migrations`: the caller's and the replica's side of a version upgrade.
 - `_unknown`: detects snapshot attributes that the class no longer sets.
 - `_limits`: nesting limits, by feature level.
 """
 
+from ._by_name import call_by_name as call_by_name
 from ._conversion import (
     Converter as Converter,
     Record as Record,
@@ -89,13 +95,16 @@ from ._results import (
     open_answer as open_answer,
 )
 from ._state import (
-    SortedDict as SortedDict,
     digest_attributes as digest_attributes,
     freeze_attributes as freeze_attributes,
+    read_attributes as read_attributes,
+)
+from ._typed import to_plain_form as to_plain_form
+from ._upgrade import upgrade_to as upgrade_to
+from ._values import (
+    SortedDict as SortedDict,
     logical_size as logical_size,
     pack as pack,
-    read_attributes as read_attributes,
     unpack as unpack,
     weigh as weigh,
 )
-from ._upgrade import upgrade_to as upgrade_to

@@ -37,6 +37,7 @@ from .._errors import (
     CommandFailedError,
     QueryFailedError,
     RaftError,
+    ResultError,
     SessionExpiredError,
     VersionError,
     WireError,
@@ -47,8 +48,12 @@ from .._types import GroupId, Index, NodeId
 from ..group import ReadLevel
 from ..sessions import LoopGuard, Session
 from ..wire import decode_value, encode_value
-from ._limits import limits_at
+from ._annotated import Annotations
+from ._conversion._converter import ANYTHING
+from ._fields import EXTEND, FIELDS, FieldTable, covers, fields_of, first_unused
+from ._limits import DEPTH_MAX, limits_at
 from ._results import (
+    copy_result,
     describe_failure,
     encode_error,
     encode_failure,
@@ -57,8 +62,10 @@ from ._results import (
     is_result,
     is_unknown,
     open_answer,
+    version_of,
 )
-from ._state import check_depth, pack, unpack
+from ._typed import ARGUMENT, TYPED_LEVEL, MismatchError, is_typed, pack_typed, unpack_typed
+from ._values import check_depth, pack, unpack, with_advice
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -71,12 +78,16 @@ F = TypeVar("F", bound=Callable[..., Any])
 class Body:
     """A function that runs on replicas, with the signature that calls are checked against."""
 
-    __slots__ = ("_is_plain", "_signature", "_where", "checks", "function", "name", "names")
+    __slots__ = (
+        *("_is_plain", "_signature", "_where", "annotations", "checks", "function", "name"),
+        *("names", "version"),
+    )
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., Any], version: int = 1) -> None:
         if not inspect.isfunction(function):
             raise TypeError(f"a command or query must be a method, not {repr_of(function)}")
         self.function: Final = function
+        self.version: Final = version
         self.name: Final = function.__qualname__
         if (
             inspect.iscoroutinefunction(function)
@@ -93,6 +104,7 @@ class Body:
         _, *self.names = self._signature.parameters
         """The names of the parameters after ``self``."""
         self._where: Final = {name: f"argument {name!r} of {self.name}()" for name in self.names}
+        self.annotations: Final = Annotations(function)
         self.checks: dict[str, Callable[[Any], None]] = {}
         """Validators for packed arguments, by parameter. They run before the call is proposed."""
         # NB: most bodies have only positional-or-keyword parameters. They can skip
@@ -120,32 +132,60 @@ class Body:
 
         Raises:
             TypeError: the arguments do not match the signature.
-            WireError: an argument is not serializable. The message names it.
+            WireError: an argument does not fit its annotation, and is not serializable either. The
+                message has its path.
             ConfigError: an argument fails one of `checks`.
         """
-        if self._are_in_order(args, kwargs):
-            packed = {
-                name: pack(value, where)
-                for (name, where), value in zip(self._where.items(), args, strict=True)
-            }
-        else:
+        if not self._are_in_order(args, kwargs):
             bound = self._signature.bind(None, *args, **kwargs)
             bound.apply_defaults()
-            packed = {
-                name: pack(bound.arguments[name], where) for name, where in self._where.items()
-            }
+            args = tuple(bound.arguments[name] for name in self.names)
+        packed = {}
+        for (name, where), value in zip(self._where.items(), args, strict=True):
+            try:
+                packed[name] = pack(value, where)
+            except WireError as error:
+                packed[name] = self._pack_typed(name, value, error)
         for name, check in self.checks.items():
             check(packed[name])
         return packed
+
+    def _pack_typed(self, name: str, value: Any, error: WireError) -> list[Any]:
+        if self.function.__module__.startswith("trioraft."):
+            raise error  # the built-in types store plain forms, which their callers convert
+        converter, path = self.annotations.converter(name), f"{self.name}(): {name}"
+        if converter is ANYTHING:
+            raise with_advice(error, "annotate the parameter") from None
+        try:
+            converter.to_plain(value, path, depth_max=DEPTH_MAX)  # checks all of it
+            return [ARGUMENT, pack_typed(value, converter, path, DEPTH_MAX - 1, is_argument=True)]
+        except WireError as misfit:
+            raise misfit from misfit.__cause__  # without `error` as its context
+
+    def copy_result(self, value: Any) -> Any:
+        """Return what this body returned as its caller would get it, or raise `WireError`."""
+        return copy_result(value, self)
 
     def check_packed(self, arguments: dict[str, Any]) -> None:
         """Validate arguments packed by a client, which may be an older or a foreign implementation.
 
         Raises:
             WireError, ConfigError: see `pack`.
+            VersionError: a typed argument does not fit the annotations of this node.
         """
         for name, where in self._where.items():
             check_depth(arguments[name], where)
+            if not is_typed(arguments[name]):
+                continue
+            try:
+                self._unpack(name, arguments[name], "state")  # runs no validators
+            except MismatchError as error:
+                raise VersionError(
+                    f"{error}, in the code of the contacted node, which may be older or newer."
+                    " Nothing is in the log"
+                ) from None
+            except (TypeError, ValueError, AttributeError, LookupError) as error:
+                raise WireError(f"{where} is malformed: {error}") from None
         for name, check in self.checks.items():
             check(arguments[name])
 
@@ -160,9 +200,27 @@ class Body:
         """Whether `arguments` were packed for these parameters."""
         return arguments.keys() == self._where.keys()
 
-    def run(self, machine: object, arguments: dict[str, Any]) -> Any:
-        """Unpack the arguments, and run the body."""
-        values = [unpack(arguments[name]) for name in self.names]
+    def _unpack(self, name: str, packed: Any, purpose: str = "argument") -> Any:
+        if not is_typed(packed):
+            return unpack(packed)
+        converter, path = self.annotations.converter(name), f"{self.name}(): {name}"
+        return unpack_typed(packed[1], converter, path, purpose=purpose)
+
+    def run(self, machine: Replicated, arguments: dict[str, Any]) -> Any:
+        """Unpack the arguments, and run the body.
+
+        Raises:
+            MismatchError: a typed argument does not fit the annotations. The body has not run.
+        """
+        try:
+            values = [unpack(arguments[name]) for name in self.names]
+        except WireError:
+            running = machine._trioraft.running
+            if running and running.context and machine._trioraft.level < TYPED_LEVEL:
+                raise
+            values = []
+        if len(values) != len(self.names):  # outside `except`, for a clean traceback
+            values = [self._unpack(name, arguments[name]) for name in self.names]
         if self._is_plain:
             return self.function(machine, *values)
         bound = inspect.BoundArguments(
@@ -184,7 +242,7 @@ class Method(Generic[P, R]):
     """The base class of `Command` and `Query`."""
 
     def __init__(self, function: Callable[Concatenate[Any, P], R], version: int) -> None:
-        self.body: Final = Body(function)
+        self.body: Final = Body(function, version)
         """The newest body. Calls are checked against its signature."""
         self.name = self.body.function.__name__
         """The name in the log and on the wire."""
@@ -245,7 +303,7 @@ class Method(Generic[P, R]):
             )
 
         def keep(function: F) -> F:
-            body = Body(function)
+            body = Body(function, version)
             # The replica selects the query body after the caller has packed the arguments.
             if isinstance(self, Query) and body.names != self.body.names:
                 raise TypeError(
@@ -429,6 +487,18 @@ class CallCodec:
         raise WireError("this entry is not a method call of a replicated object")
 
 
+def fields_in_code(kind: type[Replicated]) -> FieldTable:
+    """Return the fields and enum members that the arguments of a class's commands can have."""
+    if "_trioraft_fields" not in vars(kind):
+        kind._trioraft_fields = fields_of(
+            body
+            for method in kind._trioraft_methods.values()
+            if isinstance(method, Command)
+            for body in method.bodies.values()
+        )
+    return kind._trioraft_fields
+
+
 class ObjectGroup(Protocol):
     """What an object needs from its group, whether that is a local replica or a client's proxy."""
 
@@ -493,6 +563,11 @@ class Calls:
         """The size limit of a built-in collection, in logical bytes. It is replicated state."""
         self.unknown: Sequence[str] = ()
         """Attributes of the last restored snapshot that the class does not set."""
+        self.fields: FieldTable = {}
+        """The fields in use; see `_fields`. It is replicated state."""
+        self._learned_fields: FieldTable = {}
+        """The table that the group last returned. A member's own replica may lag behind it."""
+        self._fields_lock: trio.Lock | None = None
 
     # --- on replicas ------------------------------------------------------------------------------
 
@@ -502,6 +577,7 @@ class Calls:
         Raises:
             BaseException: the body raised a process-local error, or a query raised an undeclared
                 one.
+            VersionError: this code cannot decode the arguments of a command.
         """
         retired = self._machine._trioraft_migrations.retired.get(body)
         if retired is not None and retired <= self.version:
@@ -513,12 +589,21 @@ class Calls:
         self._running = Running(threading.get_ident(), body.name, context)
         try:
             result = body.run(self._machine, arguments)
+        except MismatchError as error:
+            if context is None:
+                return encode_unknown(f"{error}, in the code of the replica that was asked")
+            raise VersionError(
+                f"the code of this node cannot read an entry of the log: {error}. Start it with"
+                " code that has the annotations and classes that the entry was written with"
+            ) from None
         except Exception as error:  # noqa: BLE001  # classified below, outside this block
             raised = error
         else:
             if context is None:
-                return encode_result(result, body.name)
-            return encode_result(result, body.name, limits_at(self.level).command_result_depth)
+                return encode_result(result, body.name, body=body)
+            depth_max = limits_at(self.level).command_result_depth
+            typed = body if self.level >= TYPED_LEVEL else None
+            return encode_result(result, body.name, depth_max, typed)
         finally:
             self._running = None
         try:
@@ -592,6 +677,8 @@ class Calls:
                 f"{text} version {method.newest}: call upgrade() when all nodes run this code."
                 " Nothing is in the log"
             )
+        if any(map(is_typed, call.arguments.values())):
+            await self._admit(group, call, method.body.name)
         answer = await self.carry_out(group, call)
         while call.version < method.newest and is_unknown(answer):
             # A migration overtook the call, so it did not run. Retry with the body now in use.
@@ -600,12 +687,68 @@ class Calls:
             if newer is None or newer.version == call.version:
                 break
             call = newer
+            if any(map(is_typed, call.arguments.values())):
+                await self._admit(group, call, method.body.name)
             answer = await self.carry_out(group, call)
+        declared, body = self._machine.declared_errors, method.bodies[call.version]
         try:
-            return open_answer(answer, self._machine.declared_errors, method.body.name, group.id)
+            return open_answer(answer, declared, method.body.name, group.id, body)
         except CommandFailedError as error:
             await self._mention_upgrade(error, group)
             raise
+
+    async def _admit(self, group: ObjectGroup, call: Call, name: str) -> None:
+        """Check that all replicas can decode a command with typed arguments."""
+        if self.level < TYPED_LEVEL:
+            await self.require_level(group, TYPED_LEVEL, name, " with typed arguments")
+        await self.check_fields(group, call.arguments, fields_in_code(type(self._machine)), name)
+
+    async def check_fields(
+        self, group: ObjectGroup, arguments: dict[str, Any], own: FieldTable, name: str
+    ) -> None:
+        """Check that packed arguments have only fields and enum members that are in use.
+
+        Args:
+            own: those of the code that packed the arguments.
+
+        Raises:
+            VersionError: they have another.
+        """
+
+        def is_known_to_fit() -> bool:
+            return any(
+                own == table or (own.keys() <= table.keys() and not first_unused(arguments, table))
+                for table in (self.fields, self._learned_fields)
+            )
+
+        if is_known_to_fit() and not (self._fields_lock and self._fields_lock.locked()):
+            return
+        self._fields_lock = self._fields_lock or trio.Lock()
+        async with self._fields_lock:  # concurrent first calls share one entry, and stay in order
+            if is_known_to_fit():
+                return
+            await self.send_fields(group, own, extend=False)
+        if (unused := first_unused(arguments, self._learned_fields)) is not None:
+            raise VersionError(
+                f"{name}(): {unused} is new, and not in use in group {group.id} yet: call upgrade()"
+                " when all nodes run this code. The call is not in the log"
+            )
+
+    async def send_fields(self, group: ObjectGroup, own: FieldTable, *, extend: bool) -> None:
+        """Let the group record the fields of this code, and learn its table."""
+        if extend and (covers(self.fields, own) or covers(self._learned_fields, own)):
+            return
+        call = Call(UPGRADE, 1, {FIELDS: pack(own, "the fields"), EXTEND: extend})
+        while True:  # noqa: ASYNC913  # `carry_out` is a checkpoint
+            with suppress(ResultError):  # lost, and too large to cache; the entry is idempotent
+                answer = await self.carry_out(group, call)
+                break
+        self._learned_fields = open_answer(answer, (), "upgrade", group.id)
+
+    def forget_group(self) -> None:
+        """Drop what a client has learned about its group, because that was re-created."""
+        self.version = self.level = 0
+        self._learned_fields = {}
 
     async def wait_level(self, group: ObjectGroup, level: int) -> bool:
         """Return whether the group has reached a feature level. Waits briefly, because this caller
@@ -618,7 +761,9 @@ class Calls:
             await group.insist(group.read_barrier)
         return self.level >= level
 
-    async def require_level(self, group: ObjectGroup, level: int, name: str) -> None:
+    async def require_level(
+        self, group: ObjectGroup, level: int, name: str, detail: str = ""
+    ) -> None:
         """Check that the group has the feature level that the method `name` needs.
 
         Raises:
@@ -627,9 +772,9 @@ class Calls:
         if await self.wait_level(group, level):
             return
         raise VersionError(
-            f"{name}() needs feature level {level}, and group {group.id} is at level {self.level}."
-            " The level rises once all members have connected to the leader with this version of"
-            " trioraft: upgrade or start the others. Nothing is in the log"
+            f"{name}(){detail} needs feature level {level}, and group {group.id} is at level"
+            f" {self.level}. The level rises once all members have connected to the leader with"
+            " this version of trioraft: upgrade or start the others. Nothing is in the log"
         )
 
     async def _mention_upgrade(self, error: Exception, group: ObjectGroup) -> None:
@@ -681,6 +826,11 @@ class Calls:
             arguments = method.bodies[version].pack(args, kwargs)
         except TypeError:
             return None
+        except WireError:
+            if version == method.newest:
+                raise
+            method.body.pack(args, kwargs)  # raises, unless the newest body takes these types
+            return None
         return Call(method.name, version, arguments)
 
     async def ask(
@@ -689,15 +839,26 @@ class Calls:
         """Execute a query and return its result."""
         group = self.group or self.check(method.name)
         group.home.check(method.body.name)
-        question = [method.name, method.body.pack(args, kwargs)]
+        arguments = method.body.pack(args, kwargs)
         if method.feature_level > self.level:
             await self.require_level(group, method.feature_level, method.body.name)
+        if self.level < TYPED_LEVEL and any(map(is_typed, arguments.values())):
+            await self.require_level(group, TYPED_LEVEL, method.body.name, " with typed arguments")
         try:
-            if method.level == "stale":
-                answer = (await group.read(question, level="stale")).value
-            else:
-                answer = await group.insist(partial(group.read, question, level=method.level))
+            answer = await self.read(group, [method.name, arguments], method.level)
         except QueryFailedError as error:
             await self._mention_upgrade(error, group)
             raise
-        return open_answer(answer, self._machine.declared_errors, method.body.name, group.id)
+        declared, body = self._machine.declared_errors, method.body
+        if len(method.bodies) > 1:
+            body = method.bodies.get(version_of(answer), body)
+        return open_answer(answer, declared, method.body.name, group.id, body)
+
+    async def read(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> bytes:
+        """Send a packed query, and return its encoded result."""
+        answer: bytes
+        if level == "stale":
+            answer = (await group.read(question, level="stale")).value
+        else:
+            answer = await group.insist(partial(group.read, question, level=level))
+        return answer

@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from .._errors import WireError, explain
 from .._machine import StateMachine
 from ..wire import decode_value, encode_value
+from ._fields import record_fields
 from ._methods import UPGRADE, Body, Command, check_version
-from ._state import SortedDict, freeze_attributes, read_attributes, to_records, write_attributes
+from ._state import freeze_attributes, read_attributes, to_records, write_attributes
+from ._values import SortedDict
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -146,10 +148,13 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
 UPGRADE_BODY: Final = Body(_upgrade)
 """The body that replicas run for an upgrade entry. It fails like any other command."""
 
+FIELDS_BODY: Final = Body(record_fields)
+"""The body for an upgrade entry that records fields. `logged_bodies` lists it as version 0."""
+
 
 def logged_bodies(cls: type[Replicated]) -> dict[tuple[str, int], Body]:
     """Return every body that a log entry can invoke, by name and version, including the upgrade."""
-    return {(UPGRADE, 1): UPGRADE_BODY} | {
+    return {(UPGRADE, 0): FIELDS_BODY, (UPGRADE, 1): UPGRADE_BODY} | {
         (name, version): body
         for name, method in cls._trioraft_methods.items()
         if isinstance(method, Command)
@@ -188,5 +193,6 @@ def _check_state(machine: Replicated) -> None:
                 raise WireError(f"the SortedDict {name!r} was built from items that are not sorted")
     # A `SortedDict` may hold millions of values: the background check of the state covers these.
     small = {name: value for name, value in attributes.items() if type(value) is not SortedDict}
-    for record in to_records(freeze_attributes(small, owner), owner):
+    frozen = freeze_attributes(small, owner)
+    for record in to_records(frozen, type(machine), machine._trioraft.level):
         encode_value(record)

@@ -21,7 +21,9 @@ from .._errors import BusyError, ConfigError, VersionError, WireError, check_fla
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import GroupId, Index, NodeId
 from ..group import PrefixedView, refuse_generator
-from ._limits import limits_at
+from ._annotated import Annotations
+from ._by_name import PREPARE, prepare
+from ._fields import EXTEND, FIELDS, FieldTable, check_table
 from ._methods import (
     LIBRARY_PREFIX,
     TRIAL,
@@ -35,23 +37,25 @@ from ._methods import (
     ObjectGroup,
     Query,
     Running,
+    fields_in_code,
 )
-from ._migrations import UPGRADE_BODY, Migrations, find_migrations
+from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
 from ._results import encode_unknown
 from ._state import (
     GONE,
-    SortedDict,
     digest_attributes,
     freeze_attributes,
     from_records,
     pack_attributes,
     read_attributes,
     to_records,
-    unpack,
+    unpack_attributes,
     write_attributes,
 )
+from ._typed import TYPED_LEVEL, is_typed
 from ._unknown import unknown_attributes
 from ._upgrade import FORCE, check_code_versions, upgrade_to
+from ._values import SortedDict
 
 _log = logging.getLogger("trioraft.node")
 
@@ -59,6 +63,14 @@ _SNAPSHOT_MARK: Final = "replicated object"
 _SNAPSHOT_FORMAT: Final = 1
 _QUOTA_FORMAT: Final = 2
 """The format of a snapshot whose header ends with a quota. Without a quota, format 1 is used."""
+_FIELDS_FORMAT: Final = 3
+"""The format of a snapshot whose header ends with a quota or None, and the fields in use."""
+_HEADERS: Final[dict[int, list[list[type]]]] = {
+    _SNAPSHOT_FORMAT: [[]],
+    _QUOTA_FORMAT: [[int]],
+    _FIELDS_FORMAT: [[int, dict], [type(None), dict]],
+}
+"""The types that may follow the version in the header, by format."""
 
 
 class Replicated(StateMachine):
@@ -153,6 +165,8 @@ class Replicated(StateMachine):
     _trioraft_newest: ClassVar[int] = 1
     _trioraft_migrations: ClassVar[Migrations] = Migrations([], {})
     _trioraft_taken: ClassVar[frozenset[str]] = frozenset()
+    _trioraft_annotations: ClassVar[Annotations]
+    _trioraft_fields: ClassVar[FieldTable]
 
     _trioraft: Calls
 
@@ -182,6 +196,7 @@ class Replicated(StateMachine):
             _check_shared(cls)
             _prefer_mixins(cls)
         _check_errors(cls)
+        cls._trioraft_annotations = Annotations(cls)
         cls._trioraft_methods = _find_methods(cls)
         cls._trioraft_migrations = find_migrations(cls, commands_of(cls).values())
         versions = [each.newest for each in cls._trioraft_methods.values()]
@@ -234,7 +249,14 @@ class Replicated(StateMachine):
         *Cancellation:* the upgrade may still happen. The call is idempotent.
         """
         check_flag("force", force)
-        return await upgrade_to(self, self._trioraft_newest, force=force)
+        version = await upgrade_to(self, self._trioraft_newest, force=force)
+        if own := fields_in_code(type(self)):
+            calls, group = self._trioraft, self._trioraft.check("upgrade")
+            if calls.level < TYPED_LEVEL:
+                await group.insist(group.read_barrier)
+            if calls.level >= TYPED_LEVEL:  # below it, no fields are recorded yet
+                await calls.send_fields(group, own, extend=True)
+        return version
 
     async def wait_change(self, after: Index) -> Index:
         """Wait until an entry after index `after` is applied, and return the applied index.
@@ -289,8 +311,8 @@ class Replicated(StateMachine):
         Raises:
             WireError: the records are malformed, or have no attribute in common with `__init__`.
         """
-        initial = {name: unpack(value) for name, value in self._trioraft.initial.items()}
-        found = from_records(records)
+        initial = unpack_attributes(self._trioraft.initial, type(self))
+        found = from_records(records, type(self))
         # NB: otherwise the object would look empty, and accept commands that the correct class
         # cannot apply.
         if initial and found and initial.keys().isdisjoint(found):
@@ -317,7 +339,7 @@ class Replicated(StateMachine):
         """
         if type(self).save is not Replicated.save:
             return None
-        return functools.partial(digest_attributes, _freeze(self), type(self).__name__)
+        return functools.partial(digest_attributes, _freeze(self), type(self).__name__, type(self))
 
     # --- the state machine ------------------------------------------------------------------------
 
@@ -334,6 +356,8 @@ class Replicated(StateMachine):
     def query(self, query: Any) -> bytes:
         """:meta private:"""
         match query:
+            case [str(name), dict(arguments)] if name == PREPARE:
+                return prepare(self, arguments)
             case [str(name), dict(arguments)]:
                 method = self._trioraft_methods.get(name)
                 if isinstance(method, Query) and method.body.takes(arguments):
@@ -417,13 +441,14 @@ class Replicated(StateMachine):
         mark = [_SNAPSHOT_MARK, _SNAPSHOT_FORMAT, self._trioraft.version]
         if self._trioraft.quota is not None:
             mark = [_SNAPSHOT_MARK, _QUOTA_FORMAT, self._trioraft.version, self._trioraft.quota]
+        if fields := self._trioraft.fields:
+            mark = [*mark[:1], _FIELDS_FORMAT, mark[2], self._trioraft.quota, fields]
         if (type(self).save, type(self).digest) != (Replicated.save, Replicated.digest):
             return PrefixedView([mark], self.save())
         # Records and digests share one copy, because copying blocks the event loop.
-        frozen, name = _freeze(self), type(self).__name__
-        return PrefixedView(
-            [mark], _to_records(self, frozen), functools.partial(digest_attributes, frozen, name)
-        )
+        frozen = _freeze(self)
+        digest = functools.partial(digest_attributes, frozen, type(self).__name__, type(self))
+        return PrefixedView([mark], _to_records(self, frozen), digest)
 
     def restore(self, records: Iterator[Any]) -> None:
         """:meta private:"""
@@ -434,23 +459,24 @@ class Replicated(StateMachine):
                 raise WireError(
                     f"this snapshot is not from a replicated object such as {type(self).__name__}"
                 )
-        if form not in {_SNAPSHOT_FORMAT, _QUOTA_FORMAT} or version > self._trioraft_newest:
+        if form not in _HEADERS or version > self._trioraft_newest:
             text = f"the snapshot is of version {version} of {type(self).__name__} (format {form})"
             raise VersionError(
                 f"{text}, and the code of this node is at {self._trioraft_newest} (format"
-                f" {_QUOTA_FORMAT})"
+                f" {_FIELDS_FORMAT})"
             )
-        if [*map(type, rest)] != ([int] if form == _QUOTA_FORMAT else []):
+        if [*map(type, rest)] not in _HEADERS[form]:
             raise WireError(f"the snapshot header does not match its format, {form}")
+        fields = check_table(rest[1]) if form == _FIELDS_FORMAT else {}
         self.load(records)
+        self._trioraft.fields = fields
         self._trioraft.version = version
         self._trioraft.quota = rest[0] if rest else None
         self._trioraft_replaced()
 
 
 def _to_records(machine: Replicated, frozen: dict[str, Any]) -> Iterator[Any]:
-    may_split = limits_at(machine._trioraft.level).splits_records
-    return to_records(frozen, type(machine).__name__, may_split=may_split)
+    return to_records(frozen, type(machine), machine._trioraft.level)
 
 
 def _freeze(machine: Replicated) -> dict[str, Any]:
@@ -470,6 +496,8 @@ def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> by
         VersionError: this node's code is too old, so the replica must stop.
     """
     version, newest = call.version, machine._trioraft_newest
+    if _records_fields(machine, call):
+        return machine._trioraft.run(FIELDS_BODY, call.arguments, context)
     if version > newest:
         text = f"the group was upgraded to version {version} of {type(machine).__name__}"
         raise VersionError(
@@ -478,6 +506,12 @@ def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> by
         )
     arguments = {"version": version, "is_trial": TRIAL in call.arguments}
     return machine._trioraft.run(UPGRADE_BODY, arguments, context)
+
+
+def _records_fields(machine: Replicated, call: Call) -> bool:
+    """Whether an upgrade entry records fields. Below their feature level, it has no effect."""
+    is_shaped = call.version == 1 and call.arguments.keys() == {FIELDS, EXTEND}
+    return is_shaped and machine._trioraft.level >= TYPED_LEVEL
 
 
 def _unknown(
@@ -516,6 +550,7 @@ _RESERVED: Final = {
 def _check_names(cls: type[Replicated]) -> None:
     """Reject a class that redefines a reserved name, or makes a hook a command or query."""
     own = vars(cls).keys() - {"_trioraft_methods", "_trioraft_newest", "_trioraft_migrations"}
+    own -= {"_trioraft_annotations"}  # `slots=True` copies a whole class
     taken = sorted((_RESERVED | cls._trioraft_taken) & own)
     if taken:
         text = (
@@ -676,8 +711,8 @@ def _pack_state(machine: Replicated) -> dict[str, Any]:
     Raises:
         WireError: an attribute cannot be snapshotted. The message names it.
     """
-    name = type(machine).__name__
-    return pack_attributes(freeze_attributes(read_attributes(machine, Replicated), name), name)
+    frozen = freeze_attributes(read_attributes(machine, Replicated), type(machine).__name__)
+    return pack_attributes(frozen, type(machine))
 
 
 def _check_fresh(group_id: GroupId, machine: Replicated, state: dict[str, Any]) -> None:
@@ -780,6 +815,11 @@ def check_call(
         ConfigError: a built-in type rejects an argument.
     """
     call = CallCodec().decode(command)
+    is_fields = call.name == UPGRADE and FIELDS in call.arguments
+    if is_fields or any(map(is_typed, call.arguments.values())):
+        _check_level(machine, TYPED_LEVEL)
+    if is_fields and _records_fields(machine, call) and call.arguments[EXTEND] is False:
+        return None
     if call.name == UPGRADE:
         if call.version > machine._trioraft_newest:
             text = f"the code of this node is at version {machine._trioraft_newest}"
@@ -802,6 +842,10 @@ def check_call(
             " contacted node"
         )
     level = machine._trioraft_methods[call.name].feature_level
+    _check_level(machine, level)
+    return call.name.removeprefix(LIBRARY_PREFIX) if level else None
+
+
+def _check_level(machine: Replicated, level: int) -> None:
     if level > machine._trioraft.level:
         raise BusyError(f"feature level {level} is not in use yet on the contacted node")
-    return call.name.removeprefix(LIBRARY_PREFIX) if level else None

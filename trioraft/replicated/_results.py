@@ -7,6 +7,7 @@ A result is a CBOR list, identical on all replicas:
     [2, text]                           the body ran, but its return value is not serializable
     [3, text]                           the call did not run, because of a version mismatch
     [4, class name, text, index]        the command at `index` raised an undeclared exception
+    [5, value, version]                 a typed return value (`_typed`) of this version of the body
 
 Results are encoded immediately because a return value may alias state that later commands modify.
 The results of commands are cached in the replicated session table, so their texts must not change
@@ -24,7 +25,7 @@ import re
 import sys
 from collections.abc import Callable
 from enum import IntEnum
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from .._errors import (
     CommandFailedError,
@@ -35,12 +36,18 @@ from .._errors import (
     class_of,
     text_of,
 )
-from .._machine import ApplyContext
+from .._machine import ApplyContext, is_process_local_error
 from .._types import GroupId
 from ..sessions import make_error
 from ..wire import decode_value, encode_value
+from ._annotated import RESULT
+from ._conversion._converter import ANYTHING
 from ._limits import STORED_DEPTH_MAX
-from ._state import pack, unpack
+from ._typed import MismatchError, pack_typed, to_plain_form, unpack_typed
+from ._values import pack, unpack, with_advice
+
+if TYPE_CHECKING:
+    from ._methods import Body
 
 
 class _Kind(IntEnum):
@@ -51,6 +58,7 @@ class _Kind(IntEnum):
     UNFIT = 2
     UNKNOWN = 3
     FAILED = 4
+    TYPED = 5
 
 
 _ADDRESS: Final = re.compile(r"\b0x[0-9a-fA-F]{6,}")
@@ -86,13 +94,58 @@ def is_result(error: Exception, is_local: Callable[[BaseException], bool]) -> bo
     return True
 
 
-def encode_result(value: Any, method: str, depth_max: int = STORED_DEPTH_MAX) -> bytes:
-    """Encode the return value of a method body."""
+def encode_result(
+    value: Any, method: str, depth_max: int = STORED_DEPTH_MAX, body: Body | None = None
+) -> bytes:
+    """Encode the return value of a method body.
+
+    Args:
+        body: supplies the annotation for a typed value. None rejects such a value.
+    """
     try:
-        packed = pack(value, f"the result of {method}()", depth_max)
-        return encode_value([_Kind.RESULT.value, packed])
+        return encode_value(_pack_result(value, method, depth_max, body))
     except WireError as error:
-        return encode_value([_Kind.UNFIT.value, text_of(error)])
+        if not is_result(error, is_process_local_error):  # from the function of a registered type
+            raise
+        return encode_value([_Kind.UNFIT.value, _ADDRESS.sub("0x...", text_of(error))])
+
+
+def _pack_result(value: Any, method: str, depth_max: int, body: Body | None) -> list[Any]:
+    where = f"the result of {method}()"
+    try:
+        return [_Kind.RESULT.value, pack(value, where, depth_max)]
+    except WireError as error:
+        if body is None:
+            raise
+        if (converter := body.annotations.converter(RESULT)) is ANYTHING:
+            raise with_advice(error, "annotate the result") from None
+    packed = pack_typed(value, converter, f"{where}: result", depth_max)
+    return [_Kind.TYPED.value, packed, body.version]
+
+
+def version_of(answer: bytes) -> int:
+    """Return the version of the body whose annotation describes a typed result, or else 0."""
+    return int(decode_value(answer)[2]) if answer[1] == _Kind.TYPED else 0
+
+
+def copy_result(value: Any, body: Body) -> Any:
+    """Return a body's return value as its caller would get it.
+
+    Raises:
+        WireError: it cannot be sent.
+    """
+    kind, packed, *_ = _pack_result(value, body.name, STORED_DEPTH_MAX, body)
+    return unpack(packed) if kind == _Kind.RESULT else _open_typed(packed, body)
+
+
+def _open_typed(packed: Any, body: Body) -> Any:
+    try:
+        return unpack_typed(packed, body.annotations.converter(RESULT), "result", purpose="result")
+    except (MismatchError, WireError) as error:
+        raise ResultError(
+            f"{body.name}() was executed, but the code of this program cannot read its result:"
+            f" {error}"
+        ) from None
 
 
 def encode_error(error: Exception, declared: tuple[type[Exception], ...]) -> bytes | None:
@@ -144,9 +197,16 @@ def is_unknown(answer: bytes) -> bool:
 
 
 def open_answer(
-    answer: bytes, declared: tuple[type[Exception], ...], method: str, group_id: GroupId
+    answer: bytes,
+    declared: tuple[type[Exception], ...],
+    method: str,
+    group_id: GroupId,
+    body: Body | None = None,
 ) -> Any:
     """Decode a result: return the value, or raise the exception.
+
+    Args:
+        body: supplies the annotation for a typed value. With None, its plain form is returned.
 
     Raises:
         ResultError: the return value was not serializable, or the exception's class is not declared
@@ -158,6 +218,8 @@ def open_answer(
     match decode_value(answer):
         case [_Kind.RESULT, value]:
             return unpack(value)
+        case [_Kind.TYPED, value, _]:
+            return to_plain_form(value) if body is None else _open_typed(value, body)
         case [_Kind.ERROR, name, args, attributes]:
             raise _rebuild(declared, name, unpack(args), unpack(attributes), method)
         case [_Kind.UNFIT, text]:

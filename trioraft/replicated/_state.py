@@ -1,20 +1,12 @@
-"""Serialization of a replicated object's state: packed values, snapshot records and digests.
+"""Serialization of a replicated object's state: copies, snapshot records and digests.
 
-**Serializable values** are None, bool, 64-bit int, float, str, bytes, and lists, tuples and dicts
-of those, with scalar keys. An attribute may also be a `SortedDict`.
-
-- `pack` makes a CBOR-encodable copy that shares nothing mutable with the original, and `unpack`
-  reverses it. CBOR has no tuples, so a list becomes ``[0, items...]`` and a tuple ``[1,
-  items...]``.
-- Types are preserved exactly. Otherwise a restored replica would diverge.
-- A list or dict must not be referenced twice. A restored replica would have two independent copies,
-  and would diverge too.
-- Packing a large state is slow, so it runs in a thread, after `freeze` has copied the mutable
-  containers.
-
-**Large states.** Freezing blocks the event loop at every snapshot and every replica comparison. A
-dict is copied key by key. A `SortedDict` stores its keys in copy-on-write *leaves* of a few hundred
-keys, so copying a million keys costs as much as a dict of a thousand.
+- An attribute is packed by `_values` if it is serializable, and otherwise by `_typed`, following
+  its annotation in the class.
+- A mutable value must not be referenced twice. A restored replica would have two independent
+  copies, and would diverge.
+- Packing a large state is slow, so it runs in a thread, after `freeze` has copied what is mutable.
+  Freezing blocks the event loop at every snapshot and every replica comparison. A dict is copied
+  key by key, and a `SortedDict` leaf by leaf.
 
 **Snapshot records** have the shape ``[attribute, form, items]``, and those of one attribute are
 consecutive. A list or tuple is split into records of packed items, and a dict into records of
@@ -25,330 +17,116 @@ size limit is encoded, and its bytes are split over ``PART`` records.
 
 from __future__ import annotations
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable, Iterator, MutableMapping
+import copy
+from collections import Counter, OrderedDict, deque
+from collections.abc import Iterable, Iterator
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from enum import IntEnum
+from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final
+from uuid import UUID
 
-from .._errors import WireError, full_name
+from .._errors import VersionError, WireError
 from .._machine import StateMachine
 from ..group import GilYielder
 from ..wire import SNAPSHOT_RECORD_BYTES_MAX, decode_value, encode_value
-from ._limits import DEPTH_MAX, STORED_DEPTH_MAX
+from ._annotated import attribute_converter, place_of
+from ._conversion import Converter, Unsupported, converter_for
+from ._conversion._converter import ANYTHING
+from ._conversion._custom import Custom
+from ._conversion._pydantic import is_model
+from ._conversion._records import Instance
+from ._instances import is_frozen, read_details, read_fields, rebuild
+from ._limits import STORED_DEPTH_MAX, limits_at
+from ._typed import PAIRS, TYPED_LEVEL, MismatchError, Packer, unpack_typed
+from ._values import (
+    LIST,
+    SORTED,
+    TUPLE,
+    UNCHANGING,
+    SortedDict,
+    is_scalar,
+    pack,
+    unpack,
+    weigh,
+    with_advice,
+)
 
-K = TypeVar("K", bound=str | int)
-V = TypeVar("V")
-
-LEAF_MAX: Final = 512
-"""A leaf with more keys is split. Larger leaves make copies faster, and later writes slower."""
-
-
-class _Leaf(Generic[K, V]):
-    """A run of consecutive keys, and their values."""
-
-    __slots__ = ("keys", "values")
-
-    def __init__(self, keys: list[K], values: list[V]) -> None:
-        self.keys, self.values = keys, values
-
-
-class SortedDict(MutableMapping[K, V]):
-    """A dict sorted by key, with all keys strings or all keys integers. Use it for large attributes
-    of a replicated object: it is copy-on-write, so a snapshot copies it almost instantly.
-
-    **Never mutate a stored value.** Replace it instead, or a snapshot may capture a state that
-    never existed.
-    """
-
-    __slots__ = ("_bounds", "_bytes", "_leaves", "_length", "_own")
-
-    def __init__(self, items: Iterable[tuple[K, V]] = ()) -> None:
-        """
-        Args:
-            items: pairs sorted by key, without duplicate keys.
-        """
-        keys, values = list[K](), list[V]()
-        for key, value in items:
-            keys.append(key)
-            values.append(value)
-        half = LEAF_MAX // 2
-        self._leaves = [
-            _Leaf(keys[first : first + half], values[first : first + half])
-            for first in range(0, max(1, len(keys)), half)
-        ]
-        """Never empty. A leaf may be empty only if it is the only one."""
-        self._bounds = keys[half::half]
-        """Leaf `n` holds the keys in ``[_bounds[n - 1], _bounds[n])``."""
-        self._length = len(keys)
-        self._own = set(self._leaves)
-        """The leaves that are not shared with a copy."""
-        self._bytes: int | None = None
-        """The `logical_size` of all keys and values. Maintained once it has been requested."""
-
-    def copy(self) -> Self:
-        """Return an independent copy. Values are shared."""
-        twin = type(self)()
-        twin._leaves, twin._bounds = self._leaves.copy(), self._bounds.copy()
-        twin._length, twin._bytes = self._length, self._bytes
-        self._own, twin._own = set(), set()
-        return twin
-
-    def items_from(self, key: K | None = None) -> Iterator[tuple[K, V]]:
-        """Yield the items in order, starting at `key` if given. Do not modify the dict during the
-        iteration.
-        """
-        for number in range(0 if key is None else self._leaf_of(key), len(self._leaves)):
-            leaf = self._leaves[number]
-            start = 0 if key is None else bisect_left(leaf.keys, key)
-            yield from zip(leaf.keys[start:], leaf.values[start:], strict=True)
-
-    def first(self) -> tuple[K, V] | None:
-        """Return the item with the smallest key, or None if the dict is empty."""
-        leaf = self._leaves[0]
-        return (leaf.keys[0], leaf.values[0]) if leaf.keys else None
-
-    def __getitem__(self, key: K) -> V:
-        leaf = self._leaves[self._leaf_of(key)]
-        return leaf.values[self._place_in(leaf, key)]
-
-    def __setitem__(self, key: K, value: V) -> None:
-        number = self._leaf_of(key)
-        leaf = self._change(number)
-        place = bisect_left(leaf.keys, key)
-        if place < len(leaf.keys) and leaf.keys[place] == key:
-            if self._bytes is not None:
-                self._bytes += logical_size(value) - logical_size(leaf.values[place])
-            leaf.values[place] = value
-            return
-        if self._bytes is not None:
-            self._bytes += logical_size(key) + logical_size(value)
-        leaf.keys.insert(place, key)
-        leaf.values.insert(place, value)
-        self._length += 1
-        if len(leaf.keys) > LEAF_MAX:
-            half = LEAF_MAX // 2
-            upper = _Leaf(leaf.keys[half:], leaf.values[half:])
-            del leaf.keys[half:], leaf.values[half:]
-            self._leaves.insert(number + 1, upper)
-            self._bounds.insert(number, upper.keys[0])
-            self._own.add(upper)
-
-    def __delitem__(self, key: K) -> None:
-        number = self._leaf_of(key)
-        place = self._place_in(self._leaves[number], key)
-        leaf = self._change(number)
-        if self._bytes is not None:
-            self._bytes -= logical_size(leaf.keys[place]) + logical_size(leaf.values[place])
-        del leaf.keys[place], leaf.values[place]
-        self._length -= 1
-        if not leaf.keys and self._bounds:
-            del self._leaves[number], self._bounds[max(0, number - 1)]
-            self._own.discard(leaf)
-
-    def __iter__(self) -> Iterator[K]:
-        for leaf in self._leaves:
-            yield from leaf.keys
-
-    def __len__(self) -> int:
-        return self._length
-
-    def _logical_bytes(self) -> int:
-        """Return the `logical_size` of all keys and values. Only the first call visits them."""
-        if self._bytes is None:
-            self._bytes = sum(map(logical_size, chain.from_iterable(self.items_from())))
-        return self._bytes
-
-    def _growth(self, key: K, value: V) -> int:
-        """Return by how many logical bytes ``self[key] = value`` would grow this dict."""
-        try:
-            return logical_size(value) - logical_size(self[key])
-        except KeyError:
-            return logical_size(key) + logical_size(value)
-
-    def _leaf_of(self, key: K) -> int:
-        """Return the index of the leaf that holds `key`, or would hold it."""
-        return bisect_right(self._bounds, key)
-
-    def _place_in(self, leaf: _Leaf[K, V], key: K) -> int:
-        """Return the position of a key in its leaf.
-
-        Raises:
-            KeyError: the key is not present.
-        """
-        place = bisect_left(leaf.keys, key)
-        if place == len(leaf.keys) or leaf.keys[place] != key:
-            raise KeyError(key)
-        return place
-
-    def _change(self, number: int) -> _Leaf[K, V]:
-        """Return a leaf for writing, copying it first if it is shared."""
-        leaf = self._leaves[number]
-        if leaf not in self._own:
-            leaf = self._leaves[number] = _Leaf(leaf.keys.copy(), leaf.values.copy())
-            self._own.add(leaf)
-        return leaf
-
-
-# --- serializable values --------------------------------------------------------------------------
-
-# The tag in the first element of a packed list.
-LIST: Final = 0
-TUPLE: Final = 1
-SORTED: Final = 2
-"""Tags the alternating keys and values of a `SortedDict`."""
-_INT_MIN: Final = -(2**64)
-_INT_MAX: Final = 2**64 - 1
-_SCALARS: Final = frozenset({type(None), bool, float, str, bytes})
-_UNCHANGING: Final = _SCALARS | {int}
-_PLAIN: Final = "None, bool, int of 64 bits, float, str, bytes, or a list, tuple or dict of them"
+_IMMUTABLE: Final = UNCHANGING | {Decimal, UUID, date, datetime, time, timedelta}
 
 
 def freeze(value: Any, where: str, seen: set[int], depth: int = STORED_DEPTH_MAX) -> Any:
-    """Copy the mutable containers in a value. Unserializable values are left for `pack` to reject.
+    """Copy what is mutable in a value. Unsupported values are left for packing to reject.
 
     Args:
-        seen: the `id` of every list and dict visited so far.
+        seen: the `id` of every mutable value visited so far.
 
     Raises:
-        WireError: a list or dict is referenced twice. The message starts with `where`.
+        WireError: a mutable value is referenced twice. The message starts with `where`.
     """
     # NB: a large state is mostly scalars in one dict. For that case, the event loop pays only for
     # one type scan and one `dict.copy`.
     kind = type(value)
     if kind is dict or kind is list:
         if id(value) in seen:
-            text = f"a {kind.__name__} that is in the state twice would be two after a restart"
-            raise WireError(f"{where}: {text}: keep it in one place, and its key in the other")
+            raise _shared(value, where)
         seen.add(id(value))
     if kind is dict:
-        if depth == 0 or _UNCHANGING.issuperset(map(type, value.values())):
+        if depth == 0 or _IMMUTABLE.issuperset(map(type, value.values())):
             return value.copy()
         return {key: freeze(item, where, seen, depth - 1) for key, item in value.items()}
     if kind is list or kind is tuple:
-        if depth == 0 or _UNCHANGING.issuperset(map(type, value)):
+        if depth == 0 or _IMMUTABLE.issuperset(map(type, value)):
             return value if kind is tuple else value.copy()
         return kind([freeze(item, where, seen, depth - 1) for item in value])
-    return value.copy() if kind is SortedDict else value
-
-
-def pack(value: Any, where: str, depth_max: int = DEPTH_MAX, depth: int = 0) -> Any:
-    """Return a CBOR-encodable copy of a value.
-
-    Args:
-        depth: the number of containers around `value`, which count toward `depth_max`.
-
-    Raises:
-        WireError: the value is not serializable. The message starts with `where`.
-    """
-    kind = type(value)
-    if kind in _SCALARS or (kind is int and _INT_MIN <= value <= _INT_MAX):
+    if kind in _IMMUTABLE or depth == 0:
         return value
-    if depth == depth_max:
-        raise WireError(f"{where}: nested more than {depth_max} deep")
-    depth += 1
-    if kind is dict:
-        check_keys(value, where)
-        if _are_scalars(value.values()):
-            return value.copy()
-        return {key: pack(item, where, depth_max, depth) for key, item in value.items()}
-    if kind is list or kind is tuple:
-        tag = TUPLE if kind is tuple else LIST
-        if _are_scalars(value):
-            return [tag, *value]
-        return [tag, *[pack(item, where, depth_max, depth) for item in value]]
-    if kind is SortedDict:
-        parts = chain.from_iterable(value.items_from())
-        return [SORTED, *[pack(part, where, depth_max, depth) for part in parts]]
-    raise WireError(f"{where}: must be {_PLAIN}, not {_describe(value)}")
+    return value.copy() if kind is SortedDict else _freeze_typed(value, where, seen, depth - 1)
 
 
-def check_depth(packed: Any, where: str, depth: int = 0) -> None:
-    """Apply the depth limit of `pack` to an argument that another process has packed.
-
-    Raises:
-        WireError: it is nested too deeply. The message starts with `where`.
-    """
-    if type(packed) is list or type(packed) is dict:
-        if depth == DEPTH_MAX:
-            raise WireError(f"{where}: nested more than {DEPTH_MAX} deep")
-        for item in packed.values() if type(packed) is dict else packed:
-            if type(item) not in _UNCHANGING:
-                check_depth(item, where, depth + 1)
-
-
-_HEAD_BYTES: Final = 9
-"""The maximum size of a CBOR item header."""
-
-
-def logical_size(value: Any) -> int:
-    """Return the size of a value as quotas count it. Its packed encoding is never larger.
-
-    Whether a command exceeds a quota depends on this, so a change needs a new feature level.
-    """
+def _freeze_typed(value: Any, where: str, seen: set[int], depth: int) -> Any:
     kind = type(value)
-    if kind is str:
-        return _HEAD_BYTES + len(value if value.isascii() else value.encode(errors="replace"))
-    if kind is bytes:
-        return _HEAD_BYTES + len(value)
-    if kind is tuple or kind is list:
-        return _HEAD_BYTES + sum(map(logical_size, value))
-    if kind is dict:
-        return _HEAD_BYTES + sum(map(logical_size, value)) + sum(map(logical_size, value.values()))
-    if kind is SortedDict:
-        return _HEAD_BYTES + sum(map(logical_size, chain.from_iterable(value.items_from())))
-    return _HEAD_BYTES
+    converter, is_mutable = _nature(kind)
+    if is_mutable:
+        if id(value) in seen:
+            raise _shared(value, where)
+        seen.add(id(value))
+    if isinstance(converter, Instance):
+        fields, details = read_fields(converter, value), read_details(converter, value)
+        if not (is_mutable or details) and _IMMUTABLE.issuperset(map(type, fields.values())):
+            return value
+        fields = {name: freeze(item, where, seen, depth) for name, item in fields.items()}
+        # NB: a detail may be a temporary list, whose id is soon reused.
+        details = {name: freeze(item, where, set(), depth) for name, item in details.items()}
+        return rebuild(converter, fields, details)
+    if kind is set:
+        return value.copy()
+    if kind is deque:
+        return deque([freeze(item, where, seen, depth) for item in value], value.maxlen)
+    if kind is OrderedDict or kind is Counter:
+        return kind({key: freeze(item, where, seen, depth) for key, item in value.items()})
+    return copy.deepcopy(value) if isinstance(converter, Custom) else value
 
 
-def check_keys(value: dict[Any, Any], where: str) -> None:
-    """Check the keys of a dict.
-
-    Raises:
-        WireError: a key is not a serializable scalar.
-    """
-    if not _are_scalars(value):
-        raise WireError(f"{where}: a key of a dict must be {_PLAIN.partition(', or')[0]}")
-
-
-def unpack(packed: Any) -> Any:
-    """Reverse `pack`.
-
-    Raises:
-        WireError: the input is malformed.
-    """
-    kind = type(packed)
-    if kind is dict:
-        return {key: unpack(item) for key, item in packed.items()}
-    if kind is not list:
-        return packed
-    if not packed or packed[0] not in (LIST, TUPLE, SORTED):
-        raise WireError("a list without its kind")
-    items = [unpack(item) for item in packed[1:]]
-    if packed[0] == SORTED:
-        return SortedDict(zip(items[::2], items[1::2], strict=True))
-    return tuple(items) if packed[0] == TUPLE else items
+@lru_cache(maxsize=1024)
+def _nature(kind: type) -> tuple[Converter, bool]:
+    """Return the converter for a class, and whether its instances are known to be mutable."""
+    converter = converter_for(kind)
+    if isinstance(converter, Unsupported) and not is_model(kind):
+        # A registered type covers its subclasses, as `Path` does.
+        bases = map(converter_for, kind.__mro__)
+        converter = next((each for each in bases if isinstance(each, Custom)), converter)
+    if isinstance(converter, Instance):
+        return converter, not is_frozen(converter)
+    return converter, kind.__hash__ is None and not isinstance(converter, Unsupported)
 
 
-def _are_scalars(values: Collection[Any]) -> bool:
-    kinds = set(map(type, values))
-    if int in kinds:
-        if any(type(value) is int and not _INT_MIN <= value <= _INT_MAX for value in values):
-            return False
-        kinds.discard(int)
-    return kinds <= _SCALARS
-
-
-def _describe(value: Any) -> str:
-    kind = type(value)
-    if kind is int:
-        return "an int of more than 64 bits"
-    if kind in {set, frozenset}:
-        return (
-            f"a {kind.__name__} (its order differs between replicas: use a dict whose values are"
-            " None)"
-        )
-    return full_name(kind)
+def _shared(value: Any, where: str) -> WireError:
+    text = f"a {type(value).__name__} that is in the state twice would be two after a restart"
+    return WireError(f"{where}: {text}: keep it in one place, and its key in the other")
 
 
 # --- attributes -----------------------------------------------------------------------------------
@@ -375,6 +153,8 @@ class _Form(IntEnum):
     GONE = 3
     SORTED = 4
     PART = 5
+    PAIRS = 6
+    """A dict with typed keys."""
 
 
 def read_attributes(machine: StateMachine, library: type = StateMachine) -> dict[str, Any]:
@@ -421,7 +201,7 @@ def freeze_attributes(attributes: dict[str, Any], owner: str) -> dict[str, Any]:
     """Return a point-in-time copy of a state.
 
     Raises:
-        WireError: a list or dict is referenced twice. The message names the attribute.
+        WireError: a mutable value is referenced twice. The message names the attribute.
     """
     seen: set[int] = set()
     return {
@@ -430,28 +210,102 @@ def freeze_attributes(attributes: dict[str, Any], owner: str) -> dict[str, Any]:
     }
 
 
-def pack_attributes(attributes: dict[str, Any], owner: str) -> dict[str, Any]:
-    """Pack all attributes.
+class _Attribute:
+    """Packs one attribute, or its items. Its annotation is read only if a value needs it."""
+
+    def __init__(
+        self, name: str, owner: str, kind: type | None, level: int, *, is_digest: bool = False
+    ) -> None:
+        self._name, self._owner, self._kind, self._level = name, owner, kind, level
+        self._where = f"attribute {name!r} of {owner}"
+        self._packer = Packer(STORED_DEPTH_MAX, is_digest=is_digest)
+
+    def pack(self, value: Any, first: int = 0) -> Any:
+        """Pack the attribute, or a slice of it that starts at the index `first`.
+
+        Raises:
+            WireError: it cannot be stored. The message names the attribute.
+        """
+        try:
+            return pack(value, self._where, STORED_DEPTH_MAX)
+        except WireError as error:
+            converter = attribute_converter(self._kind, self._name)
+            if converter is ANYTHING and self._level < TYPED_LEVEL:
+                raise  # the text may become the result of a migration
+            if converter is ANYTHING:
+                raise with_advice(error, f"annotate {self._name!r} in the class body") from None
+        packed = self._packer.pack_at(
+            value, place_of(converter), f"{self._where}: {self._name}", first
+        )
+        if self._level < TYPED_LEVEL:
+            raise WireError(
+                f"{self._where}: typed values need feature level {TYPED_LEVEL}, and the group is at"
+                f" level {self._level}: start or upgrade the other members"
+            )
+        return packed
+
+    def items(self, value: list[Any] | tuple[Any, ...]) -> Iterator[tuple[Any]]:
+        """Yield the packed items of a list or tuple."""
+        for index, item in enumerate(value):
+            try:
+                yield (pack(item, self._where, STORED_DEPTH_MAX, 1),)
+            except WireError:
+                yield (self.pack([item], index)[1],)
+
+    def pairs(self, value: dict[Any, Any] | SortedDict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+        """Yield the packed keys and values of a dict."""
+        for key, item in _pairs(value):
+            if not is_scalar(key):
+                yield tuple(self.pack({key: item})[2:])
+                continue
+            try:
+                yield key, pack(item, self._where, STORED_DEPTH_MAX, 1)
+            except WireError:
+                yield key, self.pack({key: item})[key]
+
+
+def pack_attributes(attributes: dict[str, Any], kind: type) -> dict[str, Any]:
+    """Pack all attributes of an object of the class `kind`.
 
     Raises:
-        WireError: an attribute is not serializable. The message names it.
+        WireError: an attribute cannot be stored. The message names it.
     """
     return {
-        name: pack(value, f"attribute {name!r} of {owner}", STORED_DEPTH_MAX)
+        name: _Attribute(name, kind.__name__, kind, TYPED_LEVEL).pack(value)
         for name, value in attributes.items()
     }
 
 
-def to_records(frozen: dict[str, Any], owner: str, *, may_split: bool = True) -> Iterator[Any]:
-    """Yield the snapshot records of a frozen state. Runs in a worker thread.
-
-    Args:
-        may_split: split records that exceed the size limit.
+def unpack_attributes(packed: dict[str, Any], kind: type | None) -> dict[str, Any]:
+    """Reverse `pack_attributes`.
 
     Raises:
-        WireError: an attribute is not serializable. The message names it.
+        WireError: the input is malformed.
+        VersionError: the annotation of an attribute does not cover its value.
     """
-    for record, size in _records(frozen, owner):
+    attributes = {}
+    for name, value in packed.items():
+        try:
+            attributes[name] = unpack(value)
+        except WireError:
+            try:
+                attributes[name] = unpack_typed(value, attribute_converter(kind, name), name)
+            except MismatchError as error:
+                raise VersionError(
+                    f"the code of this node cannot read the stored state: {error}. Start it with"
+                    " code that has the annotations and classes that the state was written with"
+                ) from None
+    return attributes
+
+
+def to_records(frozen: dict[str, Any], kind: type, level: int) -> Iterator[Any]:
+    """Yield the snapshot records of a frozen state, at a feature level. Runs in a worker thread.
+
+    Raises:
+        WireError: an attribute cannot be stored. The message names it.
+    """
+    may_split = limits_at(level).splits_records
+    for record, size in _records(frozen, kind, level):
         # `weigh` counts characters, and UTF-8 needs up to four bytes for each.
         if may_split and size > SNAPSHOT_RECORD_BYTES_MAX // 8:
             data = encode_value(record)
@@ -463,59 +317,59 @@ def to_records(frozen: dict[str, Any], owner: str, *, may_split: bool = True) ->
         yield record
 
 
-def _records(frozen: dict[str, Any], owner: str) -> Iterator[tuple[list[Any], int]]:
+def _records(frozen: dict[str, Any], owner: type, level: int) -> Iterator[tuple[list[Any], int]]:
     """Yield each record with the approximate size of its items."""
     for name, value in frozen.items():
-        where = f"attribute {name!r} of {owner}"
-        kind = type(value)
+        attribute, kind = _Attribute(name, owner.__name__, owner, level), type(value)
         if value is GONE:
             yield [name, _Form.GONE.value, []], 0
-        elif kind is dict or kind is SortedDict:
-            form = _Form.DICT if kind is dict else _Form.SORTED
-            items = (
-                (pack(key, where), pack(item, where, STORED_DEPTH_MAX, 1))
-                for key, item in _pairs(value, where)
-            )
-            yield from _pieces(name, form, items)
+        elif kind is SortedDict:
+            yield from _pieces(name, _Form.SORTED, attribute.pairs(value))
+        elif kind is dict:
+            form = _Form.DICT if all(map(is_scalar, value)) else _Form.PAIRS
+            yield from _pieces(name, form, attribute.pairs(value))
         elif kind is list or kind is tuple:
             tag = TUPLE if kind is tuple else LIST
-            parts = ((pack(item, where, STORED_DEPTH_MAX, 1),) for item in value)
-            yield from _pieces(name, _Form.LIST, chain([(tag,)], parts))
+            yield from _pieces(name, _Form.LIST, chain([(tag,)], attribute.items(value)))
         else:
-            yield [name, _Form.VALUE.value, [pack(value, where)]], weigh(value)
+            packed = attribute.pack(value)
+            yield [name, _Form.VALUE.value, [packed]], weigh(packed)
 
 
-def _pairs(value: dict[Any, Any] | SortedDict[Any, Any], where: str) -> Iterable[tuple[Any, Any]]:
-    """Return the items of a dict or `SortedDict`, after checking the keys."""
-    if isinstance(value, SortedDict):
-        return value.items_from()
-    check_keys(value, where)
-    return value.items()
+def _pairs(value: dict[Any, Any] | SortedDict[Any, Any]) -> Iterable[tuple[Any, Any]]:
+    return value.items_from() if isinstance(value, SortedDict) else value.items()
 
 
-def digest_attributes(frozen: dict[str, Any], owner: str) -> dict[str, bytes]:
+def digest_attributes(
+    frozen: dict[str, Any], owner: str, kind: type | None = None
+) -> dict[str, bytes]:
     """Return one digest per attribute of a frozen state. Runs in a worker thread.
 
     With separate digests, an attribute that exists on only some replicas is not a divergence.
     Digests cover types, and the order of dict keys, because a method body may iterate over them.
+    They omit fields that have their defaults, so that a new field is not a divergence either.
+
+    Args:
+        kind: the class whose annotations describe typed values.
 
     Raises:
         WireError: an attribute is not serializable. The message names it.
     """
     breather = GilYielder()
     return {
-        name: _digest(value, f"attribute {name!r} of {owner}", breather)
+        name: _digest(value, _Attribute(name, owner, kind, TYPED_LEVEL, is_digest=True), breather)
         for name, value in frozen.items()
     }
 
 
-def _digest(value: Any, where: str, breather: GilYielder) -> bytes:
+def _digest(value: Any, attribute: _Attribute, breather: GilYielder) -> bytes:
     if value is GONE:
         return b"gone"
     kind = type(value)
-    digest = blake2b(kind.__name__.encode(), digest_size=16)
+    is_serializable = kind in UNCHANGING or kind in (dict, SortedDict, list, tuple)
+    digest = blake2b(kind.__name__.encode() if is_serializable else b"", digest_size=16)
     if kind is dict or kind is SortedDict:
-        items = iter(_pairs(value, where))
+        items = iter(_pairs(value))
         parts: Iterator[Any] = iter(lambda: dict(islice(items, _DIGESTED_ITEMS)), {})
     elif kind is list or kind is tuple:
         parts = (
@@ -524,8 +378,8 @@ def _digest(value: Any, where: str, breather: GilYielder) -> bytes:
         )
     else:
         parts = iter((value,))
-    for part in parts:
-        digest.update(encode_value(pack(part, where, STORED_DEPTH_MAX)))
+    for number, part in enumerate(parts):
+        digest.update(encode_value(attribute.pack(part, number * _DIGESTED_ITEMS)))
         breather.breathe()
     return digest.digest()
 
@@ -547,31 +401,12 @@ def _pieces(
         yield [name, form.value, items], size
 
 
-def weigh(value: Any, is_deep: bool = False) -> int:
-    """Estimate the size of a value in bytes. NB: the state of `Map` depends on the result, so it
-    must be equal on all nodes.
-
-    Args:
-        is_deep: include the contents of a `SortedDict`.
-    """
-    kind = type(value)
-    if kind is str or kind is bytes:
-        return len(value) + 3
-    if kind is dict or (is_deep and kind is SortedDict):
-        value = chain(value, value.values())
-    elif kind is not list and kind is not tuple:
-        return 9
-    size = 3
-    for item in value:
-        size += weigh(item, is_deep)
-    return size
-
-
-def from_records(records: Iterator[Any]) -> dict[str, Any]:
+def from_records(records: Iterator[Any], kind: type | None = None) -> dict[str, Any]:
     """Rebuild the attributes from the output of `to_records`. Deleted ones are `GONE`.
 
     Raises:
         WireError: the records are malformed.
+        VersionError: see `unpack_attributes`.
     """
     packed: dict[str, Any] = {}
     for record in _join_parts(records):
@@ -590,9 +425,13 @@ def from_records(records: Iterator[Any]) -> dict[str, Any]:
                 type(packed.setdefault(name, [SORTED])) is list and len(items) % 2 == 0
             ):
                 packed[name].extend(items)
+            case [str(name), _Form.PAIRS, list(items)] if (
+                type(packed.setdefault(name, [PAIRS, "dict"])) is list and len(items) % 2 == 0
+            ):
+                packed[name].extend(items)
             case _:
                 raise WireError("a snapshot record is not an attribute of a replicated object")
-    return {name: unpack(value) for name, value in packed.items()}
+    return unpack_attributes(packed, kind)
 
 
 def _join_parts(records: Iterator[Any]) -> Iterator[Any]:

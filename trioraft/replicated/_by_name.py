@@ -1,0 +1,108 @@
+"""Calls a method by its name, for a program that does not have the class.
+
+A replica converts the arguments by the method's annotations, in a query. The call itself is then an
+ordinary one, so defaults and default factories are evaluated once, and not on every replica.
+"""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Any, Final
+
+from .._errors import VersionError, WireError, repr_of
+from ._methods import LIBRARY_PREFIX, Body, Call, Query, fields_in_code
+from ._results import encode_result, encode_unknown, is_unknown, open_answer
+from ._typed import TYPED_LEVEL, is_typed
+from ._values import pack, unpack
+
+if TYPE_CHECKING:
+    from ._replicated import Replicated
+
+PREPARE: Final = LIBRARY_PREFIX + "prepare"
+"""The name of the query that converts the arguments."""
+
+
+async def call_by_name(
+    machine: Replicated, method: str, args: list[Any], kwargs: dict[str, Any]
+) -> Any:
+    """Call a command or query with arguments in their plain form, and return that of the result.
+
+    Args:
+        machine: any object that is bound to the group. Its class is not used.
+
+    Raises:
+        TypeError: there is no such method, or the arguments do not match its signature.
+        WireError: an argument does not fit its annotation.
+        VersionError: the node is too old for this, or the method needs an upgrade.
+        ResultError: the method raised a declared error that the class of `machine` lacks.
+        RaftError: as for any call.
+
+    *Cancellation:* a command may still be applied, at most once.
+    """
+    calls, declared = machine._trioraft, machine.declared_errors
+    group = calls.check(method)
+    request = {"method": method, "args": pack(list(args), "args"), "kwargs": pack(kwargs, "kwargs")}
+    answer = await calls.read(group, [PREPARE, request], "linearizable")
+    if is_unknown(answer) and PREPARE.encode() in answer:
+        raise VersionError(
+            f"the leader of group {group.id} runs a release of trioraft that cannot call a method"
+            " by its name: upgrade it"
+        )
+    prepared = open_answer(answer, (), method, group.id)
+    if "error" in prepared:
+        raise (TypeError if prepared["is_signature"] else WireError)(prepared["error"])
+    name, arguments = prepared["name"], prepared["arguments"]
+    if prepared["feature_level"] > calls.level:
+        await calls.require_level(group, prepared["feature_level"], method)
+    if prepared["level"] is not None:
+        answer = await calls.read(group, [name, arguments], prepared["level"])
+    else:
+        if prepared["fields"]:
+            await calls.check_fields(group, arguments, prepared["fields"], method)
+        answer = await calls.carry_out(group, Call(name, prepared["version"], arguments))
+    return open_answer(answer, declared, method, group.id)
+
+
+def prepare(machine: Replicated, request: dict[str, Any]) -> bytes:
+    """Answer the query of `call_by_name`."""
+    owner, methods = type(machine).__name__, machine._trioraft_methods
+    name = request.get("method")
+    method = methods.get(str(name)) or methods.get(f"{LIBRARY_PREFIX}{name}")
+    if method is None:
+        known = "; ".join(
+            f"{each.body.function.__name__}{each.body}"
+            for each in methods.values()
+            if not each.body.function.__name__.startswith("_")
+        )
+        text = f"{owner} has no command or query {repr_of(name)}. It has: {known}"
+        return encode_result({"error": text, "is_signature": True}, PREPARE)
+    version = method.in_use(machine._trioraft.version)
+    if version is None:
+        return encode_unknown(
+            f"version {machine._trioraft.version} is in use, and {method.body.name}() needs version"
+            f" {min(method.bodies)}: call upgrade() when all nodes run this code"
+        )
+    body = method.bodies[version]
+    try:
+        arguments = _convert(body, unpack(request.get("args")), unpack(request.get("kwargs")))
+    except (TypeError, WireError, ValueError) as error:
+        text = f"{body.name}{body}: {error}" if isinstance(error, TypeError) else str(error)
+        return encode_result({"error": text, "is_signature": type(error) is TypeError}, PREPARE)
+    has_typed = any(map(is_typed, arguments.values()))
+    prepared = {
+        "name": method.name,
+        "version": version,
+        "arguments": arguments,
+        "level": method.level if isinstance(method, Query) else None,
+        "feature_level": max(method.feature_level, TYPED_LEVEL if has_typed else 0),
+        "fields": fields_in_code(type(machine)) if has_typed else {},
+    }
+    return encode_result(prepared, PREPARE)
+
+
+def _convert(body: Body, args: Any, kwargs: Any) -> dict[str, Any]:
+    bound = inspect.signature(body.function).bind(None, *args, **kwargs)
+    for name in bound.arguments.keys() & body.names:
+        converter, plain = body.annotations.converter(name), bound.arguments[name]
+        bound.arguments[name] = converter.from_plain(plain, f"{body.name}(): {name}")
+    return body.pack(bound.args[1:], bound.kwargs)

@@ -1,0 +1,107 @@
+"""Takes records apart, and puts them together without running any of their code.
+
+A *record* is an instance of a dataclass, an attrs class, a pydantic model or a named tuple. State
+and results are rebuilt this way, because a validator could reject or alter what a command has
+stored, and a restored replica would then differ from the others.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from ._conversion._pydantic import UNSET, Model
+from ._conversion._records import MISSING, Attrs, Instance, Struct
+
+_EXTRA: Final = "$extra"
+_CACHED_HASH: Final = "_attrs_cached_hash"
+
+
+def read_fields(record: Instance, value: Any) -> dict[str, Any]:
+    """Return the fields that are set."""
+    return {
+        name: item
+        for name in record.fields
+        if (item := getattr(value, name, MISSING)) is not MISSING
+    }
+
+
+def read_details(record: Instance, value: Any, *, is_argument: bool = False) -> dict[str, Any]:
+    """Return what a record holds besides its fields.
+
+    Args:
+        is_argument: omit the attributes that its constructor sets again.
+    """
+    details = {} if is_argument else record.other_attributes(value)
+    if isinstance(record, Model):
+        if unset := [name for name in record.fields if name not in value.model_fields_set]:
+            details[UNSET] = unset
+        if value.__pydantic_extra__:
+            details[_EXTRA] = value.__pydantic_extra__
+    return details
+
+
+def note_missing(record: Instance, details: dict[str, Any], missing: set[str]) -> None:
+    """Add to the details that these fields were not stored, and so have their defaults."""
+    if missing and isinstance(record, Model):
+        details[UNSET] = [*details.get(UNSET, ()), *missing]
+
+
+def construct(record: Instance, fields: dict[str, Any], details: dict[str, Any]) -> Any:
+    """Make a record with its constructor. Raises whatever its validators raise."""
+    if not isinstance(record, Model):
+        return record.construct(fields)
+    value = record.construct(fields | details.get(_EXTRA, {}))
+    value.model_fields_set.difference_update(details.get(UNSET, ()))
+    return value
+
+
+def rebuild(record: Instance, fields: dict[str, Any], details: dict[str, Any]) -> Any:
+    """Make a record with exactly these fields and details."""
+    kind = record.kind
+    if isinstance(record, Struct):  # a C type, which only its constructor can make
+        return record.construct(fields)
+    if issubclass(kind, tuple):
+        value, attributes = tuple.__new__(kind, [fields[name] for name in record.fields]), details
+    elif isinstance(record, Model):
+        value, attributes = object.__new__(kind), _model_attributes(record, fields, details)
+    else:
+        value, attributes = object.__new__(kind), fields | details
+    if isinstance(record, Attrs) and _caches_hash(kind):
+        attributes[_CACHED_HASH] = None
+    for name, item in attributes.items():
+        object.__setattr__(value, name, item)
+    return value
+
+
+def _model_attributes(
+    record: Model, fields: dict[str, Any], details: dict[str, Any]
+) -> dict[str, Any]:
+    kind, extra = record.kind, details.get(_EXTRA, {})
+    private = {
+        name: details[name] if name in details else info.get_default()
+        for name, info in kind.__private_attributes__.items()
+        if name in details or type(info.default).__name__ != "PydanticUndefinedType"
+    }
+    return {
+        "__dict__": {name: fields[name] for name in record.fields},
+        "__pydantic_fields_set__": {*fields, *extra}.difference(details.get(UNSET, ())),
+        "__pydantic_extra__": extra if kind.model_config.get("extra") == "allow" else None,
+        "__pydantic_private__": private if kind.__private_attributes__ else None,
+    }
+
+
+def _caches_hash(kind: type) -> bool:
+    code = getattr(kind.__hash__, "__code__", None)
+    return code is not None and _CACHED_HASH in code.co_names
+
+
+def is_frozen(record: Instance) -> bool:
+    """Whether the fields of a record cannot be assigned."""
+    kind = record.kind
+    if isinstance(record, Model):
+        return bool(kind.model_config.get("frozen")) and not kind.__private_attributes__
+    if isinstance(record, Attrs):
+        return bool(kind.__setattr__.__name__ == "_frozen_setattrs")
+    if isinstance(record, Struct):
+        return bool(kind.__struct_config__.frozen)
+    return issubclass(kind, tuple) or bool(kind.__dataclass_params__.frozen)
