@@ -217,9 +217,11 @@ class RemoteGroup:
 
     async def read_barrier(self) -> Index:
         """Refresh the version in use, and return the highest index observed."""
-        if self._route is None:
+        is_new = self._route is None
+        if is_new:
             await self.find()
-        else:
+        # Unlike the leader, a local replica may lag behind an upgrade.
+        if await self._pool.catch_up(self.id) or not is_new:
             await self._refresh()
         return self._seen
 

@@ -93,6 +93,10 @@ class ConnectionPool:
         """Return the link to a working replica of the group in this process, if there is one."""
         return None
 
+    async def catch_up(self, group_id: GroupId) -> bool:
+        """Pass a read barrier on the replica that `local` offers. Return whether there is one."""
+        return False
+
     def address_of(self, node_id: NodeId) -> str:
         """Return a node's address, or an empty string if it is unknown."""
         return self._nodes.get(node_id, "")

@@ -93,6 +93,12 @@ class _NodePool(ConnectionPool):
             return None
         return self._own if self._own.node_id in group.members() else None
 
+    async def catch_up(self, group_id: GroupId) -> bool:
+        if self.local(group_id) is None:
+            return False
+        await self._parts.hosting.handles[group_id].read_barrier()
+        return True
+
     def address_of(self, node_id: NodeId) -> str:
         return self._parts.book.addresses().get(node_id, "")
 

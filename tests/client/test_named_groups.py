@@ -1,0 +1,126 @@
+"""A client's operations on named groups, and connecting to a cluster that is still starting."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+import trioraft
+from tests.manager.placement.test_placement import Jobs, placing, settle
+from trioraft import (
+    ConfigError,
+    GroupNotFoundError,
+    OutcomeUnknownError,
+    PlacementError,
+    TransportError,
+)
+from trioraft.client import _cluster
+from trioraft.manager.admin._service import METHODS, Method
+
+from .kit import connect
+
+
+async def test_a_client_has_the_operations_of_a_manager(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_cluster, "_PAGE", 2)
+    async with placing(3) as cluster, connect(cluster, 2) as client:
+        manager = cluster.nodes[1].up
+        for name in "dbca":
+            await client.create_group(name, Jobs, replicas=1)
+        assert [group.name for group in await client.list_groups()] == [*"abcd"]
+        await client.resize_group("a", replicas=2)
+        with pytest.raises(PlacementError, match="can only get more"):
+            await client.resize_group("a", replicas=1)
+        await client.delete_group("b")
+        with pytest.raises(GroupNotFoundError, match="there is no group 'b'"):
+            await client.delete_group("b")
+        plan = await manager.plan(without=[3])
+        assert plan
+        assert await client.plan(without={3}) == plan == await client.rebalance(without={3})
+        await settle(cluster)
+        groups = await client.list_groups()
+        assert groups == await manager.list_groups()
+        assert groups[0].nodes == (1, 2)
+        await client.open("a", Jobs).finish()
+        async for entry in client.tail("a"):
+            if entry.has_command:
+                assert entry.command.name == "finish"
+                break
+
+
+async def test_a_delete_whose_response_is_lost_is_not_repeated(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with placing(3) as cluster, connect(cluster, 2) as client:
+
+        async def delete_and_replace(manager: trioraft.MultiRaftManager, name: str) -> None:
+            await manager.delete_group(name)
+            await manager.create_group(name, Jobs)
+            cluster.network.isolate(manager.node_id)
+            await trio.sleep_forever()
+
+        await client.create_group("jobs", Jobs)
+        monkeypatch.setitem(METHODS, "delete-group", Method(delete_and_replace, "operate"))
+        with pytest.raises(OutcomeUnknownError):
+            await client.delete_group("jobs")
+
+
+async def test_names_resolve_on_nodes_without_locate_group(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delitem(METHODS, "locate-group")
+    async with placing(3) as cluster, connect(cluster, 2) as client:
+        with pytest.raises(GroupNotFoundError, match="there is no group 'jobs'"):
+            await client.open("jobs", Jobs).finish()
+        await cluster.nodes[1].up.create_group("jobs", Jobs)
+        assert await client.open("jobs", Jobs).finish() == 1
+
+
+async def test_wait_covers_the_whole_start_of_a_cluster(autojump_clock: MockClock) -> None:
+    async with placing(4, started=[4]) as cluster, trio.open_nursery() as nursery:
+
+        async def start() -> None:
+            for node_id in 1, 2, 3:
+                await trio.sleep(12)  # longer than `patience` and `forward_timeout`
+                await cluster.start(node_id)
+
+        async def use() -> None:
+            async with connect(cluster, 1, wait=60, patience=5) as client:
+                assert await client.open("jobs", Jobs).finish() in {1, 2}
+
+        nursery.start_soon(start)
+        nursery.start_soon(use)
+        with pytest.raises(TransportError, match="no node can be reached"):
+            async with connect(cluster, 1):
+                pass
+        async with connect(cluster, 1, wait=60, patience=5) as client:
+            jobs = await client.create_group("jobs", Jobs, replicas=4)
+            assert await jobs.finish() in {1, 2}
+
+
+async def test_wait_is_bounded_and_skips_permanent_errors(autojump_clock: MockClock) -> None:
+    async with placing(3, started=[1, 2]) as cluster:
+        started = trio.current_time()
+        with pytest.raises(TransportError, match="in cluster 'other', but this node is not"):
+            async with connect(cluster, wait=30, cluster_id="other"):
+                pass
+        assert trio.current_time() - started < 1
+        with pytest.raises(TransportError, match="no node can be reached"):
+            async with connect(cluster, 3, wait=10):
+                pass
+        assert 10 <= trio.current_time() - started < 12
+        async with connect(cluster, wait=10) as client:
+            with pytest.raises(PlacementError, match="needs 3 nodes"):
+                await client.create_group("jobs", Jobs)
+        assert 20 <= trio.current_time() - started < 30
+
+
+@pytest.mark.parametrize("wait", [-1, math.inf, math.nan, True, "5", None])
+async def test_an_invalid_wait(wait: object) -> None:
+    with pytest.raises(ConfigError, match="`wait` must be a finite number of seconds"):
+        async with trioraft.connect("node-1:1", network=trioraft.MemoryNetwork(), wait=wait):
+            pass
