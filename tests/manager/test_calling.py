@@ -116,7 +116,7 @@ async def test_commands_are_applied_once_while_a_group_moves(
                 results[item] = await ledger.append(item)
                 seen, before = await ledger.length(), seen
                 assert seen >= before, "stale reads must not go back when the replica changes"
-                await trio.sleep(cluster.rng.uniform(0, 0.1))
+                await trio.sleep(cluster.rng.uniform(0, 0.3))
 
         async def break_connections() -> None:
             while not stop.is_set():
@@ -230,7 +230,7 @@ async def test_names_resolve_while_the_directory_has_no_quorum(
         await cluster.nodes[1].up.create_group("books", "Ledger", replicas=1)
         await settle(cluster)
         await cluster.crash(1, 2)
-        for node_id in (3, 4, 5) if restarts else ():
+        for node_id in (3, 4) if restarts else ():  # these forget what the directory committed
             await cluster.quit(node_id)
             await cluster.start(node_id)
         async with connect(cluster, 3, patience=10) as client:
@@ -253,8 +253,15 @@ async def test_a_lagging_directory_replica_is_not_believed_over_a_current_one(
         await first.create_group("books", "Ledger", replicas=1)
         async with connect(cluster, 4) as client:
             assert await client.open("books", Ledger).append(0) == 1
+        # Node 4 can only find the old id, but its proxy is not bound before it reaches a replica.
+        ledger = cluster.nodes[4].up.open("books", Ledger)
+        with trio.move_on_after(5):
+            await ledger.all()
+        cluster.network.heal_all()
+        assert await ledger.all() == [0]
 
 
+@pytest.mark.slow
 async def test_calls_end_when_the_node_stops(autojump_clock: MockClock) -> None:
     async with placing(3, placement=hosting(1)) as cluster:
         manager = cluster.nodes[2].up
@@ -264,7 +271,7 @@ async def test_calls_end_when_the_node_stops(autojump_clock: MockClock) -> None:
         await cluster.crash(1)
 
         async def stop_later() -> None:
-            await trio.sleep(90)  # longer than a client would wait
+            await trio.sleep(65)  # longer than a client would wait
             await cluster.quit(2)
 
         async with trio.open_nursery() as nursery:

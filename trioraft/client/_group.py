@@ -107,6 +107,8 @@ class RemoteGroup:
         self.id: GroupId = self.UNKNOWN_ID if isinstance(target, str) else target
         """`UNKNOWN_ID` until `find` has resolved the name."""
         self.name = target if isinstance(target, str) else None
+        self._is_bound = not isinstance(target, str)
+        """Whether `id` is final. Until a replica has been reached, it may be an outdated one."""
         self.is_deleted = False
         """Whether the directory has confirmed that the group no longer exists."""
         self._is_absent = False
@@ -332,7 +334,7 @@ class RemoteGroup:
         """Return a route to the local replica if there is one, and otherwise to the leader."""
         self._refresh_at = trio.current_time() + _REFRESH_INTERVAL
         try:
-            if self.id == self.UNKNOWN_ID:
+            if not self._is_bound:
                 await self._resolve()
             elif self.is_deleted:
                 raise self._deleted_error()
@@ -352,14 +354,16 @@ class RemoteGroup:
                 return await self._prefer_leader(connection, info)
         errors = reasons.values()
         is_hosted = any(isinstance(error, NotLeaderError) for error in errors)
-        is_listed = is_named(self.id) and not is_hosted and await self._confirm_listed()
+        is_listed = not self._is_bound or (
+            is_named(self.id) and not is_hosted and await self._confirm_listed()
+        )
         texts = "; ".join(dict.fromkeys(map(explain, errors)))
         if errors and not is_listed and all(isinstance(e, GroupNotFoundError) for e in errors):
             raise GroupNotFoundError(f"no node of the cluster has group {self._label}: {texts}")
         raise NotLeaderError(None, f"no leader of group {self._label} is reachable: {texts}")
 
     async def _resolve(self) -> None:
-        """Bind this view to the group that has its name now."""
+        """Look up the id and the members of the group that has the name now."""
         self._is_absent = False
         group = await locate(self._pool, self.name or "")
         if group is None:
@@ -469,6 +473,7 @@ class RemoteGroup:
                 calls = calls_of(self._stub)
                 calls.version = calls.level = 0
         self._check(info)
+        self._is_bound = True
         self._members = info["members"]
         knows_versions = "feature_level" in info
         return Route(
