@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -104,5 +105,6 @@ def test_waiting_threads_fail_when_the_connection_closes(things: Any) -> None:
     things.close()
     thread.join(20)
     assert "the connection was closed" in str(caught[0])
+    assert pickle.loads(pickle.dumps(caught[0])).fate() == "unknown"
     with pytest.raises(TransportError, match="closed before this call: open another one"):
         things.double(1)

@@ -44,6 +44,7 @@ def test_programs_run_as_printed(
     is_client = "10.0.0.1:5001" in program
     program = program.replace("10.0.0.1:5001", address)
     program = program.replace('bind_addr="127.0.0.1:5001"', 'bind_addr="127.0.0.1:0"')
+    program = program.replace("127.0.0.1:8001", "127.0.0.1:0")
     program = program.replace('"raft-data"', repr(str(tmp_path / "raft-data")))
     names = {"__name__": "__main__"}
     exec(program, names)

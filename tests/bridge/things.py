@@ -1,13 +1,20 @@
-"""An object that runs in a bridge's Trio loop, with one method of each kind."""
+"""Objects that run in a bridge's Trio loop. `Things` has one method of each kind."""
 
 from __future__ import annotations
 
+import dataclasses
+import enum
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from decimal import Decimal
 from typing import Any
 
+import pydantic
 import trio
+
+from trioraft import Replicated, command, query
+from trioraft.objects import ReplicatedDatabase
 
 
 class Lost(Exception):
@@ -128,3 +135,55 @@ class Slow:
 
     def push(self) -> None:
         self.next.set()
+
+
+class Notes(ReplicatedDatabase):
+    schema = {1: "CREATE TABLE notes (text TEXT)"}  # noqa: RUF012  # a constant
+
+    @command
+    def add(self, text: str) -> int | None:
+        return self.db.execute("INSERT INTO notes VALUES (?)", (text,)).lastrowid
+
+    @query
+    def count(self) -> Any:
+        return self.db.execute("SELECT count(*) FROM notes").fetchone()[0]
+
+
+class Mailing:
+    async def send(self) -> None:
+        """An application's own coroutine, which is no reason to proxy a value."""
+
+
+class State(Mailing, enum.Enum):
+    OPEN = "open"
+
+
+class Customer(Mailing, pydantic.BaseModel):
+    name: str
+
+
+@dataclasses.dataclass(frozen=True)
+class Order(Mailing):
+    total: Decimal
+    state: State
+    customer: Customer
+
+
+class Shop(Replicated):
+    orders: list[Order]
+
+    def __init__(self) -> None:
+        self.orders = []
+
+    @command
+    def place(self, order: Order) -> Order:
+        self.orders.append(order)
+        return order
+
+    @query
+    def state(self) -> State:
+        return self.orders[-1].state
+
+    @query
+    def customer(self) -> Customer:
+        return self.orders[-1].customer

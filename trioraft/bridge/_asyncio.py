@@ -22,11 +22,11 @@ from contextlib import (
     nullcontext,
     suppress,
 )
-from functools import partial
-from types import FrameType, TracebackType
+from functools import partial, wraps
+from types import FrameType, MethodType, TracebackType
 from typing import Any, Final, Self
 
-from .._errors import RaftError
+from .._errors import OutcomeUnknownError, RaftError
 from ._remote import Remote, proxy_class
 from ._signals import on_sigterm
 from ._thread import Bridge, HostedContext, Job, Result
@@ -131,6 +131,8 @@ class AsyncioGateway:
                 with suppress(asyncio.CancelledError):
                     await call.future
             raise
+        if isinstance(result.error, OutcomeUnknownError) and result.error._fate is not None:
+            vars(result.error)["fate"] = MethodType(_fate, partial(self.call, result.error._fate))
         return result.unwrap()
 
     def _queue_result(self, call: _Call, result: Result) -> None:
@@ -155,6 +157,14 @@ class AsyncioGateway:
             call.is_over = True
             if not call.future.done():
                 call.future.set_result(result)
+
+
+@wraps(OutcomeUnknownError.fate)
+async def _fate(find: Callable[[], Awaitable[Any]], /) -> Any:
+    # Replaces the method on errors that cross the bridge, because it waits in the Trio loop.
+    with suppress(OutcomeUnknownError):  # the bridge has closed
+        return await find()
+    return "unknown"
 
 
 class _Block:

@@ -7,13 +7,13 @@ import inspect
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from types import FrameType, MethodType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
-from .._errors import ConfigError, repr_of
+from .._errors import ConfigError, OutcomeUnknownError, repr_of
 from .._types import GroupId
 from ..objects import ShardedMap
 from ..replicated import Blocking, Replicated
@@ -93,6 +93,15 @@ class BlockingRemote(Remote):
     def _time_left(self) -> float:
         return min(self._timeout, _check_deadline())
 
+    def _wait(self, function: Callable[[], Awaitable[Any]], seconds: float) -> Any:
+        try:
+            return self._bridge.call(function, timeout=seconds)
+        except OutcomeUnknownError as error:
+            # NB: without `_fate`, the error stays free of references, so that it can be pickled.
+            find = error._fate
+            vars(error)["fate"] = _unknown if find is None else MethodType(_fate, (self, find))
+            raise
+
     def __enter__(self) -> Any:
         if self._held is not None:
             raise RuntimeError(f"{self!r} is in use by another `with` already")
@@ -102,7 +111,7 @@ class BlockingRemote(Remote):
         seconds = self._time_left()
         held = self._held = HostedContext(self._target, None)
         try:
-            return self._bridge.call(partial(held.enter, self._bridge), timeout=seconds)
+            return self._wait(partial(held.enter, self._bridge), seconds)
         except BaseException:
             self._held = None
             self._bridge.post(held.abandon)
@@ -126,7 +135,7 @@ class BlockingRemote(Remote):
         if held is None or not self._bridge.is_here:
             return False
         self._bridge.post(partial(held.leave, error))
-        return bool(self._bridge.call(held.wait_end, timeout=seconds))
+        return bool(self._wait(held.wait_end, seconds))
 
     def __iter__(self) -> Self:
         return self._begin_items()
@@ -134,7 +143,7 @@ class BlockingRemote(Remote):
     def __next__(self) -> Any:
         # NB: the timeout of `Portal.open` does not apply, because a watcher may be idle for long.
         try:
-            item = self._bridge.call(self._take_item(), timeout=_check_deadline())
+            item = self._wait(self._take_item(), _check_deadline())
         except StopAsyncIteration:
             raise StopIteration from None
         self._number += 1
@@ -146,6 +155,20 @@ class BlockingRemote(Remote):
         for name, method in _SHARDED_METHODS.items():
             if getattr(type(store), name) is method:
                 setattr(store, name, MethodType(_without_loop(method, shards), store))
+
+
+@functools.wraps(OutcomeUnknownError.fate)
+def _fate(bound: tuple[BlockingRemote, Callable[[], Awaitable[str]]], /) -> Any:
+    # Replaces the method on errors that cross the bridge, because it waits in the loop.
+    proxy, find = bound
+    with suppress(OutcomeUnknownError):  # the bridge has closed
+        return proxy._wait(find, proxy._time_left())
+    return _unknown()
+
+
+def _unknown() -> str:
+    """Return ``"unknown"``: the outcome of the proposal can no longer be determined."""
+    return "unknown"
 
 
 class Portal(BlockingRemote):

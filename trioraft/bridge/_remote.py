@@ -106,10 +106,13 @@ class Remote:
 
     def _call(self, function: Callable[[], Any], *, is_async: bool) -> Any:
         self._bridge.check_open()
-        return self._bridge.call(
+        return self._wait(
             function if is_async else partial(_run, function),
-            timeout=self._time_left() if is_async else self._timeout,
+            self._time_left() if is_async else self._timeout,
         )
+
+    def _wait(self, function: Callable[[], Awaitable[Any]], seconds: float) -> Any:
+        return self._bridge.call(function, timeout=seconds)
 
     def _time_left(self) -> float:
         """Return the timeout of a call that starts now, in seconds."""

@@ -5,20 +5,20 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
 import trio
 
 from .. import web
-from .._errors import ConfigError, RaftError, repr_of
+from .._errors import ConfigError, OutcomeUnknownError, RaftError, repr_of
 from .._types import NodeId
 from ..manager import MultiRaftManager
 from ._asyncio import AsyncioGateway
 from ._blocking import BlockingRemote, Portal
 from ._opening import Opening
-from ._remote import Remote
+from ._remote import Remote, proxy_class
 
 P = ParamSpec("P")
 
@@ -53,6 +53,13 @@ def _server_on_either_loop(
     return opened
 
 
+class _BlockingServer(BlockingRemote):
+    def _leave(self, error: BaseException | None, seconds: float) -> bool:
+        with suppress(OutcomeUnknownError):  # closing the node has stopped the server already
+            return super()._leave(error, seconds)
+        return False
+
+
 def _server_for_blocking_code(
     function: Callable[Concatenate[MultiRaftManager, P], AbstractAsyncContextManager[str]],
 ) -> Callable[Concatenate[Portal, P], AbstractContextManager[str]]:
@@ -66,7 +73,8 @@ def _server_for_blocking_code(
                 "this node was opened on Trio or asyncio: write `async with"
                 " trioraft.open_http(...)`"
             )
-        return manager._like(function(node, *args, **kwargs))
+        server = function(node, *args, **kwargs)
+        return proxy_class(_BlockingServer, type(server))(manager._bridge, server)
 
     signature = inspect.signature(function)
     first, *others = signature.parameters.values()
@@ -104,32 +112,35 @@ def _bridged(manager: Remote, app: web.AsgiApp) -> web.AsgiApp:
                 "this node runs in a background thread, so its http_app needs an asyncio server:"
                 " for a Trio server, open the node with trioraft.open_manager in the same Trio run"
             )
-        gateway, has_begun = AsyncioGateway(bridge), False
+        gateway, has_begun, has_ended = AsyncioGateway(bridge), False, False
 
-        async def send_there(message: MutableMapping[str, Any]) -> None:
-            nonlocal has_begun
-            has_begun = True
-            await _call_back(gateway, partial(send, message))
+        async def send_here(message: MutableMapping[str, Any]) -> None:
+            nonlocal has_begun, has_ended
+            has_begun, has_ended = True, "body" in message and not message.get("more_body")
+            await send(message)
 
         try:
-            await gateway.call(
-                partial(app, scope, partial(_call_back, gateway, receive), send_there)
-            )
+            callbacks = (partial(_call_back, gateway, each) for each in (receive, send_here))
+            await gateway.call(partial(app, scope, *callbacks))
         except RaftError:
             if not bridge.is_over:
                 raise
             if not has_begun:
                 headers = [(b"content-type", b"text/plain; charset=utf-8")]
                 await send({"type": "http.response.start", "status": 503, "headers": headers})
-                await send({"type": "http.response.body", "body": b"the node has stopped\n"})
+            body = b"" if has_begun else b"the node has stopped\n"
+            if not has_ended:
+                await send({"type": "http.response.body", "body": body})
 
     return bridged
 
 
-async def _call_back(gateway: AsyncioGateway, function: Callable[[], Awaitable[Any]]) -> Any:
+async def _call_back(
+    gateway: AsyncioGateway, function: Callable[..., Awaitable[Any]], *args: Any
+) -> Any:
     """From the Trio loop, await a function of the asyncio server. Cancellation cancels its task."""
     is_done = trio.Event()
-    future = gateway.start(function)
+    future = gateway.start(partial(function, *args))
     future.add_done_callback(lambda _: gateway.bridge.post(is_done.set))
     try:
         await is_done.wait()
