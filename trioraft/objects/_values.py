@@ -182,9 +182,17 @@ class _Converting:
     and differs only in what a call does.
     """
 
-    def __init__(self, method: Method[..., Any], call: Callable[..., Awaitable[Any]]) -> None:
-        vars(self).update(vars(method))
+    encoded: str | None = None
+    """The parameter that a call converts."""
+    decode: Callable[[Values, Any], Any] | None = None
+    """Converts the result."""
+
+    def __init__(
+        self, method: Method[..., Any], call: Callable[..., Awaitable[Any]], **what: Any
+    ) -> None:
+        vars(self).update(vars(method), **what)
         self._convert = functools.wraps(method.body.function, updated=())(call)
+        vars(self._convert)["_trioraft_method"] = self
 
     def __get__(self, machine: Any, owner: type | None = None) -> Any:
         return self if machine is None else MethodType(self._convert, machine)
@@ -211,7 +219,7 @@ def encoding(method: Command[..., Any], name: str) -> Any:
         plain: Callable[..., Coroutine[Any, Any, Any]] = method.__get__(machine)
         return plain(*args, **kwargs)
 
-    return _ConvertingCommand(method, call)
+    return _ConvertingCommand(method, call, encoded=name)
 
 
 def decoding(method: Query[..., Any], decode: Callable[[Values, Any], Any]) -> Any:
@@ -224,4 +232,4 @@ def decoding(method: Query[..., Any], decode: Callable[[Values, Any], Any]) -> A
         plain: Callable[..., Awaitable[Any]] = method.__get__(machine)
         return finish(machine._trioraft_values, plain(*args, **kwargs))
 
-    return _ConvertingQuery(method, call)
+    return _ConvertingQuery(method, call, decode=decode)
