@@ -43,6 +43,7 @@ Modules:
 - `_by_name`: calls from a program that does not have the class.
 - `_upgrade` and `_migrations`: the caller's and the replica's side of a version upgrade.
 - `_unknown`: detects snapshot attributes that the class no longer sets.
+- `_mistakes`: messages for state that is used outside a command or query.
 - `_limits`: nesting limits, by feature level.
 """
 
@@ -83,6 +84,7 @@ from ._replicated import (
     library_method as library_method,
     make_stub as make_stub,
     newest_version as newest_version,
+    records_fields as records_fields,
     run_alone as run_alone,
 )
 from ._results import (

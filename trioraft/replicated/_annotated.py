@@ -13,11 +13,20 @@ from functools import cached_property, lru_cache
 from types import FrameType, ModuleType
 from typing import Any, Final, get_origin
 
-from ._conversion import Converter, converter_for
-from ._conversion._containers import Entries, FixedTuple, Items
-from ._conversion._converter import ANYTHING, Anything
-from ._conversion._records import Instance, TypedKeys, annotations_of
-from ._conversion._unions import Alias, Union
+from ._conversion import (
+    ANYTHING,
+    Alias,
+    Anything,
+    Converter,
+    Entries,
+    FixedTuple,
+    Instance,
+    Items,
+    TypedKeys,
+    Union,
+    annotations_of,
+    converter_for,
+)
 
 RESULT: Final = "return"
 """The name of a function's result among its annotations."""

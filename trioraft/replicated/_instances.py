@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from ._conversion._pydantic import UNSET, Model
-from ._conversion._records import MISSING, Attrs, Instance, Struct
+from ._conversion import Instance, Model, Struct
+from ._conversion._pydantic import UNSET
+from ._conversion._records import MISSING, Attrs
 
 _EXTRA: Final = "$extra"
 _CACHED_HASH: Final = "_attrs_cached_hash"

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import inspect
 import threading
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial, wraps
@@ -49,7 +50,7 @@ from ..group import ReadLevel
 from ..sessions import LoopGuard, Session
 from ..wire import decode_value, encode_value
 from ._annotated import Annotations
-from ._conversion._converter import ANYTHING
+from ._conversion import ANYTHING
 from ._fields import EXTEND, FIELDS, FieldTable, covers, fields_of, first_unused
 from ._limits import DEPTH_MAX, limits_at
 from ._results import (
@@ -568,6 +569,8 @@ class Calls:
         self._learned_fields: FieldTable = {}
         """The table that the group last returned. A member's own replica may lag behind it."""
         self._fields_lock: trio.Lock | None = None
+        self.plain_calls: Final = Counter[str]()
+        """How often `_mistakes` has checked each plain method."""
 
     # --- on replicas ------------------------------------------------------------------------------
 

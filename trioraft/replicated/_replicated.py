@@ -40,6 +40,7 @@ from ._methods import (
     fields_in_code,
 )
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
+from ._mistakes import stub_class, watch_plain_methods
 from ._results import encode_unknown
 from ._state import (
     GONE,
@@ -88,8 +89,8 @@ class Replicated(StateMachine):
     These errors mean that nothing was written to the log:
 
     - TypeError: the arguments do not match the signature.
-    - WireError: an argument is not serializable.
-    - VersionError: the version in use does not support the call; see below.
+    - WireError: an argument is not serializable, and does not fit its annotation either.
+    - VersionError: the version, fields or feature level in use do not support the call.
     - BusyError: `GroupConfig.calls_max` calls are already waiting on this node.
     - GroupStoppedError, NotLeaderError: this replica has stopped, or was removed from the group.
 
@@ -114,21 +115,27 @@ class Replicated(StateMachine):
     dicts of those. Dict keys cannot be containers. Arguments may nest 56 levels deep, and
     attributes and results 62.
 
+    **Other types are converted by their annotations**: dataclasses, attrs classes, pydantic models,
+    named tuples, enums, the `datetime` types, `Decimal`, `UUID`, sets, containers and unions of
+    these, and classes passed to `register_type`. Annotate parameters, results, and attributes in
+    the class body. A serializable value is never converted, whatever its annotation says. A new
+    field needs a constant default, and commands can set it only after `upgrade`.
+
     **Method bodies must be deterministic.** They may depend only on their arguments and the
     attributes: no clocks, randomness, files, mutable globals or set iteration order. Pass such
     inputs as arguments. A body must not wait, and cannot call a command or query; put shared code
     in a regular method. `context` provides the command's log index and timestamp.
 
-    **The attributes are the state.** They must be serializable, and only `__init__` and commands
-    may change them: `add_group` rejects an object that was modified after `__init__`. A list or
-    dict must not be referenced twice in the state, or snapshots fail. Store it once, and refer to
-    it by key.
+    **The attributes are the state.** They must be serializable or annotated, and only `__init__`
+    and commands may change them: `add_group` rejects an object that was modified after `__init__`.
+    A list, dict, set or mutable record must not be referenced twice in the state, or snapshots
+    fail. Store it once, and refer to it by key.
 
     A snapshot blocks the event loop while it copies the mutable containers: about 10 ms for 100,000
     strings or numbers, and several times that for as many lists. For larger state, use
     `trioraft.objects.SortedDict`, which is copy-on-write; or set ``blocking = True`` to run
-    everything in worker threads; or override `save` and `load`. Attributes that are not
-    serializable also need a custom `save` and `load`.
+    everything in worker threads; or override `save` and `load`. Attributes of
+    unsupported types also need a custom `save` and `load`.
 
     **Versions.** During a rolling upgrade, new code must not propose what old code cannot apply,
     and must still understand the existing log. So when a command's body or parameters change, give
@@ -195,6 +202,7 @@ class Replicated(StateMachine):
             _check_names(cls)
             _check_shared(cls)
             _prefer_mixins(cls)
+            watch_plain_methods(cls, _OVERRIDABLE)
         _check_errors(cls)
         cls._trioraft_annotations = Annotations(cls)
         cls._trioraft_methods = _find_methods(cls)
@@ -235,6 +243,9 @@ class Replicated(StateMachine):
         A replica with older code stops at the upgrade, so call this only when **all** members run
         the new code. Live members are asked for their version. For a member that is down, its last
         announcement is used, and without one it is not checked.
+
+        This also puts new fields of argument classes and new enum members into use. They need no
+        new version, but without one, the members' code is not checked.
 
         Args:
             force: upgrade even if a member is known to run older code, or runs a trioraft release
@@ -496,7 +507,7 @@ def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> by
         VersionError: this node's code is too old, so the replica must stop.
     """
     version, newest = call.version, machine._trioraft_newest
-    if _records_fields(machine, call):
+    if records_fields(machine, call):
         return machine._trioraft.run(FIELDS_BODY, call.arguments, context)
     if version > newest:
         text = f"the group was upgraded to version {version} of {type(machine).__name__}"
@@ -508,9 +519,9 @@ def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> by
     return machine._trioraft.run(UPGRADE_BODY, arguments, context)
 
 
-def _records_fields(machine: Replicated, call: Call) -> bool:
-    """Whether an upgrade entry records fields. Below their feature level, it has no effect."""
-    is_shaped = call.version == 1 and call.arguments.keys() == {FIELDS, EXTEND}
+def records_fields(machine: Replicated, call: Call) -> bool:
+    """Whether an entry records fields. Below their feature level, it has no effect."""
+    is_shaped = call[:2] == (UPGRADE, 1) and call.arguments.keys() == {FIELDS, EXTEND}
     return is_shaped and machine._trioraft.level >= TYPED_LEVEL
 
 
@@ -746,7 +757,7 @@ T = TypeVar("T", bound=Replicated)
 
 def make_stub(kind: type[T]) -> T:
     """Return a stateless proxy of class `kind`, for a client. Bind it with `join_group`."""
-    stub = cast("T", kind.__new__(kind))
+    stub = cast("T", kind.__new__(stub_class(kind)))
     stub._trioraft.version = stub._trioraft.level = 0
     return stub
 
@@ -818,7 +829,7 @@ def check_call(
     is_fields = call.name == UPGRADE and FIELDS in call.arguments
     if is_fields or any(map(is_typed, call.arguments.values())):
         _check_level(machine, TYPED_LEVEL)
-    if is_fields and _records_fields(machine, call) and call.arguments[EXTEND] is False:
+    if is_fields and records_fields(machine, call) and call.arguments[EXTEND] is False:
         return None
     if call.name == UPGRADE:
         if call.version > machine._trioraft_newest:

@@ -41,7 +41,7 @@ from .._types import GroupId
 from ..sessions import make_error
 from ..wire import decode_value, encode_value
 from ._annotated import RESULT
-from ._conversion._converter import ANYTHING
+from ._conversion import ANYTHING
 from ._limits import STORED_DEPTH_MAX
 from ._typed import MismatchError, pack_typed, to_plain_form, unpack_typed
 from ._values import pack, unpack, with_advice

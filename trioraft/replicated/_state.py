@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import IntEnum
@@ -34,11 +34,8 @@ from .._machine import StateMachine
 from ..group import GilYielder
 from ..wire import SNAPSHOT_RECORD_BYTES_MAX, decode_value, encode_value
 from ._annotated import attribute_converter, place_of
-from ._conversion import Converter, Unsupported, converter_for
-from ._conversion._converter import ANYTHING
-from ._conversion._custom import Custom
+from ._conversion import ANYTHING, Converter, Custom, Instance, Unsupported, converter_for
 from ._conversion._pydantic import is_model
-from ._conversion._records import Instance
 from ._instances import is_frozen, read_details, read_fields, rebuild
 from ._limits import STORED_DEPTH_MAX, limits_at
 from ._typed import PAIRS, TYPED_LEVEL, MismatchError, Packer, unpack_typed
@@ -88,7 +85,7 @@ def freeze(value: Any, where: str, seen: set[int], depth: int = STORED_DEPTH_MAX
 
 
 def _freeze_typed(value: Any, where: str, seen: set[int], depth: int) -> Any:
-    kind = type(value)
+    kind: type = type(value)
     converter, is_mutable = _nature(kind)
     if is_mutable:
         if id(value) in seen:
@@ -121,7 +118,7 @@ def _nature(kind: type) -> tuple[Converter, bool]:
         converter = next((each for each in bases if isinstance(each, Custom)), converter)
     if isinstance(converter, Instance):
         return converter, not is_frozen(converter)
-    return converter, kind.__hash__ is None and not isinstance(converter, Unsupported)
+    return converter, not issubclass(kind, Hashable) and not isinstance(converter, Unsupported)
 
 
 def _shared(value: Any, where: str) -> WireError:

@@ -29,10 +29,8 @@ from typing import Any, Final
 
 from .._errors import VersionError, WireError
 from ._annotated import Place, place_of
-from ._conversion import Converter
-from ._conversion._converter import ANYTHING, MisfitError, Walk, show
-from ._conversion._records import Field, Instance
-from ._conversion._scalars import Choice
+from ._conversion import ANYTHING, Choice, Converter, Field, Instance, MisfitError
+from ._conversion._converter import Walk, show
 from ._instances import construct, note_missing, read_details, read_fields, rebuild
 from ._limits import STORED_DEPTH_MAX
 from ._values import LIST, SORTED, TUPLE, SortedDict, is_scalar, pack, unpack

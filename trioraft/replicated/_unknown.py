@@ -52,6 +52,23 @@ def unknown_attributes(
     return sorted(extra - names)
 
 
+def assigned_by_methods(kind: type) -> set[str]:
+    """Return the attribute names that `__init__` and the commands of a class assign to."""
+    members = [
+        value
+        for base in kind.__mro__
+        for name, value in vars(base).items()
+        if name == "__init__" or isinstance(value, Method) or is_migration(value)
+    ]
+    return {
+        step.argval
+        for function in _functions(members)
+        for code in _codes(function.__code__)
+        for step in dis.get_instructions(code)
+        if step.opname == "STORE_ATTR"
+    }
+
+
 def _scan(classes: list[type]) -> _Assigned:
     members = [item for base in classes for item in vars(base).items()]
     names = {name for name, value in members if isinstance(value, functools.cached_property)}

@@ -137,6 +137,10 @@ class SortedDict(MutableMapping[K, V]):
     def __len__(self) -> int:
         return self._length
 
+    def _is_copy_of(self, other: Self) -> bool:
+        """Whether this is a `copy` of `other`, and neither has been written to since."""
+        return self._leaves == other._leaves
+
     def _logical_bytes(self) -> int:
         """Return the `logical_size` of all keys and values. Only the first call visits them."""
         if self._bytes is None:

@@ -1,0 +1,100 @@
+"""The messages for state that is used outside a command or query."""
+
+from __future__ import annotations
+
+import inspect
+
+import pytest
+
+from trioraft import Replicated, command
+from trioraft.objects import SortedDict
+from trioraft.replicated import calls_of, join_group, make_stub
+
+from .kit import OneLog
+
+SUBCLASSES = []
+
+
+class Tally(Replicated):
+    def __init_subclass__(cls):
+        SUBCLASSES.append(cls)
+
+    def __init__(self):
+        self.counts = {}
+        self.large = SortedDict()
+
+    def add(self, name):
+        self.counts[name] = self.total() + 1
+
+    def store(self, name):
+        self.large[name] = 1
+
+    def total(self):
+        return sum(self.counts.values())
+
+    def add_later(self, name):
+        self._last = name
+        return self.replicated_add(name)
+
+    def add_one(self):
+        return self.replicated_add("one")
+
+    @command
+    def replicated_add(self, name):
+        self.add(name)
+
+
+def client():
+    join_group(stub := make_stub(Tally), OneLog(Tally()))
+    calls_of(stub).version = 1
+    return stub
+
+
+def test_a_plain_method_of_a_client_names_the_decorator():
+    with pytest.raises(
+        AttributeError, match=r"total\(\) is a plain method.*@trioraft.command"
+    ):
+        client().total()
+    with pytest.raises(AttributeError, match=r"'counts'.*@trioraft.query"):
+        client().counts  # noqa: B018  # the access is the test
+
+
+def test_assigning_state_of_a_client_warns_at_that_line():
+    with pytest.warns(RuntimeWarning, match=r"'counts'.*@trioraft.command") as caught:
+        client().counts = {}
+    assert caught[0].filename == __file__
+
+
+async def test_what_works_on_a_client_stays_silent():
+    stub = client()
+    stub.label = "mine"
+    await stub.add_later("a")
+    assert (stub.label, stub._last, stub.__class__) == ("mine", "a", Tally)
+    assert not hasattr(stub, "counts")
+    assert not SUBCLASSES
+
+
+@pytest.mark.parametrize("method", ["add", "store"])
+def test_a_plain_method_that_changes_a_replica_warns(method):
+    OneLog(tally := Tally())
+    with pytest.warns(RuntimeWarning, match=rf"{method}\(\) has changed.*@trioraft.command"):
+        getattr(tally, method)("a")
+
+
+async def test_awaiting_a_plain_method_of_a_member_names_the_decorator():
+    OneLog(tally := Tally())
+    for _ in range(100):  # the interpreter rewrites code that runs often
+        with pytest.raises(
+            TypeError, match=r"be awaited.*@trioraft.query if it only reads$"
+        ):
+            await tally.total()
+    with pytest.raises(TypeError, match="It has changed the state of this replica only"):
+        await tally.add(name="a")
+
+
+async def test_what_works_on_a_member_stays_silent():
+    Tally().add("a")
+    OneLog(tally := Tally())
+    await tally.add_one()
+    assert tally.total() == 1
+    assert list(inspect.signature(tally.add).parameters) == ["name"]
