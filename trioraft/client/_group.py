@@ -471,7 +471,7 @@ class RemoteGroup:
             self.key, self._seen, self._seen_before = key, 0, max(self._seen, self._seen_before)
             if self._stub is not None:
                 calls = calls_of(self._stub)
-                calls.version = calls.level = 0
+                calls.forget_group()
         self._check(info)
         self._is_bound = True
         self._members = info["members"]

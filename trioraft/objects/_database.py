@@ -49,6 +49,7 @@ from ..replicated import (
     is_refusal,
     of_library,
     query,
+    records_fields,
 )
 from ..wire import encode_value
 from ._quota import check_quota
@@ -419,7 +420,9 @@ class ReplicatedDatabase(Replicated, is_base=True):
             is_kept, answer = False, self._fail(command, context, fault)
         if command.name == UPGRADE and TRIAL in command.arguments:
             is_kept = False
-        if is_kept and command.name == UPGRADE:
+        if is_kept and records_fields(self, command):
+            database.set_fields(self._trioraft.fields)
+        elif is_kept and command.name == UPGRADE:
             database.set_version(self._trioraft.version)
         if (fault := database.end(keep=is_kept)) is not None:
             if is_kept:
@@ -516,6 +519,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
                 f" code of this node is at {self._trioraft_newest}: start it with the newer code"
             )
         self._trioraft.version = version
+        self._trioraft.fields = self._trioraft_database.fields
         return self._trioraft_database.applied
 
     def store_state(self, index: Index, sessions: Sequence[bytes], *, replace: bool) -> None:
@@ -570,6 +574,7 @@ def _open(machine: ReplicatedDatabase) -> None:
 def _begin(machine: ReplicatedDatabase, command: Call, context: ApplyContext) -> None:
     database, level = machine._trioraft_database, machine._trioraft.level
     is_alone = command.name in _ALONE and behavior_at(level).isolates_migrations
+    is_alone = is_alone and not records_fields(machine, command)
     if database.prepare(level, is_alone=is_alone):
         machine._trioraft_batch.clear()
     database.begin(context.time, is_migration=is_alone and command.name == UPGRADE)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import itertools
+import json
 import shutil
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
@@ -242,6 +243,18 @@ class Database:
 
     def set_version(self, version: int) -> None:
         self.writer.run("UPDATE trioraft_state SET version = ?", (version,))
+
+    @property
+    def fields(self) -> dict[str, list[str]]:
+        """The fields of records that are in use, by class name."""
+        with self.writer.unguarded():
+            return dict(json.loads(_quota.read_setting(self.writer, "fields") or "{}"))
+
+    def set_fields(self, fields: dict[str, list[str]]) -> None:
+        if fields != self.fields:
+            with self.writer.unguarded():
+                _quota.write_setting(self.writer, "fields", json.dumps(fields))
+            self.guard.sync()  # the table of settings may be new
 
     def must_store(self, level: int) -> bool:
         """Whether the transaction must end before the next command.
@@ -491,9 +504,11 @@ class Database:
         self._next = part
 
     def copy_library_state(self, new: Connection) -> None:
-        """Copy index, version, sessions and quota into a database that has fresh library tables."""
+        """Copy index, version, sessions, fields and quota into a database with fresh tables."""
         new.run("UPDATE trioraft_state SET version = ?", (self.version,))
         _write_state(new, self.applied, self.stored_sessions(), replace=True)
+        if (fields := _quota.read_setting(self.writer, "fields")) is not None:
+            _quota.write_setting(new, "fields", fields)
         if (limit := _quota.read_setting(self.writer, "quota")) is not None:
             _quota.set_limit(new, limit)
 
