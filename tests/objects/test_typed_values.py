@@ -24,7 +24,9 @@ from trioraft.testing import raft_cluster
 
 V = TypeVar("V")
 
-TEA = Order(Decimal("1.10"), datetime(2030, 5, 17, tzinfo=UTC), items=(Item("tea"),), id=UUID(int=1))
+TEA = Order(
+    Decimal("1.10"), datetime(2030, 5, 17, tzinfo=UTC), items=(Item("tea"),), id=UUID(int=1)
+)
 PAID = dataclasses.replace(TEA, state=State.PAID)
 PLAIN = {
     "total": "1.10",

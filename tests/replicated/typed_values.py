@@ -132,7 +132,12 @@ _DECIMALS = st.decimals(allow_nan=False)
 _ITEMS = st.builds(Item, _TEXT, _DECIMALS)
 
 orders = st.builds(
-    Order, _DECIMALS, _DATETIMES, st.sampled_from(State), st.tuples(_ITEMS) | st.just(()), st.uuids()
+    Order,
+    _DECIMALS,
+    _DATETIMES,
+    st.sampled_from(State),
+    st.tuples(_ITEMS) | st.just(()),
+    st.uuids(),
 )
 
 

@@ -440,7 +440,9 @@ class _TypedQueue(Typed, Queue[V]):
 
     async def _wait_for_job(self, lease: float) -> tuple[float, Job[V]]:
         sent, job = await super()._wait_for_job(lease)
-        advice = "The attempt has failed, and the job becomes a dead letter if no worker can read it"
+        advice = (
+            "The attempt has failed, and the job becomes a dead letter if no worker can read it"
+        )
         try:
             body = self._trioraft_values.decode(job.body, job.id, None, advice)
         except StoredValueError as error:
