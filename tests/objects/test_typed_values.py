@@ -160,6 +160,7 @@ def test_the_classes() -> None:
     assert Queue[Any] is Queue
     assert Map[Order] is Map[Order]
     assert inspect.getdoc(Map[Order]().put) == inspect.getdoc(Map.put)
+    assert Map[Order]().scan.__doc__ == Map.scan.__doc__
     assert inspect.signature(Map[Order]().put) == inspect.signature(Map().put)
     with pytest.raises(TypeError, match="Too many"):
         Map[str, Order]

@@ -17,15 +17,16 @@ from decimal import Decimal
 from functools import cached_property
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, Optional, TypedDict, TypeVar, Union
+from typing import Annotated, Any, Generic, Literal, Optional, Self, TypedDict, TypeVar, Union
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import attrs
+import msgspec
 import pydantic
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
-from typing_extensions import TypeAliasType
+from typing_extensions import TypeAliasType, TypedDict as ExtendedDict
 
 from trioraft import ConfigError, WireError, register_type
 from trioraft.replicated import SortedDict, converter_for, pack, unpack
@@ -253,6 +254,11 @@ class Salted:
     salt: InitVar[str]
 
 
+@dataclass
+class Listed(list[int]):
+    name: str
+
+
 def changed(value: Any, **attributes: Any) -> Any:
     for name, item in attributes.items():
         object.__setattr__(value, name, item)
@@ -282,7 +288,8 @@ def cycle() -> Tree:
         (Literal[1], True, "x: expected Literal[1], not True"),
         (list[UUID], (ID,), "x: expected list[UUID], not tuple"),
         (set[int], frozenset(), "x: expected set[int], not frozenset"),
-        (set[int], {"a"}, "x{...}: expected int, not str"),
+        (set[int], {"a", b"b", 1.5, None, (1,)}, "x{...}: expected int, not None"),
+        (Listed, Listed("a"), "x: cannot convert Listed: Listed is not a supported type"),
         (dict[UUID, int], {ID: 1, 2: 2}, "x.keys()[1]: expected UUID, not int"),
         (dict[str, date], {"a\x1b": 1}, "x['a\\x1b']: expected date, not int"),
         (dict[Decimal, int], {Decimal("NaN"): 1, Decimal("nan"): 2}, "x: two keys are the same"),
@@ -294,7 +301,7 @@ def cycle() -> Tree:
         (Box[str], Box("\ud800"), "x.content: a str must not contain a lone surrogate"),
         (Box, Box(ID), "x.content: cannot convert UUID"),
         (Box[complex], Box(1j), "x.content: cannot convert complex: complex is not a supported"),
-        (Box["Lost"], Box(ID), "x.content: cannot convert UUID: the annotation 'Lost' cannot be"),  # noqa: F821
+        (Box["Lost"], Box(ID), "x.content: cannot convert UUID: the annotation 'Lost' cannot be"),
         (datetime, NOON.replace(tzinfo=Zone()), "x: its tzinfo must be a ZoneInfo"),
         (UUID | str, ID, "x: UUID | str is ambiguous: this UUID would come back as str"),
         (Size | int, Size.SMALL, "x: Size | int is ambiguous"),
@@ -346,6 +353,7 @@ def test_an_unknown_time_zone_is_a_local_error() -> None:
 def test_the_order_of_a_union_has_no_effect() -> None:
     for annotation in (UUID | str, str | UUID):
         assert converter_for(annotation, {}).from_plain(str(ID), "x") == str(ID)
+    assert round_trip(dict[int, int] | dict[str, int] | Item, {"1": 1}) == {"1": 1}
     assert round_trip(list[Item] | list[Order], []) == []
     assert round_trip(Item | dict[str, Any], Item("a")) == Item("a")
     assert round_trip(Item | dict[str, Any], {"name": "a"}) == {"name": "a"}
@@ -422,7 +430,16 @@ class CheckedDefaults:
     serial: int = pydantic.Field(default_factory=forbidden)
 
 
-@pytest.mark.parametrize("kind", [Defaults, AttrsDefaults, ModelDefaults, CheckedDefaults])
+class StructDefaults(msgspec.Struct):
+    number: int = 3
+    names: list[str] = []
+    ages: dict[str, int] = {}
+    serial: int = msgspec.field(default_factory=forbidden)
+
+
+@pytest.mark.parametrize(
+    "kind", [Defaults, AttrsDefaults, ModelDefaults, CheckedDefaults, StructDefaults]
+)
 def test_only_constant_defaults_fill_in_for_missing_fields(kind: Any) -> None:
     one, other = (from_plain(kind, {"serial": 1}) for _ in range(2))
     assert one == kind(serial=1)
@@ -518,6 +535,7 @@ Pair = TypeAliasType("Pair", tuple[T, T], type_params=(T,))
 @dataclass
 class Holder:
     nested: Nested
+    next: Self | None = None
 
 
 @pytest.mark.parametrize(
@@ -527,7 +545,7 @@ class Holder:
         (Days, {"first": DAY}),
         (Chain[date], Chain(DAY, Chain(ID, Chain(1, None)))),
         (Shadowed, Shadowed(DAY)),
-        (Holder, Holder([ID, [[ID]]])),
+        (Holder, Holder([ID, [[ID]]], Holder(ID))),
         (Pair[date], (DAY, DAY)),
         (Annotated[UUID, []], ID),
         (tuple[()], ()),
@@ -580,10 +598,33 @@ def test_pydantic_models() -> None:
     assert error_of(to_plain, Account[UUID], back).startswith("x._visits: not a field")
 
 
-@pytest.mark.parametrize("annotation", [pydantic.ImportString, list[pydantic.ImportString[Any]]])
-def test_a_model_imports_nothing_by_a_received_name(annotation: Any) -> None:
+def test_the_defaults_of_a_model_stay_unvalidated() -> None:
+    class Price(pydantic.BaseModel):
+        amount: float = pydantic.Field(0, gt=0)
+
+    assert_same(round_trip(Price, Price()), Price())
+    assert_same(from_plain(Price, {}), Price())
+    # The value that an older default left behind is kept.
+    old = from_plain(Price, {"amount": 2.5, "$unset": ["amount"]})
+    assert (old.amount, old.model_fields_set) == (2.5, set())
+
+
+class Hook(ExtendedDict):
+    code: pydantic.ImportString[Any]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "plain"),
+    [
+        (pydantic.ImportString, "this"),
+        (pydantic.ImportString[Any], "this"),
+        (pydantic.ImportString | str, "this"),
+        (Hook, {"code": "this"}),
+    ],
+)
+def test_a_model_imports_nothing_by_a_received_name(annotation: Any, plain: Any) -> None:
     model = pydantic.create_model("Plugin", code=(annotation, ...))
-    assert "would import code" in error_of(from_plain, model, {"code": "this"})
+    assert "would import code" in error_of(from_plain, model, {"code": plain})
 
 
 # --- custom types ---------------------------------------------------------------------------------

@@ -18,7 +18,6 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar
 from zlib import crc32
 
@@ -392,14 +391,12 @@ class _TypedMap(Typed, Map[V]):
     put = encoding(Map.put, "value")
     put_if = encoding(Map.put_if, "value")
 
-    @wraps(Map.find)
     async def find(self, key: str) -> tuple[V, int] | None:
         if (found := await super().find(key)) is None:
             return None
         plain, version = found
         return self._trioraft_values.decode(plain, key, version, _REPAIR), version
 
-    @wraps(Map.scan)
     async def scan(
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[tuple[str, V, int]], str | None]:
@@ -407,9 +404,12 @@ class _TypedMap(Typed, Map[V]):
         decode = self._trioraft_values.decode
         return [(key, decode(plain, key, at, _REPAIR), at) for key, plain, at in rows], end
 
-    @wraps(Map.watch)
     def watch(self, prefix: str = "", after: int | None = None) -> Watch[V]:
         return _TypedWatch(self, prefix, after, self._trioraft_values)
+
+
+for _name in ("find", "scan", "watch"):
+    getattr(_TypedMap, _name).__doc__ = getattr(Map, _name).__doc__
 
 
 class _TypedWatch(Watch[V]):
@@ -439,7 +439,8 @@ class ShardedMap(Generic[V]):
         store = ShardedMap(shards)
 
     A client passes proxies: ``ShardedMap([cluster.open(100 + n, Map) for n in range(16)])``. With
-    those of blocking code, the methods block too. For typed values, make each shard a ``Map[Order]``.
+    those of blocking code, the methods block too. For typed values, open each shard as a
+    ``Map[Order]``.
 
     **Never change the number or order of the shards**: they determine where each key is stored.
     Leaders and replicas may move freely. Each shard has its own versions, and changes in different

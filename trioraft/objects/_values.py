@@ -3,9 +3,9 @@
 Values are converted at the caller, and the group stores their plain form. So replicas need neither
 the class nor a feature level, and typed and untyped callers can share a group.
 
-``Map[Order]`` is a subclass of `Map` that is also named ``Map``. It therefore works wherever a class
-does, and nodes, which know classes by name, see no difference. If the values need no conversion, as
-in ``Map[int]``, it is `Map` itself.
+``Map[Order]`` is a subclass of `Map` that is also named ``Map``. It therefore works wherever a
+class does, and nodes, which know classes by name, see no difference. If the values need no
+conversion, as in ``Map[int]``, it is `Map` itself.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import sys
 import typing
 from collections.abc import Awaitable, Callable, Coroutine
 from types import MethodType
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, TypeVar, cast
 
 from .._errors import WireError, repr_of
 from ..replicated import (
@@ -56,7 +56,7 @@ class Values:
     def _converter(self) -> Converter | None:
         # NB: read at first use, when forward references and `register_type` have had their turn.
         module = sys.modules.get(self._module or "")
-        converter = converter_for(self._annotation, module and module.__dict__)
+        converter = converter_for(self._annotation, None if module is None else module.__dict__)
         is_ignored = converter.is_plain and not _has(converter, Unsupported)
         return None if is_ignored else converter
 
@@ -168,12 +168,11 @@ def view_as(machine: object, kind: type[T]) -> T | None:
     if not isinstance(machine, untyped(kind)):
         return None
     wanted, given = (getattr(each, "_trioraft_values", None) for each in (kind, machine))
-    if wanted is given or not (isinstance(machine, Replicated) and issubclass(kind, Replicated)):
+    # A base class such as `Replicated` says nothing about values.
+    if wanted is given or not hasattr(kind, "_trioraft_counted"):
         return machine
-    if wanted is None and not hasattr(kind, "_trioraft_counted"):
-        return machine  # a base class that knows nothing of values
     view = object.__new__(kind)
-    view._trioraft = machine._trioraft
+    cast("Replicated", view)._trioraft = cast("Replicated", machine)._trioraft
     return view
 
 

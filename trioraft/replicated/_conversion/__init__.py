@@ -21,7 +21,8 @@ Modules:
 
 - `_converter`: the base class, its limits and its errors.
 - `_annotations`: from an annotation to its converter, and the registry of custom types.
-- `_scalars`, `_times`, `_containers`, `_unions`, `_records`, `_pydantic`, `_custom`: the converters.
+- `_scalars`, `_times`, `_containers`, `_unions`, `_records`, `_pydantic`, `_custom`: one
+  family of converters each.
 """
 
 from ._annotations import converter_for as converter_for, register_type as register_type

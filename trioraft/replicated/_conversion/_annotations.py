@@ -6,7 +6,9 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import inspect
 import sys
+import threading
 import types
 import typing
 from collections import Counter, OrderedDict, abc, deque
@@ -20,7 +22,14 @@ from ..._errors import ConfigError, explain
 from ._containers import Entries, FixedTuple, Items, Members, SortedEntries
 from ._converter import ANYTHING, NONE, SCALARS, Converter, Unsupported
 from ._custom import Custom
-from ._pydantic import is_model, marked_type, model_converter, special_converter
+from ._pydantic import (
+    FORBIDDEN,
+    imports_code,
+    is_model,
+    marked_type,
+    model_converter,
+    special_converter,
+)
 from ._records import MISSING, Attrs, Dataclass, Struct, Tuple, TypedKeys, annotations_of
 from ._scalars import SCALAR_CONVERTERS, Choice, Flags
 from ._times import TIME_CONVERTERS
@@ -72,13 +81,13 @@ def register_type(
         ConfigError: `kind` is not a class, is a built-in type with a fixed conversion, or is the
             same as `stored_as`, or a function is not callable.
     """
-    if not isinstance(kind, type) or typing.get_origin(kind) is not None:
+    if not inspect.isclass(kind):
         raise ConfigError(f"register_type needs a class, not {kind!r}")
     if kind in (object, tuple, *_SIMPLE, *_SEQUENCES, *_SETS, *_MAPPINGS):
         raise ConfigError(f"the conversion of {kind.__name__} is fixed: register a subclass")
     if kind is stored_as or (_is_union(stored_as) and kind in typing.get_args(stored_as)):
         raise ConfigError(f"{kind.__name__} cannot be stored as itself: name a type such as str")
-    if not callable(encode) or not callable(decode):
+    if not all(map(callable, (encode, decode))):
         raise ConfigError("encode and decode must be functions of one argument")
     stored = partial(converter_for, stored_as)
     _registered[kind] = Custom(kind.__name__, kind, stored, encode, decode)
@@ -95,7 +104,7 @@ def converter_for(annotation: Any, namespace: Mapping[str, Any] | None = None) -
     """
     if namespace is None:
         try:
-            hash(annotation)  # noqa: B018
+            hash(annotation)
         except TypeError:
             pass
         else:
@@ -135,9 +144,13 @@ class _Scope:
             return _SIMPLE[NONE]
         if annotation is Any or annotation is object:
             return ANYTHING
+        if any(map(imports_code, (annotation, *args))):
+            return FORBIDDEN
         if isinstance(annotation, str | typing.ForwardRef):
             text = annotation if isinstance(annotation, str) else annotation.__forward_arg__
             return self._read_alias(text, text, self, partial(self.evaluate, annotation))
+        if annotation is typing.Self and annotation in self.variables:
+            return self.variables[annotation]
         if isinstance(annotation, TypeVar):
             if annotation in self.variables:
                 return self.variables[annotation]
@@ -158,7 +171,8 @@ class _Scope:
         if construct == "Literal" and all(
             type(value) in SCALARS or isinstance(value, enum.Enum) for value in args
         ):
-            return _literal(*args)
+            # If two have the same plain form, the first wins, so their order must be fixed.
+            return _literal(*sorted(args, key=lambda each: (type(each) not in SCALARS, repr(each))))
         if origin is tuple and annotation is not typing.Tuple and ... not in args:  # noqa: UP006
             return _fixed_tuple(*map(self.read, args))
         if isinstance(kind := origin or annotation, type):
@@ -168,6 +182,8 @@ class _Scope:
 
     def _read_alias(self, key: Any, name: str, scope: _Scope, get: Callable[[], Any]) -> Converter:
         """Read an annotation that has a name, and so may refer to itself."""
+        # Another thread must not find an alias that has no target yet.
+        key = (key, threading.get_ident())
         if key in self._aliases:
             return self._aliases[key]
         try:
@@ -234,7 +250,7 @@ def _attributes(owner: Any) -> Mapping[str, Any]:
 @lru_cache(maxsize=4096)
 def _for_class(kind: Any, args: tuple[Converter, ...]) -> Converter:
     """Return the converter for a class, given those for its type arguments."""
-    from .._state import SortedDict  # noqa: PLC0415 - that module may use this package
+    from .._state import SortedDict  # late: that module may use this package
 
     name = f"{kind.__name__}[{', '.join(arg.name for arg in args)}]" if args else kind.__name__
     first, second, *_ = *args, ANYTHING, ANYTHING
@@ -263,14 +279,16 @@ def _for_class(kind: Any, args: tuple[Converter, ...]) -> Converter:
 
 
 def _record_type(kind: type) -> Callable[[str, Any, _Hints], Converter] | None:
-    if dataclasses.is_dataclass(kind):
-        return Dataclass
-    if attrs.has(kind):
-        return Attrs
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):
         return Tuple
     if issubclass(kind, dict) and hasattr(kind, "__required_keys__"):
         return TypedKeys
+    if issubclass(kind, (*_SIMPLE, list, tuple, set, frozenset, dict, deque, BaseException)):
+        return None  # its fields are not all of its content
+    if dataclasses.is_dataclass(kind):
+        return Dataclass
+    if attrs.has(kind):
+        return Attrs
     if hasattr(kind, "__struct_fields__"):
         return Struct
     return model_converter if is_model(kind) else None
@@ -288,6 +306,7 @@ class _Hints:
 
         def visit(kind: type, args: tuple[Converter, ...]) -> None:
             variables = dict(zip(getattr(kind, "__parameters__", ()), args, strict=False))
+            variables[typing.Self] = _for_class(self._kind, self._args)
             scopes[kind] = scope = _Scope(_names_in(kind), variables)
             for base in (*vars(kind).get("__orig_bases__", ()), *kind.__bases__):
                 origin = typing.get_origin(base) or base

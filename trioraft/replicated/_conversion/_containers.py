@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -60,10 +60,22 @@ class Members(Items):
         try:
             return sorted(super().encode(value, depth, walk), key=sort_key)
         except MisfitError as misfit:
-            if misfit.steps:
-                # A position in a set means nothing, and differs between processes.
-                misfit.steps[-1] = "{...}"
-            raise
+            if not misfit.steps:
+                raise
+            others = () if misfit.is_final else self._misfits(value, depth + 1, walk)
+            misfits = [misfit, *others]
+        # The order of a set differs between processes, and the message must not.
+        first = min(misfits, key=lambda each: (each.text, each.steps[:-1]))
+        first.steps[-1] = "{...}"
+        raise first
+
+    def _misfits(self, items: Iterable[Any], depth: int, walk: Walk) -> Iterator[MisfitError]:
+        for item in items:
+            try:
+                self.item.encode(item, depth, walk)
+            except MisfitError as misfit:
+                misfit.steps.append("")
+                yield misfit
 
     def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
         try:
@@ -98,7 +110,11 @@ class FixedTuple(Converter):
         if len(items) != len(steps):
             raise MisfitError(f"expected {len(steps)} items for {self.name}, not {len(items)}")
         remaining = iter(steps)
-        return tuple(convert_items(lambda *args: next(remaining)(*args), items, depth, walk))
+
+        def convert(item: Any, depth: int, walk: Walk) -> Any:
+            return next(remaining)(item, depth, walk)
+
+        return tuple(convert_items(convert, items, depth, walk))
 
 
 class Entries(Converter):
@@ -106,7 +122,7 @@ class Entries(Converter):
     scalars, and otherwise a list of ``[key, value]`` pairs.
     """
 
-    def __init__(self, name: str, kind: type, key: Converter, item: Converter) -> None:
+    def __init__(self, name: str, kind: Any, key: Converter, item: Converter) -> None:
         self.name, self.kind, self.key, self.item = name, kind, key, item
 
     @cached_property
@@ -128,7 +144,7 @@ class Entries(Converter):
     def encode(self, value: Any, depth: int, walk: Walk) -> Any:
         if type(value) is not self.kind:
             raise self.wrong_type(value, self.kind)
-        depth, pairs = self._enter(value, self._has_pairs, depth, walk), []
+        depth, pairs = self._enter(value, self._has_pairs, depth, walk), list[Any]()
         for key, item in value.items():
             try:
                 plain = self.key.encode(key, depth, walk)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property
 from typing import Any, Final
 
@@ -234,7 +234,7 @@ def convert_items(
     depth, done = walk.enter(len(items), depth), list[Any]()
     try:
         for item in items:
-            done.append(convert(item, depth, walk))  # noqa: PERF401 - the error needs the position
+            done.append(convert(item, depth, walk))
     except MisfitError as misfit:
         misfit.steps.append(f"[{len(done)}]")
         raise
@@ -261,8 +261,10 @@ def sort_key(plain: Any) -> tuple[Any, ...]:
         return ("dict", [(sort_key(key), sort_key(item)) for key, item in plain.items()])
     if kind is list or kind is tuple:
         return (kind.__name__, [sort_key(item) for item in plain])
+    if kind not in SCALARS and isinstance(plain, Mapping):  # a `SortedDict`
+        return ("sorted", sort_key(dict(plain)))
     if kind is float:
-        return ("nan",) if plain != plain else ("float", plain, str(plain))  # noqa: PLR0124 - NaN
+        return ("nan",) if plain != plain else ("float", plain, str(plain))
     return (kind.__name__, plain)
 
 

@@ -61,7 +61,8 @@ class Custom(Converter):
     def _is_same(self, value: Any, twin: Any, plain: Any, depth: int, walk: Walk) -> bool:
         if sort_key(walk.encode_copy(self, twin, depth)) != sort_key(plain):
             return False
-        if type(value).__eq__ is object.__eq__:
+        kind: Any = type(value)
+        if kind.__eq__ is object.__eq__:
             return True
         # Only a definite answer counts: NaN is not equal to itself, and arrays compare by element.
-        return (value == twin) is not False or (value == value) is False  # noqa: PLR0124
+        return (value == twin) is not False or (value == value) is False

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from ..._errors import full_name
 from ._converter import ANYTHING, Converter, MisfitError, Unsupported, Walk, run_user_code, show
 from ._custom import Custom
 from ._records import MISSING, Field, Hints, Instance, constant_factory, make_field
@@ -26,6 +27,8 @@ def is_model(kind: type) -> bool:
 
 def model_converter(name: str, kind: Any, hints: Hints) -> Converter:
     """Return the converter for a model."""
+    if "validate_by_name" not in sys.modules["pydantic.config"].ConfigDict.__annotations__:
+        return Unsupported(name, "models need pydantic 2.11 or later: upgrade it")
     for private, info in kind.__private_attributes__.items():
         if info.default_factory is not None and constant_factory(info.default_factory) is None:
             problem = f"decoding {name} would run the default factory of {private}: make it a field"
@@ -42,6 +45,12 @@ def special_converter(kind: type) -> Converter | None:
     if module == "pydantic.networks" and name.endswith(("Url", "Dsn")):
         return Custom(name, kind, lambda: ANYTHING, str, kind)
     return None
+
+
+def imports_code(annotation: Any) -> bool:
+    """Whether an annotation, or an item of its metadata, is `ImportString`."""
+    kind = annotation if isinstance(annotation, type) else type(annotation)
+    return full_name(kind) == "pydantic.types.ImportString"
 
 
 MARKERS: Final = {
@@ -72,8 +81,8 @@ class Model(Instance):
             self.kind.model_rebuild(raise_errors=False)
         for name, info in self.kind.model_fields.items():
             converter = self.hints.read(info.annotation)
-            if "ImportString" in repr((info.annotation, info.metadata)):
-                converter = _Forbidden()
+            if any(map(imports_code, info.metadata)):
+                converter = FORBIDDEN
             elif self.kind.model_config.get("use_enum_values") and _has_only_enums(converter):
                 converter = _EnumValues(converter)
             default = MISSING if info.is_required() else info.default
@@ -100,8 +109,14 @@ class Model(Instance):
             extra = {name: given.pop(name) for name in list(given) if name not in self.fields}
             extra = ANYTHING.decode(extra, depth, walk)
         values = self.convert_fields(given, depth, walk, encode=False)
+        # pydantic does not validate defaults, so leave those to it.
+        for name, field in self.fields.items():
+            if field.default is not None and (name in unset or name not in given):
+                default = field.default()
+                if type(values[name]) is type(default) and values[name] == default:
+                    del values[name]
         value = run_user_code(self.name, self.construct, values | extra)
-        value.model_fields_set.difference_update(unset, self.fields.keys() - given.keys())
+        value.model_fields_set.difference_update(unset)
         return value
 
     def construct(self, values: dict[str, Any]) -> Any:
@@ -152,6 +167,11 @@ class _Forbidden(Converter):
     forms = frozenset({str})
 
     def encode(self, value: Any, depth: int, walk: Walk) -> Any:
-        raise MisfitError("ImportString would import code by a received name: use an enum")
+        raise MisfitError(
+            "ImportString would import code by a received name: use an enum", is_final=True
+        )
 
     decode = encode  # type: ignore[assignment]  # the parameter has another name
+
+
+FORBIDDEN: Final = _Forbidden()

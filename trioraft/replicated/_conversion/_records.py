@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import attrs
 
+from ..._errors import full_name
 from ._converter import Converter, MisfitError, Walk, run_user_code, show, sort_key
 
 TAG: Final = "$type"
@@ -281,12 +282,17 @@ class Struct(Instance):
     """A `msgspec.Struct`."""
 
     def read_fields(self) -> Iterator[tuple[str, Field]]:
-        import msgspec  # noqa: PLC0415 - keeps `import trioraft` cheap
+        import msgspec  # late, to keep `import trioraft` cheap
 
-        for field in msgspec.structs.fields(self.kind):
-            default = MISSING if field.default is msgspec.NODEFAULT else field.default
-            factory = None if field.default_factory is msgspec.NODEFAULT else field.default_factory
-            yield field.name, make_field(self.hints.converter(field.name), default, factory)
+        # NB: `msgspec.structs.fields` fails as a whole if one annotation cannot be resolved.
+        names = self.kind.__struct_fields__
+        defaults = dict(zip(names[::-1], self.kind.__struct_defaults__[::-1], strict=False))
+        for name in names:
+            default = defaults.get(name, MISSING)
+            is_factory = full_name(type(default)) == "msgspec._core.Factory"
+            factory = default.factory if is_factory else None
+            constant = MISSING if default is msgspec.NODEFAULT else default
+            yield name, make_field(self.hints.converter(name), constant, factory)
 
 
 class _Declared(Instance):
@@ -347,11 +353,11 @@ class Dataclass(_Declared):
 
     def read_fields(self) -> Iterator[tuple[str, Field]]:
         for field in dataclasses.fields(self.kind):
-            default, factory = field.default, field.default_factory
+            default = field.default
+            factory = None if field.default_factory is MISSING else field.default_factory
             if (info := getattr(self.kind, "__pydantic_fields__", {}).get(field.name)) is not None:
-                default, factory = MISSING if info.is_required() else info.default, MISSING
-                factory = info.default_factory or MISSING
-            factory = None if factory is MISSING else factory
+                default = MISSING if info.is_required() else info.default
+                factory = info.default_factory
             yield field.name, self.describe(field.name, default, factory)
 
     def validate(self, value: Any) -> None:
@@ -377,7 +383,8 @@ class Attrs(_Declared):
             default, factory = MISSING if field.default is attrs.NOTHING else field.default, None
             if isinstance(default, attrs.Factory):  # type: ignore[arg-type]  # a class at run time
                 default, factory = MISSING, default.factory
-            elif default is not MISSING and field.converter is not None and not field.init:
+            elif field.converter is not None and not field.init:
+                # The constructor sets it, to the converted default.
                 default = MISSING
             described = self.describe(field.name, default, factory)
             if field.type is not None and self.hints.origin(field.name) is MISSING:

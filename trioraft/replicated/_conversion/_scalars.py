@@ -61,14 +61,14 @@ class Text(Converter):
 
     def format(self, value: Any) -> str:
         """Return the text of a value."""
-        import msgspec  # noqa: PLC0415 - keeps `import trioraft` cheap
+        import msgspec  # late, to keep `import trioraft` cheap
 
         text: str = msgspec.to_builtins(value)
         return text
 
     def parse(self, plain: Any) -> Any:
         """Return the value of a text, or raise `ValueError`."""
-        import msgspec  # noqa: PLC0415 - keeps `import trioraft` cheap
+        import msgspec  # late, to keep `import trioraft` cheap
 
         if type(plain) is not str:
             raise TypeError
@@ -131,7 +131,7 @@ class Choice(Converter):
 
 def _has_scalar_value(member: enum.Enum) -> bool:
     value = member._value_
-    return type(value) in SCALARS and value == value  # noqa: PLR0124 - NaN cannot be looked up
+    return type(value) in SCALARS and value == value  # NaN cannot be looked up
 
 
 class Flags(Converter):

@@ -62,7 +62,7 @@ class _Clock(Text):
 
 
 _PYDANTIC_OFFSET: Final = ("pydantic_core._pydantic_core", "TzInfo")
-"""The fixed offset of every time that pydantic has parsed. It is decoded as the equal `timezone`."""
+"""The class of the offsets that pydantic parses. They are decoded as the equal `timezone`."""
 
 
 def _name_suffix(zone: timezone) -> str:
@@ -77,18 +77,19 @@ def _name_suffix(zone: timezone) -> str:
 
 
 def _key_of(zone: tzinfo) -> str:
-    from zoneinfo import ZoneInfo  # noqa: PLC0415 - keeps `import trioraft` cheap
+    from zoneinfo import ZoneInfo  # late, to keep `import trioraft` cheap
 
     if type(zone) is not ZoneInfo:
         text = f"its tzinfo must be a ZoneInfo or a datetime.timezone, not {name_of(type(zone))}"
         raise MisfitError(f"{text}: convert it with astimezone()")
-    if zone.key is None or zone.key == "localtime" or not re.fullmatch(_ZONE, zone.key):
+    # A zone that was read from a file has no key.
+    if zone.key == "localtime" or not re.fullmatch(_ZONE, zone.key or ""):
         raise MisfitError("its ZoneInfo must have a key that all hosts know, like 'Europe/Paris'")
     return zone.key
 
 
 def _load_zone(key: str) -> tzinfo:
-    from zoneinfo import ZoneInfo  # noqa: PLC0415 - keeps `import trioraft` cheap
+    from zoneinfo import ZoneInfo  # late, to keep `import trioraft` cheap
 
     if key == "localtime":
         raise MisfitError("the time zone 'localtime' differs between hosts: name the zone")

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import Any
 
-from ._converter import NONE, SCALARS, Converter, MisfitError, Walk, name_of, show
+from ._converter import NONE, SCALARS, Converter, MisfitError, Walk, name_of, show, sort_key
 from ._records import TAG, Instance
 
 
@@ -95,7 +95,7 @@ class Union(Converter):
             return {TAG: member.tag, **plain}
         if not walk.is_verifying:
             chosen, _ = self._choose(plain, depth, walk)
-            if chosen is not member and not _fits(chosen, value, depth, walk):
+            if chosen is not member and not _writes(chosen, value, plain, depth, walk):
                 raise MisfitError(
                     f"{self.name} is ambiguous: this {member.name} would come back as"
                     f" {chosen.name}. Remove one of them, or wrap each in a dataclass"
@@ -146,12 +146,12 @@ class Union(Converter):
         if len(fits) == 1:
             return fits[0]
         for fit in fits:
-            if fit[0].is_plain:
+            if fit[0].is_plain and sort_key(fit[1]) == sort_key(plain):
                 return fit
         # Members may agree, as `list[A]` and `list[B]` do on an empty list.
         first, value = fits[0]
         for other, _ in fits[1:]:
-            if not _fits(other, value, depth, walk):
+            if not _writes(other, value, plain, depth, walk):
                 text = f"{self.name} is ambiguous: {show(plain)} fits {first.name} and {other.name}"
                 if isinstance(first, Instance) and len(self._named(first.tag)) == 1:
                     raise MisfitError(f'{text}. Add a key such as "{TAG}": "{first.tag}"')
@@ -169,11 +169,11 @@ class Union(Converter):
         return self.wrong_type(value) if is_generic else misfit
 
 
-def _fits(member: Converter, value: Any, depth: int, walk: Walk) -> bool:
+def _writes(member: Converter, value: Any, plain: Any, depth: int, walk: Walk) -> bool:
+    """Whether a member encodes `value` as `plain`."""
     try:
-        walk.encode_copy(member, value, depth)
+        return sort_key(member.encode(value, depth, walk)) == sort_key(plain)
     except MisfitError as misfit:
         if misfit.is_final:
             raise
         return False
-    return True
