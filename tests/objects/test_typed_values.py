@@ -181,7 +181,7 @@ async def test_a_job_that_does_not_fit_becomes_a_dead_letter() -> None:
                 async with jobs.work():
                     pytest.fail("the block must not run")
         assert await jobs.counts() == {"waiting": 0, "taken": 0, "dead": 1}
-        with pytest.raises(StoredValueError, match="Remove it") as caught:
+        with pytest.raises(StoredValueError, match="untyped Queue") as caught:
             await jobs.dead_letters()
         assert await jobs.remove(caught.value.key)
         await jobs.put(PAID, id="unlucky")

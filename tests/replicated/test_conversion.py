@@ -564,7 +564,10 @@ def test_a_sorted_dict_stays_one() -> None:
     assert dict(from_plain(SortedDict[str, State], plain)) == {"a": State.PAID}
 
 
-@pytest.mark.parametrize("annotation", ["Lost", "1 +", complex, Callable[[int], int], 5, [int], T])
+@pytest.mark.parametrize(
+    "annotation",
+    ["Lost", "1 +", complex, Callable[[int], int], 5, [int], T, pydantic.BaseModel, enum.Enum],
+)
 def test_an_unusable_annotation_passes_plain_values(annotation: Any) -> None:
     assert converter_for(annotation).is_plain
     assert_same(round_trip(annotation, {"a": (1, [b"b"])}), {"a": (1, [b"b"])})

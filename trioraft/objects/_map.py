@@ -382,7 +382,7 @@ class Watch(Generic[V]):
             self._shown = await self._map.wait_change(self._shown)
 
 
-_REPAIR: Final = "Replace or delete it, or open the group as a plain Map to read it"
+_REPAIR: Final = "Open the group as an untyped Map to read it, or put a value that fits"
 
 
 class _TypedMap(Typed, Map[V]):

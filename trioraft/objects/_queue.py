@@ -428,7 +428,7 @@ class Queue(WithQuota, Generic[V]):
 
 
 def _decode_letters(values: Values, letters: list[tuple[str, Any, str]]) -> list[Any]:
-    advice = "Remove it, or open the group as a plain Queue to list it"
+    advice = "Open the group as an untyped Queue to list it"
     return [(id, values.decode(body, id, None, advice), reason) for id, body, reason in letters]
 
 

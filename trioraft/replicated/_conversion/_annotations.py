@@ -19,12 +19,14 @@ from typing import Any, Final, TypeVar
 import attrs
 
 from ..._errors import ConfigError, explain
+from .._values import SortedDict
 from ._containers import Entries, FixedTuple, Items, Members, SortedEntries
 from ._converter import ANYTHING, NONE, SCALARS, Converter, Unsupported
 from ._custom import Custom
 from ._pydantic import (
     FORBIDDEN,
     imports_code,
+    is_base_model,
     is_model,
     marked_type,
     model_converter,
@@ -149,12 +151,9 @@ class _Scope:
         if isinstance(annotation, str | typing.ForwardRef):
             text = annotation if isinstance(annotation, str) else annotation.__forward_arg__
             return self._read_alias(text, text, self, partial(self.evaluate, annotation))
-        if annotation is typing.Self and annotation in self.variables:
-            return self.variables[annotation]
-        if isinstance(annotation, TypeVar):
-            if annotation in self.variables:
-                return self.variables[annotation]
-            return self.read(annotation.__bound__ or Any)
+        if annotation is typing.Self or isinstance(annotation, TypeVar):
+            bound = getattr(annotation, "__bound__", None)
+            return self.variables.get(annotation) or self.read(bound or Any)
         if isinstance(annotation, typing.NewType):
             return self.read(annotation.__supertype__)
         if type(alias := origin or annotation).__name__ == "TypeAliasType":
@@ -250,8 +249,6 @@ def _attributes(owner: Any) -> Mapping[str, Any]:
 @lru_cache(maxsize=4096)
 def _for_class(kind: Any, args: tuple[Converter, ...]) -> Converter:
     """Return the converter for a class, given those for its type arguments."""
-    from .._state import SortedDict  # late: that module may use this package
-
     name = f"{kind.__name__}[{', '.join(arg.name for arg in args)}]" if args else kind.__name__
     first, second, *_ = *args, ANYTHING, ANYTHING
     if (known := _registered.get(kind) or _SIMPLE.get(marked_type(kind) or kind)) is not None:
@@ -268,6 +265,8 @@ def _for_class(kind: Any, args: tuple[Converter, ...]) -> Converter:
         return Entries(name, Counter, first, _SIMPLE[int])
     if kind is SortedDict:
         return SortedEntries(name, SortedDict, first, second)
+    if is_base_model(kind) or (issubclass(kind, enum.Enum) and not kind.__members__):
+        return Unsupported(name, f"{name} is only a base class: name the class of the value")
     if issubclass(kind, enum.Flag):
         return Flags(kind)
     if issubclass(kind, enum.Enum):
@@ -289,7 +288,7 @@ def _record_type(kind: type) -> Callable[[str, Any, _Hints], Converter] | None:
         return Dataclass
     if attrs.has(kind):
         return Attrs
-    if hasattr(kind, "__struct_fields__"):
+    if isinstance(getattr(kind, "__struct_fields__", None), tuple):
         return Struct
     return model_converter if is_model(kind) else None
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 from ..._errors import full_name
 from ._converter import ANYTHING, Converter, MisfitError, Unsupported, Walk, run_user_code, show
 from ._custom import Custom
-from ._records import MISSING, Field, Hints, Instance, constant_factory, make_field
+from ._records import MISSING, Field, Hints, Instance, constant_factory, is_same, make_field
 from ._scalars import Choice
 
 UNSET: Final = "$unset"
@@ -23,6 +23,11 @@ def is_model(kind: type) -> bool:
     """Whether a class is a model of pydantic 2."""
     main = sys.modules.get("pydantic.main")
     return main is not None and issubclass(kind, main.BaseModel) and hasattr(kind, "model_fields")
+
+
+def is_base_model(kind: type) -> bool:
+    """Whether a class is `BaseModel` itself."""
+    return full_name(kind) == "pydantic.main.BaseModel"
 
 
 def model_converter(name: str, kind: Any, hints: Hints) -> Converter:
@@ -113,7 +118,7 @@ class Model(Instance):
         for name, field in self.fields.items():
             if field.default is not None and (name in unset or name not in given):
                 default = field.default()
-                if type(values[name]) is type(default) and values[name] == default:
+                if run_user_code(self.name, is_same, values[name], default):
                     del values[name]
         value = run_user_code(self.name, self.construct, values | extra)
         value.model_fields_set.difference_update(unset)

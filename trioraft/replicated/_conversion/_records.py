@@ -255,13 +255,14 @@ class Instance(Record):
         ours, theirs = self.other_attributes(value), self.other_attributes(twin)
         for name in {**ours, **theirs}:
             one, other = ours.get(name, MISSING), theirs.get(name, MISSING)
-            if type(one) is not type(other) or not run_user_code(self.name, _equal, one, other):
+            if not run_user_code(self.name, is_same, one, other):
                 text = f"not a field of {self.name}, so it would be lost: declare it as one"
                 raise MisfitError(text, self.step(name))
 
 
-def _equal(one: Any, other: Any) -> bool:
-    return one is other or bool(one == other)
+def is_same(one: Any, other: Any) -> bool:
+    """Whether two values are equal and of one class."""
+    return one is other or (type(one) is type(other) and bool(one == other))
 
 
 class Tuple(Instance):
