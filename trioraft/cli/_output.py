@@ -65,7 +65,8 @@ progress: Final = _Progress()
 def print_line(text: str = "") -> None:
     """Print one line. Control characters are escaped, line breaks included."""
     progress.clear()
-    sys.stdout.write(printable(text) + "\n")
+    encoding = sys.stdout.encoding or "utf-8"  # what it lacks is escaped, as on standard error
+    sys.stdout.write(printable(text).encode(encoding, "backslashreplace").decode(encoding) + "\n")
 
 
 def print_stderr(text: str) -> None:
