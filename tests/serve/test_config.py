@@ -114,7 +114,7 @@ def test_a_file_as_editors_save_it(save):
         (b"#" * 300_000, "node.toml is larger than 256 KiB"),
         (b"a = " + b"[" * 5000, "nested too deeply"),
         (b"a = " + b"9" * 5000, "node.toml:1: not valid TOML"),
-        (b"", "cluster_id is not set"),
+        (b"", "missing cluster_id, nodes, data_dir: add to node.toml, or set TRIORAFT_CLUSTER_ID"),
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
@@ -175,6 +175,7 @@ def test_paths(tmp_path, monkeypatch):
             '6: not valid TOML: .* put text in quotes, as in "5s"',
         ),
         ("insecure = yes", "5: not valid TOML: .* quotes"),
+        ("```", "5: not valid TOML: .* remove the Markdown fence"),
         ("listen: x", "5: not valid TOML: .*`key = value`"),
         ("listen = \u201cx\u201d", "5: not valid TOML: .* straight quotes"),
         (r'tls_dir = "C:\Users"', "5: not valid TOML: .* single quotes"),

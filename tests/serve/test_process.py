@@ -195,3 +195,13 @@ def test_a_missing_notification_socket_is_only_logged(monkeypatch, caplog):
     monkeypatch.setenv("NOTIFY_SOCKET", "missing")
     notify("READY=1")
     assert "cannot send READY=1" in caplog.text
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="abstract sockets")
+def test_an_abstract_notification_socket(monkeypatch):
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind("")  # the kernel picks an abstract name
+        systemd.settimeout(SECONDS)
+        monkeypatch.setenv("NOTIFY_SOCKET", "@" + systemd.getsockname()[1:].decode())
+        notify("READY=1")
+        assert systemd.recv(100) == b"READY=1"

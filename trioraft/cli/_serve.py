@@ -118,7 +118,8 @@ def add_commands(commands: Commands) -> None:
     parser.allow_abbrev = False  # a new key must not change what a unit file means
     parser.epilog = (
         "Flags override TRIORAFT_* variables, which override the file. --data-dir is data_dir in"
-        " the file, and TRIORAFT_DATA_DIR. See docs/configuration.md."
+        " the file, and TRIORAFT_DATA_DIR. Without --check, --json selects JSON logs. See"
+        " docs/configuration.md."
     )
     parser.add_argument(
         "file", nargs="?", metavar="FILE", help="a TOML file [env: TRIORAFT_CONFIG]"

@@ -114,8 +114,8 @@ def resolve(
     in_file = () if file is None else from_file(file)
     settings = Settings(chain(in_file, from_variables(environ), from_overrides(overrides)))
 
-    cluster_id, nodes = settings.require("cluster_id"), settings.require("nodes")
-    settings.require("data_dir")
+    settings.require("cluster_id", "nodes", "data_dir", file=file)
+    cluster_id, nodes = settings["cluster_id"], settings["nodes"]
     with settings.blame("cluster_id"):
         check_cluster_id(cluster_id)
     with settings.blame("nodes"):

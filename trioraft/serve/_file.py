@@ -27,6 +27,7 @@ _ADVICE: Final = (
     ("[\u2018\u2019\u201c\u201d]", 'use straight quotes (")'),
     (r"[^\S \t]|[\u200b\ufeff]", "replace the non-breaking or invisible character"),
     (r'"[^"]*\\', "put text with backslashes in single quotes"),
+    (r"^\s*```", "remove the Markdown fence"),
     (r"^\s*(;|//)", "a comment starts with #"),
     (r"^\s*[\w.-]+\s*:", "TOML has `key = value`, not `key: value`"),
     (r"=\s*(?!true|false|[\d_.]+\s*(#|$))[^\s\"'\[{]", 'put text in quotes, as in "5s"'),

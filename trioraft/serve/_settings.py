@@ -46,14 +46,16 @@ class Settings:
     def __getitem__(self, name: str) -> Any:
         return self._values[name]
 
-    def require(self, name: str) -> Any:
-        if not self[name]:
-            key = KEYS[name]
+    def require(self, *names: str, file: Path | None) -> None:
+        """Raise `ConfigError` unless all these keys are set."""
+        if missing := [KEYS[name] for name in names if not self[name]]:
             raise ConfigError(
-                f"{name} is not set ({key.help}): add it to the configuration file, set"
-                f" {key.variable}, or pass {key.flag}"
+                f"missing {', '.join(key.name for key in missing)}: add to"
+                f" {file or 'a configuration file'}, or set"
+                f" {', '.join(key.variable for key in missing)}, or pass"
+                f" {', '.join(key.flag for key in missing)}"
+                + ("" if self._given else ". `trioraft dev` runs a cluster without configuration")
             )
-        return self[name]
 
     def derive(self, name: str, value: object, source: str) -> None:
         """Set a default that depends on other settings."""
