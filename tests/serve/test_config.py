@@ -331,3 +331,11 @@ def test_a_class_may_replace_a_built_in_type_that_is_left_out():
     write(SHOP.replace("Shop", "Counter"), "shop.py")
     config = load(OBJECTS="shop:Counter", BUILTINS="Map")
     assert [each.__module__ for each in config.placement.objects] == [Map.__module__, "shop"]
+
+
+def test_a_client_is_limited_to_groups_by_name_or_id():
+    config = load('clients.a = {may = "query", groups = ["kv", 7]}\nclients.b.groups = "my, jobs"')
+    assert config.clients == {
+        "a": Rights({"query"}, groups={"kv", 7}),
+        "b": Rights(groups={"my, jobs"}),
+    }

@@ -205,3 +205,15 @@ def test_an_abstract_notification_socket(monkeypatch):
         monkeypatch.setenv("NOTIFY_SOCKET", "@" + systemd.getsockname()[1:].decode())
         notify("READY=1")
         assert systemd.recv(100) == b"READY=1"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("platform", "status", "text"), [("darwin", 0, "has stopped"), ("win32", 2, "use WSL")]
+)
+def test_simulated_platforms(start, platform, status, text):
+    paths = os.pathsep.join([str(ROOT / "tests/platforms/site"), str(ROOT)])
+    node = start(write(ALONE), "--watch-stdin", PRETEND_PLATFORM=platform, PYTHONPATH=paths)
+    node.process.stdin.close()
+    assert text in node.process.stderr.read().decode()
+    assert node.process.wait(SECONDS) == status

@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from .._errors import ConfigError
+from .._platform import require_posix_files
 from ..manager import MultiRaftManager, why_not_live
 from ._config import NodeConfig
 from ._logs import configure_logging
@@ -44,6 +45,7 @@ def run_node(config: NodeConfig, *, watch_stdin: bool = False) -> None:
     Raises:
         RaftError: as `open_node`.
     """
+    require_posix_files()
     configure_logging(config.log_level, config.log_format, config.node_id)
     _raise_descriptor_limit()
     gc.set_threshold(*_GC_THRESHOLDS)

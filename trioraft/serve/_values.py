@@ -238,12 +238,17 @@ def _rights(client: str, given: object) -> Rights:
         try:
             if name not in fields:
                 raise BadValueError(f"unknown key {shown(name)}: {suggest(name, fields)}")
-            parse = list_of(one_of(*get_args(Right))) if name == "may" else list_of(_scalar)
-            rights = attrs.evolve(rights, **{name: parse(value)})
+            rights = attrs.evolve(rights, **{name: _right(name, value)})
         except ConfigError as error:
             raise BadValueError(f"client {shown(client)}: {error}", client, name) from None
     return rights
 
 
-def _scalar(value: object) -> int | str:
-    return value if type(value) is int else text(value)
+def _right(field: str, value: object) -> Any:
+    if field == "may":
+        return list_of(one_of(*get_args(Right)))(value)
+    # NB: text is not split, because a group's name may contain spaces and commas.
+    groups = [value] if isinstance(value, str) else items(value)
+    if not all(type(each) in (int, str) for each in groups):
+        raise _wrong("a list of group names or ids", value)
+    return groups
