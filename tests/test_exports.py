@@ -138,6 +138,7 @@ OBJECTS = {
     "Set",
     "ShardedMap",
     "SortedDict",
+    "StoredValueError",
 }
 
 FLOORS = [

@@ -7,6 +7,8 @@ changes.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from decimal import Decimal
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, ClassVar, assert_type
 
@@ -30,6 +32,7 @@ from trioraft.objects import (
     Semaphore,
     Set,
     ShardedMap,
+    StoredValueError,
 )
 
 
@@ -436,3 +439,26 @@ async def a_node_from_a_file() -> None:
     assert_type(config.group, trioraft.GroupConfig)
     async with trioraft.open_node(config) as manager:
         assert_type(manager, trioraft.MultiRaftManager)
+
+
+class BlockingPrices(trioraft.blocking.Blocking, Map[Decimal]):
+    """A typed map for blocking code."""
+
+
+async def use_typed_collections(
+    cluster: trioraft.Cluster, manager: trioraft.MultiRaftManager, portal: trioraft.blocking.Portal
+) -> None:
+    """The value type follows from the class that is opened."""
+    trioraft.register_type(IPv4Address, str, encode=str, decode=IPv4Address)
+    prices = cluster.open("prices", Map[Decimal])
+    assert_type(await prices.get("tea"), Decimal | None)
+    await prices.put("tea", 1.5)  # type: ignore[arg-type]  # not a Decimal
+    assert_type(manager.open(7, Map[Decimal]), Map[Decimal])
+    assert_type(await cluster.find_group("prices", Map[Decimal]), Map[Decimal])
+    assert_type(portal.open("prices", BlockingPrices).put("tea", Decimal(1)), int)
+    hosts = await cluster.create_group("hosts", Queue[IPv4Address])
+    try:
+        async with hosts.work() as job:
+            assert_type(job.body, IPv4Address)
+    except StoredValueError as error:
+        assert_type(error.key, str)

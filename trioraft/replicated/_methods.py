@@ -153,7 +153,12 @@ class Body:
 
     def _pack_typed(self, name: str, value: Any, error: WireError) -> list[Any]:
         if self.function.__module__.startswith("trioraft."):
-            raise error  # the built-in types store plain forms, which their callers convert
+            # The built-in types store plain forms, which their callers convert.
+            if self.function.__annotations__.get(name) != "V":
+                raise error
+            kind = self.name.partition(".")[0]
+            advice = f"name the value type where you create or open the object: {kind}[Order]"
+            raise with_advice(error, advice) from None
         converter, path = self.annotations.converter(name), f"{self.name}(): {name}"
         if converter is ANYTHING:
             raise with_advice(error, "annotate the parameter") from None
