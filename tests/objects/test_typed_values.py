@@ -77,6 +77,13 @@ async def test_a_bad_value_never_reaches_the_log() -> None:
     assert group.log == []
 
 
+async def test_an_annotation_alone_converts_nothing() -> None:
+    orders: Map[Order] = Map()
+    OneLog(orders)
+    with pytest.raises(WireError, match=r"where you create or open the object: Map\[Order\]"):
+        await orders.put("a", TEA)
+
+
 async def test_a_stored_value_that_does_not_fit_is_reported_and_skipped() -> None:
     orders, bare = Map[Order](), Map()
     OneLog(orders, bare)
