@@ -431,6 +431,14 @@ async def use_on_any_loop(manager: trioraft.MultiRaftManager) -> None:
     async with trioraft.connect(["10.0.0.1:5001"], cluster_id="books") as cluster:
         assert_type(cluster, trioraft.Cluster)
         assert_type(await cluster.open(7, Shelf).put("Emma"), int)
+    assert_type(manager.open("books", Shelf), Shelf)
+    async with trioraft.connect(wait=30) as cluster:
+        assert_type(cluster.open("books", Shelf), Shelf)
+        assert_type(await cluster.list_groups(), list[trioraft.PlacedGroup])
+        assert_type(await cluster.plan(without=[3]), list[trioraft.PlannedMove])
+        assert_type(await cluster.rebalance(), list[trioraft.PlannedMove])
+        await cluster.resize_group("books", replicas=5)
+        await cluster.delete_group("books")
 
 
 async def a_node_from_a_file() -> None:
