@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter as Multiset
+from decimal import Decimal
 from itertools import count
 from unittest.mock import patch
 
@@ -22,6 +23,7 @@ from trioraft import (
     command,
     query,
 )
+from trioraft.client import _connection
 from trioraft.manager.placement._placement import Placement
 from trioraft.objects import Counter, Lock, Map
 from trioraft.transport import MultiplexedTransport
@@ -102,8 +104,16 @@ async def test_a_numbered_group_on_other_nodes(autojump_clock: MockClock) -> Non
 
 
 async def test_commands_are_applied_once_while_a_group_moves(
-    autojump_clock: MockClock, seed: int
+    autojump_clock: MockClock, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    streams, dial = [], _connection._dial
+
+    async def dial_and_record(*arguments):
+        stream, welcome = await dial(*arguments)
+        streams.append(stream)
+        return stream, welcome
+
+    monkeypatch.setattr(_connection, "_dial", dial_and_record)
     async with placing(3, placement=hosting(), seed=seed) as cluster:
         first = cluster.nodes[1].up
         group = await first.create_group("books", "Ledger", replicas=1)
@@ -121,8 +131,8 @@ async def test_commands_are_applied_once_while_a_group_moves(
         async def break_connections() -> None:
             while not stop.is_set():
                 await trio.sleep(cluster.rng.uniform(0.1, 0.5))
-                cluster.network.isolate(cluster.rng.choice(cluster.node_ids))
-                cluster.network.heal_all()
+                while streams:
+                    streams.pop().cut()  # loses requests and responses in flight
 
         async with connect(cluster, 1) as client, trio.open_nursery() as nursery:
             cluster.network.set_delay(0.01, 0.02)
@@ -195,6 +205,14 @@ async def test_a_lock_is_held_through_a_node_without_a_replica(autojump_clock: M
             for node_id in cluster.node_ids:
                 nursery.start_soon(hold, node_id)
         assert events == ["in", "out"] * 3
+
+
+async def test_typed_values_through_a_node_without_a_replica(autojump_clock: MockClock) -> None:
+    async with placing(3, placement=hosting(1)) as cluster, connect(cluster, 3) as client:
+        await client.create_group("prices", Map[Decimal], replicas=1)
+        await cluster.nodes[2].up.open("prices", Map[Decimal]).put("tea", Decimal("1.50"))
+        for place in client, cluster.nodes[1].up:
+            assert await place.open("prices", Map[Decimal]).get("tea") == Decimal("1.50")
 
 
 async def test_a_proxy_stays_with_its_group_when_the_name_is_reused(

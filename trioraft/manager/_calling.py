@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from .._errors import GroupStoppedError, RaftError, TransportError
+from .._errors import GroupStoppedError, RaftError, TransportError, explain
 from .._types import GroupId, GroupKey, NodeId
 from ..client import Connection, ConnectionPool, Link, PlacedGroup, Proxies, connect_peer
 from ..replicated import Replicated
@@ -142,7 +142,13 @@ class _OwnLink:
         self._running, self._service = parts.hosting.running, service
 
     async def call(self, method: str, *arguments: Any) -> Any:
-        return await self._service.call(_CALLER, method, arguments, None)
+        try:
+            return await self._service.call(_CALLER, method, arguments, None)
+        except RaftError:
+            raise
+        except Exception as error:  # a machine factory must not crash the pool's background tasks
+            text = f"{method!r} has failed on node {self.node_id}: {explain(error)}"
+            raise RaftError(text) from error
 
     async def ask(self, group: GroupKey, kind: RequestKind, payload: bytes, reply: Reply) -> int:
         driver = self._running.get(group.group_id)
