@@ -15,7 +15,7 @@ import trio
 import trioraft
 from trioraft import Replicated, VersionError, command, migration, query
 from trioraft.objects import ReplicatedDatabase
-from trioraft.replicated import Call, calls_of, check_call, join_group, make_stub, pack
+from trioraft.replicated import Call, calls_of, check_call, join_group, make_stub, open_answer, pack
 
 from .kit import OneLog, replay, through_bytes
 
@@ -23,9 +23,7 @@ from .kit import OneLog, replay, through_bytes
 def code(*added, states=("new",)):
     """Return the classes of a release whose order has the `added` fields."""
     State = enum.StrEnum("State", states)
-    Order = dataclasses.make_dataclass(
-        "Order", [("total", Decimal), ("state", State), *added]
-    )
+    Order = dataclasses.make_dataclass("Order", [("total", Decimal), ("state", State), *added])
 
     class Shop(Replicated):
         orders: list[Order]
@@ -100,6 +98,9 @@ async def test_a_new_field_or_member_takes_effect_at_the_upgrade(fields, name):
         with pytest.raises(VersionError, match=rf"{name} is new.*call upgrade\(\)"):
             await caller.place(new_order(**fields))
     assert len(new.orders) == len(old.orders) == 1
+    unchecked = Call("place", 1, New.place.body.pack((new_order(**fields),), {}))
+    with pytest.raises(trioraft.BusyError, match=name):
+        check_call(new, new.codec.encode(unchecked))
 
     group.machines = (new, restored(New, old))
     assert await new.upgrade() == 1
@@ -114,13 +115,10 @@ async def test_a_new_field_or_member_takes_effect_at_the_upgrade(fields, name):
         restored(Old, new)
 
 
-async def test_an_old_caller_reads_a_result_with_a_new_field():
-    _, new, _ = await mixed_group()
-    answer = trioraft.replicated._results.encode_result(
-        new_order(note="x"), "place", body=New.place.body
-    )
-    assert trioraft.replicated.open_answer(answer, (), "place", 1, Old.place.body) == old_order()
-    assert new.orders == [new_order()]
+def test_an_old_caller_reads_a_result_with_a_new_field():
+    call = Call("place", 1, New.place.body.pack((new_order(note="x"),), {}))
+    answer = replay(New(), New.codec.encode(call), 1)
+    assert open_answer(answer, (), "place", 1, Old.place.body) == old_order()
 
 
 async def test_a_default_factory_never_runs_for_old_data():

@@ -321,3 +321,30 @@ async def test_a_call_by_name_takes_and_returns_plain_forms():
         await call_by_name(shop, "get", [], {})
     with pytest.raises(TypeError, match=r"It has: place\(order, ratio\)"):
         await call_by_name(shop, "plaec", [], {})
+
+
+async def test_string_annotations_find_local_classes():
+    class Color(enum.Enum):
+        RED = 1
+
+    @attrs.define(slots=True)
+    class Wall(Replicated):
+        color: Color | None = None
+
+        @command
+        def paint(self, color: Color = Color.RED) -> list[Color]:
+            self.color = color
+            return [color]
+
+    OneLog(wall := Wall())
+    assert await wall.paint() == [Color.RED]
+    assert restored(wall).color is Color.RED
+
+
+def test_an_attribute_without_annotation_is_reported_when_the_group_is_added():
+    class Till(Replicated):
+        def __init__(self):
+            self.total: Decimal = Decimal(0)
+
+    with pytest.raises(trioraft.ConfigError, match="annotate 'total' in the class body"):
+        OneLog(Till())

@@ -42,6 +42,7 @@ from .._errors import (
     SessionExpiredError,
     VersionError,
     WireError,
+    explain,
     repr_of,
 )
 from .._machine import ApplyContext
@@ -190,8 +191,8 @@ class Body:
                     f"{error}, in the code of the contacted node, which may be older or newer."
                     " Nothing is in the log"
                 ) from None
-            except (TypeError, ValueError, AttributeError, LookupError) as error:
-                raise WireError(f"{where} is malformed: {error}") from None
+            except Exception as error:  # noqa: BLE001  # a set calls the user's `__hash__`
+                raise WireError(f"{where} is malformed: {explain(error)}") from None
         for name, check in self.checks.items():
             check(arguments[name])
 

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from ._replicated import Replicated
 
 T = TypeVar("T", bound="Replicated")
+F = TypeVar("F", bound=Callable[..., Any])
 
 _CHECKS_MAX: Final = 8
 """How many calls of each plain method are checked for a change of the state."""
@@ -81,7 +82,11 @@ class _Stub:
         super().__setattr__(name, value)
 
 
-@functools.lru_cache(maxsize=1024)
+def _per_class(function: F) -> F:
+    return cast("F", functools.lru_cache(maxsize=1024)(function))
+
+
+@_per_class
 def stub_class(kind: type[T]) -> type[T]:
     """Return the class for a client's object: a subclass that passes for `kind`."""
     namespace = {name: getattr(kind, name) for name in ("__module__", "__qualname__", "__doc__")}
@@ -90,7 +95,7 @@ def stub_class(kind: type[T]) -> type[T]:
     return cast("type[T]", metaclass(kind.__name__, (_Stub, kind), namespace))
 
 
-@functools.lru_cache(maxsize=1024)
+@_per_class
 def _state_names(kind: type[Replicated]) -> frozenset[str]:
     names = {name for name in annotated_attributes(kind) if not hasattr(kind, name)}
     names |= assigned_by_methods(kind)

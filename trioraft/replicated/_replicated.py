@@ -23,7 +23,7 @@ from .._types import GroupId, Index, NodeId
 from ..group import PrefixedView, refuse_generator
 from ._annotated import Annotations
 from ._by_name import PREPARE, prepare
-from ._fields import EXTEND, FIELDS, FieldTable, check_table
+from ._fields import EXTEND, FIELDS, FieldTable, check_table, first_unused
 from ._methods import (
     LIBRARY_PREFIX,
     TRIAL,
@@ -821,7 +821,7 @@ def check_call(
 
     Raises:
         VersionError: this node's code does not know the command, so it would stop every replica.
-        BusyError: the command's version is not in use yet, as far as this replica knows.
+        BusyError: its version, level or one of its fields is not in use yet on this replica.
         WireError: the payload is not a method call, or an argument is nested too deeply.
         ConfigError: a built-in type rejects an argument.
     """
@@ -852,6 +852,8 @@ def check_call(
             f"version {call.version} of {type(machine).__name__} is not in use yet on the"
             " contacted node"
         )
+    if (unused := first_unused(call.arguments, machine._trioraft.fields)) is not None:
+        raise BusyError(f"{unused} is not in use yet on the contacted node")
     level = machine._trioraft_methods[call.name].feature_level
     _check_level(machine, level)
     return call.name.removeprefix(LIBRARY_PREFIX) if level else None
