@@ -9,7 +9,8 @@ A second pass uses results of the first as arguments, to cover ids and tokens th
 generate.
 
 Each process also detects side effects outside the object. A method body must have none, because
-every replica runs it, and runs it again when it replays its log.
+every replica runs it, and runs it again when it replays its log. `_watcher` detects validators and
+conversion hooks that read the clock, randomness or the environment.
 """
 
 from __future__ import annotations
@@ -21,26 +22,26 @@ import random
 import subprocess
 import sys
 import tempfile
-import typing
 import warnings
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from types import NoneType, UnionType
-from typing import Any, Final, Literal, TypeVar
+from types import NoneType
+from typing import Any, Final
 
-from .._errors import CommandFailedError, ConfigError, repr_of
-from ..replicated import Body, Query, Replicated, commands_of, open_answer, pack
+from .._errors import CommandFailedError, ConfigError, WireError, repr_of
+from ..replicated import Body, Method, Query, Record, Replicated, commands_of, open_answer
+from ..replicated._conversion._scalars import Choice
 from ..replicated._methods import UPGRADE
+from ..replicated._typed import is_typed
 from ..wire import decode_value, encode_value
+from ._arguments import converter_of, pack_argument, pack_arguments, show_arguments
+from ._examples import NoExampleError, draw
 from ._tracebacks import show_own_frames
 from ._violation import PropertyViolation
 
 _TIMEOUT: Final = 120.0
 """Timeout for each child process, in seconds."""
-
-_TEXTS: Final = ("", "a", "b", "c", "ä", "key-1", "key-2", "key-10")
-_NUMBERS: Final = (0, 1, 2, 3, 5, -1, 10, 1000)
 
 _RECENT_RESULTS: Final = 5
 """How many recent results of each type are candidates for arguments."""
@@ -54,6 +55,13 @@ _HASH_SEEDS: Final = ("1", "2")
 _LAYOUT: Final = (
     "__init__ must set the state of version 1, and a command or query that uses a migrated"
     " attribute needs a body for each side of the migration"
+)
+
+_VALIDATORS: Final = "validators are deterministic"
+_VALIDATORS_ADVICE: Final = (
+    "Validators and conversion hooks run on every replica, and again on log replay, when the"
+    " outcome may differ. Move this to the caller or into a default factory, or compare with"
+    " `context.time` in the command"
 )
 
 _CAUSES: Final = {
@@ -90,10 +98,12 @@ def check(
         seed: the seed for generated commands and queries.
 
     Raises:
-        PropertyViolation: replicas would diverge, a method body has a side effect, a query changes
-            the state, a migration fails, or a body uses an attribute that does not exist in its
-            version. The message names the command, its arguments, the attribute and a remedy.
+        PropertyViolation: replicas would diverge, a method body has a side effect, a validator or a
+            conversion hook is not deterministic, a query changes the state, a migration fails, or
+            a body uses an attribute that does not exist in its version. The message names the
+            command, its arguments, the attribute and a remedy.
         ConfigError: the class cannot be imported, or an argument cannot be generated.
+        WireError: an argument in `commands` does not fit its annotation.
 
     A command that changes the state and then raises only causes a `UserWarning`. Such a change is
     not rolled back, which may be intended.
@@ -112,6 +122,7 @@ def check(
             f"{kind.__name__} is defined in __main__, and other processes cannot import it:"
             " call check() from another file, such as a test"
         )
+    _check_pydantic_clocks(kind)
     rng = random.Random(seed)
     steps = _draw(kind, examples, rng) if commands is None else _given(kind, commands)
     queries = _draw_queries(kind, rng)
@@ -146,6 +157,9 @@ def _run_and_compare(kind: type[Replicated], steps: list[Any], queries: list[Any
         if kind._trioraft_migrations.steps:
             _check_layout(kind, step, row[0])
         _check_side_effects(kind, step, row[3])
+    for rows in replicas:  # only one of them takes snapshots
+        for step, row in zip(steps, rows, strict=True):
+            _check_conversions(kind, step, row[5])
     for number, cause in _CAUSES.items():
         for step, row, theirs in zip(steps, first, replicas[number], strict=True):
             _compare(kind, step, row, theirs, cause)
@@ -162,29 +176,25 @@ def _with_results(
         if name == UPGRADE:
             again.append([name, version, arguments, time])
             continue
-        hints = typing.get_type_hints(commands_of(kind)[name].bodies[version].function)
-        newest = {
-            key: known[type(value)][-_RECENT_RESULTS:]
-            for key, value in arguments.items()
-            if not _has_literal(hints.get(key))
-        }
-        changed = {
-            key: rng.choice(values)
-            for key, values in newest.items()
-            if values and rng.random() < 0.5
-        }
+        method = commands_of(kind)[name]
+        body, changed = method.bodies[version], {}
+        for key, packed in arguments.items():
+            converter = body.annotations.converter(key)
+            wanted: Any = getattr(converter, "kind", None) if is_typed(packed) else type(packed)
+            is_restricted = not is_typed(packed) and any(
+                isinstance(each, Choice) for each in converter.reachable()
+            )
+            if known[wanted] and not is_restricted and rng.random() < 0.5:
+                value = rng.choice(known[wanted][-_RECENT_RESULTS:])
+                with contextlib.suppress(WireError):  # a result need not be a valid argument
+                    changed[key] = pack_argument(kind, method, body, key, value)
         again.append([name, version, arguments | changed, time])
         with contextlib.suppress(Exception):  # a failed command has no result to reuse
-            answer = open_answer(row[0], kind.declared_errors, name, 0)
-            for value in answer if isinstance(answer, tuple | list) else (answer,):
-                if isinstance(value, str | bytes | int):
+            answer = open_answer(row[0], kind.declared_errors, name, 0, body)
+            for value in answer if type(answer) in (tuple, list) else (answer,):
+                if type(value) not in (NoneType, float, list, tuple, dict):
                     known[type(value)].append(value)
     return again
-
-
-def _has_literal(hint: Any) -> bool:
-    """Whether an annotation contains a `Literal`, which restricts the allowed values."""
-    return typing.get_origin(hint) is Literal or any(map(_has_literal, typing.get_args(hint)))
 
 
 def _report_unchanged(kind: type[Replicated], states: list[dict[str, bytes]]) -> None:
@@ -241,9 +251,37 @@ def _check_side_effects(kind: type[Replicated], step: list[Any], effects: list[s
     )
 
 
+def _check_conversions(kind: type[Replicated], step: list[Any], calls: list[str]) -> None:
+    """Raise if a validator or a conversion hook called a nondeterministic function."""
+    if calls:
+        name, _, arguments, _ = step
+        raise PropertyViolation(
+            _VALIDATORS, f"during {_show(kind, name, arguments)}, {calls[0]}. {_VALIDATORS_ADVICE}"
+        )
+
+
+def _check_pydantic_clocks(kind: type[Replicated]) -> None:
+    """Raise if an argument has a type like `FutureDate`. pydantic reads the clock for it in
+    compiled code, which cannot be watched.
+    """
+    for body in (body for method in commands_of(kind).values() for body in method.bodies.values()):
+        for each in (part for key in body.names for part in _reachable(body, key)):
+            if "'now_op':" in repr(getattr(each.kind, "__pydantic_core_schema__", "")):
+                raise PropertyViolation(
+                    _VALIDATORS,
+                    f"{body.name}() takes {each.name}, which reads the clock to require a past or"
+                    f" future date. {_VALIDATORS_ADVICE}",
+                )
+
+
+def _reachable(body: Body, name: str) -> list[Record]:
+    """Return the record types that an argument can contain."""
+    parts = body.annotations.converter(name).reachable()
+    return [each for each in parts if isinstance(each, Record)]
+
+
 def _show(kind: type[Replicated], name: str, arguments: dict[str, Any]) -> str:
-    shown = ", ".join(f"{key}={value!r}" for key, value in arguments.items())
-    return f"{kind.__name__}.{name or 'upgrade'}({shown})"
+    return f"{kind.__name__}.{name or 'upgrade'}({show_arguments(arguments)})"
 
 
 def _compare(
@@ -262,6 +300,8 @@ def _compare(
     )
     if called:
         text += f". The body calls {', '.join(called)}"
+    if any(map(is_typed, arguments.values())):
+        text += ". The cause can also be in a validator, `__post_init__` or hook of an argument"
     raise PropertyViolation("replicas equal", text)
 
 
@@ -344,7 +384,8 @@ def _given(
         version = method.in_use(in_use)
         if version is None:
             raise ConfigError(f"{kind.__name__} has no command {name!r} before the upgrade")
-        steps.append([name, version, method.bodies[version].pack((), arguments), float(number)])
+        packed = pack_arguments(kind, method, method.bodies[version], (), arguments)
+        steps.append([name, version, packed, float(number)])
     return steps
 
 
@@ -375,7 +416,8 @@ def _draw(kind: type[Replicated], examples: int, rng: random.Random) -> list[lis
                 raise ConfigError(f"{kind.__name__} has no command in version {in_use}")
             continue
         time += rng.choice((0.0, 0.5, 30.0))
-        steps.append([method.name, version, _draw_arguments(method.bodies[version], rng), time])
+        arguments = _draw_arguments(kind, method, method.bodies[version], rng)
+        steps.append([method.name, version, arguments, time])
     return steps
 
 
@@ -385,52 +427,22 @@ def _draw_queries(kind: type[Replicated], rng: random.Random) -> list[Any]:
     for method in kind._trioraft_methods.values():
         if isinstance(method, Query):
             with contextlib.suppress(ConfigError):
-                queries += [[method.name, _draw_arguments(method.body, rng)] for _ in range(3)]
+                calls = [_draw_arguments(kind, method, method.body, rng) for _ in range(3)]
+                queries += [[method.name, arguments] for arguments in calls]
     return queries
 
 
-def _draw_arguments(body: Body, rng: random.Random) -> dict[str, Any]:
-    hints = typing.get_type_hints(body.function)
-    return {
-        name: pack(
-            _draw_value(hints.get(name, Any), rng, f"argument {name!r} of {body.name}()"), ""
-        )
-        for name in body.names
-    }
-
-
-def _draw_value(hint: Any, rng: random.Random, where: str) -> Any:
-    """Generate a serializable value for an annotation. The pool is small, so that keys collide."""
-    origin, parts = typing.get_origin(hint), typing.get_args(hint)
-    draws: dict[Any, Any] = {
-        int: lambda: rng.choice(_NUMBERS),
-        float: lambda: rng.choice(_NUMBERS) / 2,
-        bool: lambda: rng.random() < 0.5,
-        str: lambda: rng.choice(_TEXTS),
-        bytes: lambda: rng.choice(_TEXTS).encode(),
-        NoneType: lambda: None,
-        None: lambda: None,
-        Any: lambda: rng.choice([rng.choice(_NUMBERS), rng.choice(_TEXTS), None]),
-        object: lambda: rng.choice(_TEXTS),
-    }
-    if isinstance(hint, TypeVar):
-        return _draw_value(Any, rng, where)
-    if origin in (typing.Union, UnionType):
-        return _draw_value(rng.choice(parts), rng, where)
-    if origin is Literal:
-        return rng.choice(parts)
-    if origin is typing.Annotated:
-        return _draw_value(parts[0], rng, where)
-    size = rng.randrange(4)
-    if (origin or hint) is list:
-        return [_draw_value(parts[0] if parts else Any, rng, where) for _ in range(size)]
-    if (origin or hint) is tuple:
-        if parts and parts[-1] is not Ellipsis:
-            return tuple(_draw_value(part, rng, where) for part in parts)
-        return tuple(_draw_value(parts[0] if parts else Any, rng, where) for _ in range(size))
-    if (origin or hint) is dict:
-        key, value = parts or (str, Any)
-        return {_draw_value(key, rng, where): _draw_value(value, rng, where) for _ in range(size)}
-    if hint not in draws:
-        raise ConfigError(f"cannot generate a value for {where}: pass `commands` to check()")
-    return draws[hint]()
+def _draw_arguments(
+    kind: type[Replicated], method: Method[..., Any], body: Body, rng: random.Random
+) -> dict[str, Any]:
+    arguments = {}
+    for name in body.names:
+        try:
+            value = draw(converter_of(kind, method, body, name), rng)
+            arguments[name] = pack_argument(kind, method, body, name, value)
+        except (NoExampleError, WireError) as error:
+            raise ConfigError(
+                f"cannot generate a value for argument {name!r} of {body.name}(): {error}. To"
+                " choose the arguments, pass `commands` to check()"
+            ) from None
+    return arguments

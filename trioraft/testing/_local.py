@@ -8,9 +8,9 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar
 from .._errors import ConfigError, VersionError, check_whole, repr_of
 from .._machine import ApplyContext
 from ..objects import ReplicatedDatabase
-from ..replicated import Command, Method, Replicated, pack, run_alone, unpack
-from ..replicated._limits import STORED_DEPTH_MAX
+from ..replicated import Command, Method, Replicated, run_alone
 from ..replicated._migrations import UPGRADE_BODY, MigrationError
+from ._arguments import pack_arguments
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -95,10 +95,12 @@ class LocalObject(Generic[T]):
                 f" {min(found.bodies)}: call upgrade() first"
             )
         body, context = found.bodies[version], None
-        arguments = body.pack(args, kwargs)
+        arguments = pack_arguments(type(self.object), found, body, args, kwargs)
         if isinstance(found, Command):
             self.index += 1
             context = ApplyContext(1, self.index, 1, 1, self.time)
         result = run_alone(self.object, body, arguments, context)
-        value: R = unpack(pack(result, f"the result of {body.name}()", STORED_DEPTH_MAX))
+        value: R = body.copy_result(result)
+        if (decode := getattr(found, "decode", None)) is not None:  # of a typed collection
+            value = decode(self.object._trioraft_values, value)
         return value

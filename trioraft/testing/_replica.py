@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from queue import Queue, SimpleQueue
-from types import CodeType, FrameType, FunctionType, NoneType
+from types import CodeType, FunctionType, NoneType
 from typing import Any, Final, TypeAlias
 
 from .._errors import ResultError, WireError
@@ -30,46 +30,22 @@ from ..replicated import (
     Replicated,
     digest_attributes,
     freeze_attributes,
+    logged_bodies,
     open_answer,
     read_attributes,
 )
 from ..replicated._methods import UPGRADE
 from ..wire import decode_value, encode_value
+from ._watcher import CallWatcher
 
-_NONDETERMINISTIC: Final = frozenset(
-    {
-        "time.time", "time.time_ns", "time.monotonic", "time.perf_counter", "time.localtime",
-        "time.gmtime", "datetime.now", "datetime.utcnow", "datetime.today", "date.today",
-        "posix.urandom", "posix.getpid", "posix.getcwd", "_random.random", "Random.random",
-        "Random.getrandbits", "SystemRandom.random", "io.open", "_io.open", "builtins.open",
-        "_socket.gethostname", "builtins.id", "posix.listdir", "posix.stat", "uuid.uuid1",
-    }
-)  # fmt: skip
-"""Functions whose results differ between processes."""
-
-
-Row: TypeAlias = tuple[bytes, dict[str, bytes], list[str], list[str], str]
+Row: TypeAlias = tuple[bytes, dict[str, bytes], list[str], list[str], str, list[str]]
 """The record of one command: its encoded result, a digest per attribute, the nondeterministic
-functions it called, its side effects, and a description of what it changed before it raised.
+functions it called, its side effects, a description of what it changed before it raised, and the
+nondeterministic calls of validators and conversion hooks.
 """
 
 _QUERY_EVERY: Final = 20
 """All queries run at this interval, in commands."""
-
-
-class _CallWatcher:
-    """A profiler hook that records calls of nondeterministic functions."""
-
-    def __init__(self) -> None:
-        self.seen: dict[str, None] = {}
-
-    def __call__(self, _frame: FrameType, event: str, function: Any) -> None:
-        if event == "c_call":
-            owner = getattr(function, "__self__", None)
-            where = getattr(owner, "__name__", type(owner).__name__)
-            name = f"{where}.{function.__name__}"
-            if name in _NONDETERMINISTIC:
-                self.seen[name] = None
 
 
 _SIDE_EFFECT_EVENTS: Final = (
@@ -208,11 +184,11 @@ def digest_state(machine: Replicated, index: int) -> dict[str, bytes]:
         return digests()  # type: ignore[no-any-return]  # small databases always have a digest
     attributes, name = read_attributes(machine, Replicated), type(machine).__name__
     if type(machine).save is Replicated.save:
-        return digest_attributes(freeze_attributes(attributes, name), name)
+        return digest_attributes(freeze_attributes(attributes, name), name, type(machine))
     found: dict[str, bytes] = {}
     for each, value in attributes.items():
         with contextlib.suppress(WireError):  # cannot be compared directly
-            found |= digest_attributes({each: _make_plain(value)}, name)
+            found |= digest_attributes({each: _make_plain(value)}, name, type(machine))
     return found
 
 
@@ -264,20 +240,20 @@ def run_commands(
     """
     machine, shared = make_object(kind, reverse=reverse), find_shared(kind)
     rows: list[Row] = []
+    bodies = {body.function.__code__ for body in logged_bodies(kind).values()}
     for number, (name, version, arguments, time) in enumerate(commands):
+        context, watch = ApplyContext(1, number + 1, 1, node_id, time), CallWatcher(bodies)
         if restore_every and number % restore_every == restore_every - 1:
-            records = [decode_value(encode_value(record)) for record in machine.snapshot()]
-            machine = make_object(kind, reverse=reverse)
-            machine.restore(iter(records))
+            old, machine = machine, make_object(kind, reverse=reverse)
+            # Without custom `save` and `load`, only conversion hooks run application code here.
+            is_default = (kind.save, kind.load) == (Replicated.save, Replicated.load)
+            with watch.watching() if is_default else contextlib.nullcontext():
+                records = [decode_value(encode_value(record)) for record in old.snapshot()]
+                machine.restore(iter(records))
             if isinstance(machine, ReplicatedDatabase):
                 machine.store_state(number, (), replace=True)
-        context, watch = ApplyContext(1, number + 1, 1, node_id, time), _CallWatcher()
-        with _side_effects().watching(shared) as effects:
-            sys.setprofile(watch)
-            try:
-                answer = machine.apply(Call(name, version, arguments), context)
-            finally:
-                sys.setprofile(None)
+        with _side_effects().watching(shared) as effects, watch.watching():
+            answer = machine.apply(Call(name, version, arguments), context)
         if (number % _QUERY_EVERY == 0 or name == UPGRADE) and not isinstance(
             machine, ReplicatedDatabase
         ):
@@ -290,7 +266,7 @@ def run_commands(
             before, state = state, digest_state(machine, number + 1)
             if changed := [repr(each) for each in state if state[each] != before.get(each)]:
                 partial_change = f"raises {error} after changing {', '.join(changed)}"
-        rows.append((answer, state, list(watch.seen), effects, partial_change))
+        rows.append((answer, state, [*watch.seen], effects, partial_change, [*watch.in_conversion]))
     return rows
 
 

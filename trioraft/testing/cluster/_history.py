@@ -15,12 +15,17 @@ from unittest.mock import patch
 import attrs
 import trio
 
-from ..._errors import OutcomeUnknownError, RaftError, ResultError, explain
+from ..._errors import OutcomeUnknownError, RaftError, ResultError
 from ..._machine import ApplyContext
 from ..._types import GroupId, Index, NodeId
 from ...client._group import RemoteGroup
-from ...replicated import Body, Call, Query, Replicated, calls_of, logged_bodies
+from ...group import ReadLevel
+from ...replicated import Body, Call, Replicated, calls_of, logged_bodies
+from ...replicated._results import is_unknown, version_of
+from ...replicated._typed import RECORD
 from ...transport import MemoryNetwork
+from ...wire import decode_value, encode_value
+from .._arguments import show_arguments
 from .._violation import PropertyViolation
 
 
@@ -72,7 +77,7 @@ class RecordedCall:
     ended: Moment = NEVER
     """`NEVER` if the caller got no result. A command may still have been applied."""
     answer: Any = None
-    """The encoded result of a command, or a textual form of the result of a query."""
+    """The encoded result; see `comparable`."""
     was_refused: bool = False
     """Whether the command failed with an error that guarantees it was not appended."""
 
@@ -82,8 +87,30 @@ class RecordedCall:
 
 def describe(name: str, arguments: dict[str, Any]) -> str:
     """Format a call as source code, truncating long arguments."""
-    text = ", ".join(f"{key}={value!r}" for key, value in arguments.items())
-    return f"{name}({text[:200]})"
+    return f"{name}({show_arguments(arguments)[:200]})"
+
+
+def comparable(answer: bytes) -> bytes:
+    """Return an encoded result without the record fields that have their defaults. In those, old
+    and new code may differ during a rolling upgrade.
+    """
+    if not version_of(answer):  # it has no typed parts
+        return answer
+    kind, packed, version = decode_value(answer)
+    return encode_value([kind, _without_defaults(packed), version])
+
+
+def _without_defaults(packed: Any) -> Any:
+    """Return a packed value without the record fields that have their defaults."""
+    if type(packed) is dict:
+        return {key: _without_defaults(item) for key, item in packed.items()}
+    if type(packed) is not list:
+        return packed
+    if packed[0] != RECORD:
+        return [*map(_without_defaults, packed)]
+    _, label, fields, *rest = packed
+    kept = {name: item for name, item in fields.items() if not rest or name not in rest[0]}
+    return [RECORD, label, _without_defaults(kept)]
 
 
 def advise(name: str) -> str:
@@ -138,7 +165,7 @@ class History:
         ) -> bytes:
             answer = run(body, arguments, context)
             if context is not None:
-                self._note(node_id, Call(*bodies[body], arguments), answer, context)
+                self._note(node_id, Call(*bodies[body], arguments), comparable(answer), context)
             return answer
 
         calls.run = run_and_note  # type: ignore[method-assign]  # only for this object
@@ -161,38 +188,32 @@ class History:
     def listen(self, machine: Replicated) -> None:
         """Record the calls made on an object, and their results."""
         calls = calls_of(machine)
-        carry_out, ask = calls.carry_out, calls.ask
+        carry_out, read = calls.carry_out, calls.read
 
         async def command(group: Any, call: Call) -> bytes:
             if not call.name:  # an upgrade
                 return await carry_out(group, call)
             asked = RecordedCall(call.name, call.arguments, self._now(), call.version)
-            answer: bytes = await self._note_answer(asked, carry_out(group, call))
-            return answer
+            return await self._note_answer(asked, carry_out(group, call))
 
-        async def query(
-            method: Query[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-        ) -> Any:
-            arguments = method.body.pack(args, kwargs)
-            asked = RecordedCall(method.name, arguments, self._now(), level=method.level)
-            return await self._note_answer(asked, ask(method, args, kwargs))
+        async def query(group: Any, question: list[Any], level: ReadLevel) -> bytes:
+            name, arguments = question
+            asked = RecordedCall(name, arguments, self._now(), level=level)
+            return await self._note_answer(asked, read(group, question, level))
 
-        calls.carry_out, calls.ask = command, query  # type: ignore[method-assign]  # as above
+        calls.carry_out, calls.read = command, query  # type: ignore[method-assign]  # as above
 
-    async def _note_answer(self, asked: RecordedCall, answer: Awaitable[Any]) -> Any:
+    async def _note_answer(self, asked: RecordedCall, pending: Awaitable[bytes]) -> bytes:
         self.asked.append(asked)
         try:
-            value = await answer
+            answer = await pending
         except RaftError as error:
             is_open = isinstance(error, OutcomeUnknownError | ResultError)
             asked.was_refused = bool(asked.version) and not is_open
             raise
-        except Exception as error:  # a declared error of a query
-            asked.ended, asked.answer = self._now(), ("raised", explain(error))
-            raise
-        asked.ended = self._now()
-        asked.answer = value if asked.version else ("returned", repr(value))
-        return value
+        if asked.version or not is_unknown(answer):  # otherwise the query has not run
+            asked.ended, asked.answer = self._now(), comparable(answer)
+        return answer
 
 
 @contextmanager

@@ -30,7 +30,7 @@ from ..._types import Index, NodeId
 from ...replicated import Call, Replicated, calls_of, logged_bodies, open_answer
 from ...wire import encode_value
 from .._histories import Placeable, find_misplaced
-from ._history import ALWAYS, NEVER, Applied, History, Moment, RecordedCall, advise
+from ._history import ALWAYS, NEVER, Applied, History, Moment, RecordedCall, advise, comparable
 
 T = TypeVar("T", bound=Replicated)
 
@@ -167,7 +167,7 @@ class _Replay:
         self._possible: dict[int, list[Index]] = defaultdict(list)
         """The indexes at which each query returns its observed result, keyed by the query's `id`.
         """
-        self._answers: dict[bytes, Any] = {}
+        self._answers: dict[bytes, bytes | None] = {}
         self._queries = sorted(
             (one for one in history.asked if not one.version and one.ended < NEVER),
             key=lambda query: query.began,
@@ -198,7 +198,7 @@ class _Replay:
         machine, call = self.machine, entry.call
         body = self._bodies[call.name, call.version]
         answer = calls_of(machine).run(body, call.arguments, entry.context)
-        if answer != entry.answer:
+        if comparable(answer) != entry.answer:
             self._history.violate(
                 "replicas equal",
                 f"{entry}. A fresh object returns a different result: {advise(call.name)}",
@@ -215,17 +215,21 @@ class _Replay:
             if self._ask(query) == query.answer:
                 self._possible[id(query)].append(index)
 
-    def _ask(self, query: RecordedCall) -> Any:
+    def _ask(self, query: RecordedCall) -> bytes | None:
         question = encode_value([query.name, query.arguments])
         if question not in self._answers:
-            machine = self.machine
             try:
-                answer = machine.query([query.name, query.arguments])
-                value = open_answer(answer, machine.declared_errors, query.name, 0)
-                self._answers[question] = "returned", repr(value)
-            except Exception as error:  # noqa: BLE001  # errors are compared too
-                self._answers[question] = "raised", explain(error)
+                answer = comparable(self.machine.query([query.name, query.arguments]))
+            except Exception:  # noqa: BLE001  # an undeclared error, which matches no result
+                answer = None
+            self._answers[question] = answer
         return self._answers[question]
+
+    def _show_result(self, query: RecordedCall) -> str:
+        try:
+            return repr(open_answer(query.answer, self.machine.declared_errors, query.name, 0))
+        except Exception as error:  # noqa: BLE001  # an error is a result too
+            return explain(error)
 
     def finish(self) -> None:
         """Check that the query results fit one linearization. Stale queries may reflect any earlier
@@ -242,7 +246,8 @@ class _Replay:
             first, last = self._windows[id(query)]
             self._history.violate(
                 "answers of queries",
-                f"{query} -> {query.answer[1]}: no state between entry {max(first, least)} and"
-                f" entry {last} gives this result:\n{_show(self._history, query)}",
+                f"{query} -> {self._show_result(query)}: no state between entry"
+                f" {max(first, least)} and entry {last} gives this result:\n"
+                f"{_show(self._history, query)}",
                 query,
             )
