@@ -53,6 +53,9 @@ class Deployment:
     def __init__(self, program: Any) -> None:
         self.program = program
 
+    def make(self) -> Replicated:
+        return self.program()
+
     async def restart(self, node_id: int, program: Any) -> None:
         self.program = program
         await self.cluster.crash(node_id)
@@ -85,7 +88,7 @@ async def deployed(program: Any) -> AsyncIterator[Deployment]:
     """On exit, the cluster replays the whole log on the newest release, and compares the states."""
     deployment = Deployment(program)
     with trio.fail_after(3000):
-        async with raft_cluster(lambda: deployment.program()) as deployment.cluster:
+        async with raft_cluster(deployment.make) as deployment.cluster:
             yield deployment
 
 
