@@ -34,7 +34,7 @@ from starlette.routing import Mount
 import trioraft
 from trioraft import objects
 from trioraft.cli._main import _parser as make_parser
-from trioraft.testing import LocalObject, StorageSuite, TransportSuite
+from trioraft.testing import LocalObject, StorageSuite, TransportSuite, raft_cluster
 
 from .test_readme import nox_sessions
 
@@ -187,6 +187,39 @@ async def test_replicated_objects(autojump_clock):
         await managers[1].add_group(8, thermometer, members={1})
         await thermometer.set(30.5)
         assert await thermometer.wait_above(30) == 30.5
+
+
+async def test_typed_values(autojump_clock: trio.testing.MockClock) -> None:
+    """One log is applied by each of the page's three releases in turn."""
+    page, names = "typed_values.md", {"__name__": __name__}
+    await run(page, names, only=slice(2))
+    first = names["Order"](names["Decimal"]("1.10"))
+
+    def make() -> Any:
+        return names["Shop"]()
+
+    async with raft_cluster(make, nodes=1) as cluster:
+        assert await cluster.on(1).place(first) == first
+
+        async def deploy() -> Any:
+            await cluster.crash(1)
+            await cluster.settle()
+            return cluster.on(1)
+
+        await run(page, names, only=slice(2, 3))
+        code = blocks(page, "python")[0].code
+        source = code[code.index("class Shop") :]  # unchanged, but it now means the new `Order`
+        exec(compile(source, page, "exec", dont_inherit=True), names)
+        shop, noted = await deploy(), names["Order"](first.total * 2, note="a gift")
+        with pytest.raises(trioraft.VersionError, match=r"Order\.note is new"):
+            await shop.place(noted)
+        await shop.upgrade()
+        assert await shop.place(noted) == noted
+
+        await run(page, names, only=slice(3, 4))
+        shop = await deploy()
+        assert await shop.upgrade() == 2
+        assert [order.cents for order in shop.orders_in_cents.values()] == [110, 220]
 
 
 async def test_groups(autojump_clock: trio.testing.MockClock) -> None:
