@@ -240,10 +240,13 @@ def _rebuild(
 ) -> Exception:
     kind = next((kind for kind in (*declared, QuotaExceededError) if kind.__name__ == name), None)
     if kind is None:
-        return ResultError(
+        unknown = ResultError(
             f"{method}() raised {name}{tuple(args)}, which is not in `declared_errors` of this"
             " node's code"
         )
+        # As in `CommandFailedError`, for callers that never have the class.
+        vars(unknown).update(class_name=name, text=text_of(Exception(*args)))
+        return unknown
     error = make_error(kind, args)
     vars(error).update(attributes)
     return error
