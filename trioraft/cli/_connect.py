@@ -13,6 +13,7 @@ from .._errors import ConfigError, GroupNotFoundError, TransportError
 from .._paths import absolute_path
 from .._types import GroupId, NodeId
 from ..client import Cluster, Connection, connect as connect_cluster, connect_node
+from ..manager import DIRECTORY
 from ..transport import TcpTransportConfig, TlsConfig, parse_address
 
 NODE: Final = _discovery.DEFAULT_ADDRESS
@@ -167,11 +168,11 @@ async def find_group(cluster: Nodes, name: str) -> FoundGroup:
     """
     first, number = cluster.first, name.removeprefix("id:")
     if not (number.isascii() and number.isdecimal()):
-        return _placed(await first.call("find-group", name))
+        return await _look_up(first, name)
     placed = None
     if number == name:
         with suppress(ConfigError, GroupNotFoundError):  # no placement, or no such name
-            placed = _placed(await first.call("find-group", name))
+            placed = await _look_up(first, name)
     try:
         await first.call("group", int(number))
     except GroupNotFoundError:
@@ -186,7 +187,19 @@ async def find_group(cluster: Nodes, name: str) -> FoundGroup:
     return FoundGroup(int(number), number, [first.node_id])
 
 
-def _placed(row: Report) -> FoundGroup:
+async def _look_up(connection: Connection, name: str) -> FoundGroup:
+    """Look up a name, in the node's own replica of the group directory if that has no quorum."""
+    try:
+        row = (await connection.call("locate-group", name))["group"]
+    except ConfigError:  # the node is older, or this fails in the same way
+        row = await connection.call("find-group", name)
+    if row is None and name == "directory":
+        return FoundGroup(DIRECTORY, name, [connection.node_id])
+    if row is None:
+        raise GroupNotFoundError(
+            f"there is no group {name!r} in the group directory of node {connection.node_id}:"
+            " `trioraft list-groups` lists the names"
+        )
     return FoundGroup(row["id"], row["name"], row["nodes"])
 
 
