@@ -35,13 +35,15 @@ class Shop(trioraft.Replicated):
     declared_errors = (SoldOutError,)
 
     def __init__(self) -> None:
-        self.sold = 0
+        self.sold = self.counted = 0
 
     @trioraft.command
     def sell(self, count: int, *, note: str = "none") -> list[Any]:
         if count > 100:
             raise SoldOutError("only 100 left")
-        self.sold += 1 // count * 0 + count
+        if count < 1:
+            raise ValueError("nothing to sell")
+        self.sold += count
         return [self.sold, note]
 
     @trioraft.command
@@ -51,6 +53,11 @@ class Shop(trioraft.Replicated):
     @trioraft.query
     def total(self) -> int:
         return self.sold
+
+    @trioraft.command
+    def increment(self) -> int:
+        self.counted += 1
+        return self.counted
 
     @trioraft.query
     def echo(self, value: Any) -> Any:

@@ -44,6 +44,7 @@ ONLINE = {
     "watch": ["--group=kv", "--after=0", "--limit=1"],
     "delete": ["--group=kv", "a"],
     "lock": ["--group=locks", "a", "true"],
+    "call": ["shop", "total"],
     "sql": ["books", "SELECT 1"],
     "delete-group": ["users", "--yes"],
 }
@@ -61,7 +62,7 @@ def test_commands_resolve_names(tmp_path: Path) -> None:
     whole, part = tmp_path / "whole", tmp_path / "part"
     with three_nodes(tmp_path) as nodes:
         # Node 1 gets names from a snapshot and from its log, and node 2 from its log only.
-        assert nodes.run("snapshot", str(DIRECTORY)).code == 0
+        assert nodes.run("snapshot", "directory").code == 0
         for command, words in ONLINE.items():
             ran = nodes.run(command, *words)
             # A busy host may cause a warning, or make a transfer time out.
@@ -73,6 +74,8 @@ def test_commands_resolve_names(tmp_path: Path) -> None:
         assert run("backup", nodes.addresses[0], whole).code == 0
         nodes.stop(2)
         nodes.stop(3)
+        ran = run("explain", f"--node={nodes.addresses[0]}", "kv", "--json")
+        assert ran.document["group"] == ids["kv"], "a name needs no quorum"
         ran = run("backup", nodes.addresses[0], part, "--group=kv", "--stale", "--json")
         assert [row["group"] for row in ran.document["groups"]] == [ids["kv"]]
 

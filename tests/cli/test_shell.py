@@ -11,17 +11,22 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
+from decimal import Decimal
 from pathlib import Path
+from uuid import UUID
 
 import pytest
 import trio
 
 import trioraft
 from trioraft.cli import main
+from trioraft.client._group import RemoteGroup
 from trioraft.objects import Map
+from trioraft.wire import RequestKind
 
 from .kit import Ran, run
 from .shell_kit import Nodes, three_nodes
+from .shell_nodes import Order
 
 pytestmark = pytest.mark.processes
 
@@ -190,6 +195,76 @@ def test_watch_flushes_and_ends_cleanly(nodes: Nodes, end: str) -> None:
     ]
 
 
+def test_records_are_shown_and_written_as_json(nodes: Nodes) -> None:
+    order = Order(UUID(int=1), Decimal("19.90"))
+    with_map(nodes, lambda store: store.put("order", order), kind=Map[Order])
+    shown = nodes.run("get", "order").out
+    assert json.loads(shown) == {"id": str(order.id), "total": "19.90"}
+    assert nodes.run("scan", "order").out == f"order\t{shown}"
+    assert nodes.run("put", "typed", "--type=json", shown).code == 0
+    assert with_map(nodes, lambda store: store.get("typed"), kind=Map[Order]) == order
+
+
+# --- call -----------------------------------------------------------------------------------------
+
+
+def test_call_runs_commands_and_queries(nodes: Nodes) -> None:
+    assert nodes.run("call", "shop", "sell", "2") == Ran(0, '[2, "none"]\n', "")
+    ran = nodes.run("call", "shop", "sell", "--json", "count=3", 'note="a=1"')
+    assert ran.document == {"version": 1, "result": [5, "a=1"], "error": None}
+    assert nodes.run("call", "shop", "total").out == "5\n"
+    assert nodes.run("call", "7", "add", "-4").out == "-4\n"
+    assert nodes.run("call", "shop", "echo", "null").out == ""
+    assert nodes.run("call", "shop", "echo", "a b=c").out == "a b=c\n"
+    order = {"id": str(UUID(int=1)), "total": "19.90"}
+    doubled = nodes.run("call", "shop", "double", json.dumps(order)).out
+    assert json.loads(doubled) == order | {"total": "39.80"}
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "text"),
+    [
+        (["sel"], 2, "sell(count, note); double(order); total()"),
+        (["sell"], 2, "missing a required argument: 'count'"),
+        (["sell", "two"], 2, "count"),
+        (["sell", "count=1", "count=2"], 2, "given twice"),
+        (["double", '{"id": "x", "total": "1"}'], 2, "order.id"),
+        (["double", '{"id": '], 2, "argument 1 is not valid JSON"),
+        (["sell", "101"], 1, "sell() raised SoldOutError: only 100 left"),
+        (["sell", "0"], 1, "sell() raised ValueError: nothing to sell"),
+    ],
+)
+def test_call_reports_errors(nodes: Nodes, words, code, text) -> None:
+    ran = nodes.run("call", "shop", *words)
+    assert (ran.code, ran.out) == (code, "")
+    assert text in ran.err
+    if code == 1:
+        error = nodes.run("call", "shop", *words, "--json").document["error"]
+        assert f"{error['class']}: {error['text']}" in text
+
+
+def test_call_applies_a_command_once_if_its_response_is_lost(nodes: Nodes, monkeypatch) -> None:
+    ask, lost = RemoteGroup.ask, []
+
+    async def lose_first_result(group, route, kind, payload):
+        answer = await ask(group, route, kind, payload)
+        if kind is RequestKind.SESSION and b"incr" in payload and not lost:
+            lost.append(answer)
+            raise trioraft.OutcomeUnknownError("the connection closed")
+        return answer
+
+    before = int(nodes.run("call", "shop", "increment").out)
+    monkeypatch.setattr(RemoteGroup, "ask", lose_first_result)
+    assert nodes.run("call", "shop", "increment").out == f"{before + 1}\n"
+    assert len(lost) == 1
+
+
+def test_a_write_without_a_response_has_its_own_exit_code(nodes: Nodes, monkeypatch) -> None:
+    monkeypatch.setattr(RemoteGroup, "ask", lambda *_: trio.sleep_forever())
+    ran = nodes.run("put", "k", "v", "--timeout=1")
+    assert (ran.code, "may or may not be applied" in ran.err) == (4, True)
+
+
 # --- SQL ------------------------------------------------------------------------------------------
 
 
@@ -292,7 +367,7 @@ def test_the_command_can_use_the_terminal(nodes: Nodes) -> None:
 # --- failures, with clusters of their own ---------------------------------------------------------
 
 
-def test_tls_limited_rights_and_dead_nodes(tmp_path: Path) -> None:
+def test_tls_limited_rights_and_dead_nodes(tmp_path: Path, monkeypatch) -> None:
     authority = tmp_path / "authority"
     assert run("certificates", "init", authority, "--cluster", "demo").code == 0
     for node_id in "123":
@@ -308,6 +383,9 @@ def test_tls_limited_rights_and_dead_nodes(tmp_path: Path) -> None:
 
         nodes.stop(1)
         assert nodes.run("put", writer, "b", "2").code == 0
+        assert nodes.run("call", writer, "shop", "sell", "1").code == 0
+        assert nodes.run("call", reader, "shop", "sell", "1").code == 2
+        assert nodes.run("call", reader, "shop", "total").out == "1\n"
         assert nodes.run("scan", reader).out == "a\t1\nb\t2\n"
         assert nodes.run("sql", reader, "books", "SELECT count(*) FROM books").out == "2\n"
 
@@ -315,7 +393,10 @@ def test_tls_limited_rights_and_dead_nodes(tmp_path: Path) -> None:
         script = "(trap '' TERM; echo held; exec sleep 600) & trap 'echo term; exit' TERM; wait"
         with nodes.start("lock", writer, "--ttl=3", "a", "--", "sh", "-c", script) as holder:
             assert holder.stdout.readline() == b"held\n"
-            nodes.stop(2)
+            # Node 2 stops once the watch has printed its first change.
+            monkeypatch.setattr("trioraft.cli._map._LEADER_INTERVAL", 0.1)
+            monkeypatch.setattr("trioraft.cli._map.print_row", lambda *_: nodes.stop(2))
+            assert nodes.run("watch", reader, "b", "--after=0", "--timeout=3").code == 2
             out, err = holder.communicate(timeout=30)
             assert (holder.returncode, out) == (123, b"term\n")
             assert b"was lost" in err

@@ -28,13 +28,15 @@ EXIT_LOST, EXIT_BUSY, EXIT_FAILED = 123, 124, 125
 """Like `timeout` and `env`, this command keeps its own exit codes apart from the usual ones."""
 
 _GRACE_SHARE: Final = 1 / 8
+_PATIENCE_MIN: Final = 3.0
+"""Seconds for finding the leader, however short ``--timeout`` is."""
 
 
 async def run(options: Namespace) -> int:
     words, token, status = _command_of(options), None, None
     waiting = trio.CancelScope(relative_deadline=options.timeout or math.inf)
     try:
-        seconds = min(TIMEOUT, options.timeout or TIMEOUT)
+        seconds = min(TIMEOUT, max(options.timeout or TIMEOUT, _PATIENCE_MIN))
         async with open_object(options, Lock, seconds=seconds, default=DEFAULT_LOCKS) as lock:
             with waiting:
                 async with lock.hold(options.name, ttl=options.ttl, owner=options.owner) as token:

@@ -28,6 +28,7 @@ from .._errors import (
 from .._features import FEATURE_LEVEL
 from . import (
     _backup,
+    _call,
     _certificate_commands,
     _completion,
     _dev,
@@ -49,6 +50,7 @@ _SUBJECTS: Final = (
     _serve,
     _map,
     _lock,
+    _call,
     _sql,
     _node,
     _objects,

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import select
 import sys
 from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
 from itertools import count as count_from
 from typing import Any, Final
@@ -15,7 +17,7 @@ import trio
 
 from .._errors import ConfigError
 from .._tasks import beside
-from ..objects import Map
+from ..objects import Change, Map
 from ._arguments import count, timeout, utf8
 from ._client import add_client_command, bounded, open_object
 from ._output import (
@@ -35,6 +37,9 @@ DEFAULT_MAP: Final = "kv"
 _PAGE: Final = 1000
 _INPUT_BYTES_MAX: Final = 256 << 20
 """Bounds an endless standard input. The group's `entry_bytes_max` is the real limit."""
+
+_LEADER_INTERVAL: Final = 5.0
+"""Seconds without a change after which `watch` checks for a leader."""
 
 _PIPE_INTERVAL: Final = 0.25
 """Seconds between two checks whether anyone still reads the output of `watch`."""
@@ -150,8 +155,7 @@ async def watch(options: Namespace) -> int:
             print_stderr(f"watching after version {after}; Ctrl-C stops")
         changes = store.watch(options.prefix, after)
         for _ in range(options.limit) if options.limit else count_from():
-            with bounded(float("inf")):  # an idle map is fine, but an unreachable one is not
-                change = await anext(changes)
+            change = await _next_change(store, changes, options.timeout)
             event = "delete" if change.value is None else "put"
             if options.json:
                 print_json_line({"event": event, **_item(change.key, change.value, change.version)})
@@ -159,6 +163,17 @@ async def watch(options: Namespace) -> int:
                 print_row(event, change.key, *([] if change.value is None else [change.value]))
             sys.stdout.flush()
     return EXIT_OK
+
+
+async def _next_change(
+    store: Map[Any], changes: AsyncIterator[Change[Any]], seconds: float
+) -> Change[Any]:
+    """Wait for a change. A map without a leader looks idle, so check that it has one."""
+    while True:
+        with trio.move_on_after(_LEADER_INTERVAL), bounded(math.inf):
+            return await anext(changes)
+        with bounded(seconds):
+            await store.version()
 
 
 async def _notice_closed_pipe() -> None:

@@ -1,0 +1,53 @@
+"""``trioraft call``: calls a command or query of any replicated object, without its class."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+
+from .._errors import (
+    CommandFailedError,
+    ConfigError,
+    QueryFailedError,
+    QuotaExceededError,
+    ResultError,
+    WireError,
+)
+from ..replicated import Replicated, call_by_name
+from ._arguments import utf8
+from ._client import add_client_command, bounded, open_object
+from ._output import EXIT_PROBLEM, finish, print_error
+from ._parsing import GROUP_HELP, Commands, add_optional
+from ._values import parse_arguments, print_value, to_json
+
+
+async def run(options: Namespace) -> int:
+    args, kwargs = parse_arguments(options.values or [])
+    async with open_object(options, Replicated, seconds=options.timeout) as proxy:
+        try:
+            with bounded(options.timeout, is_write=True):
+                result = await call_by_name(proxy, options.method, args, kwargs)
+        except (TypeError, WireError) as error:
+            raise ConfigError(str(error)) from None
+        except (CommandFailedError, QueryFailedError, QuotaExceededError, ResultError) as error:
+            failure = {
+                "class": getattr(error, "class_name", type(error).__name__),
+                "text": getattr(error, "text", str(error)),
+            }
+            print_error(f"{options.method}() raised {failure['class']}: {failure['text']}")
+            return finish(options, {"result": None, "error": failure}, [], EXIT_PROBLEM)
+    if result is not None and not options.json:
+        print_value(result)
+    return finish(options, {"result": to_json(result), "error": None}, [])
+
+
+def add_commands(commands: Commands) -> None:
+    parser = add_client_command(commands, "call", run, "call a command or query of a group")
+    parser.add_argument("group", metavar="GROUP", help=GROUP_HELP)
+    parser.add_argument("method", type=utf8, metavar="METHOD", help="the name of the method")
+    add_optional(
+        parser,
+        "values",
+        "ARGUMENT",
+        "VALUE or NAME=VALUE; read as JSON if possible, and otherwise as text",
+        is_repeated=True,
+    )
