@@ -21,7 +21,6 @@ from ..._errors import ConfigError, GroupExistsError, RaftError
 from ..._paths import absolute_path
 from ..._types import NodeId
 from ...client import connect_node
-from ...serve import import_objects
 from .._arguments import path_text
 from .._output import (
     EXIT_OK,
@@ -85,14 +84,13 @@ def add_commands(commands: Commands) -> None:
 def run(options: argparse.Namespace) -> int:
     if sys.platform == "win32":
         raise ConfigError("nodes do not run on Windows: run `trioraft dev` in WSL or a container")
-    objects = [name.strip() for names in options.objects for name in names.split(",")]
-    import_objects(objects)  # so that a mistake is reported once, and before any file is written
     with ExitStack() as stack:
         if options.data_dir is None:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trioraft-")))
         else:
             directory = absolute_path(options.data_dir, "--data-dir")
-        plan = make_plan(directory, options.nodes, options.port, objects)
+        plan = make_plan(directory, options.nodes, options.port, options.objects)
+        plan.check()
         addresses = tuple(plan.addresses.values())
         stack.enter_context(announce(DevCluster(plan.cluster_id, addresses, os.getpid())))
         plan.save()

@@ -14,6 +14,7 @@ import attrs
 
 from ..._errors import ConfigError
 from ..._types import NodeId
+from ...serve import Override, resolve
 from .._output import counted
 
 HOST: Final = "127.0.0.1"
@@ -44,16 +45,24 @@ class Plan:
     def url(self, node_id: NodeId) -> str:
         return f"http://{self.pages[node_id]}/"
 
-    def serve_arguments(self, node_id: NodeId) -> list[str]:
-        return [
-            f"--node-id={node_id}",
-            f"--cluster-id={self.cluster_id}",
-            f"--data-dir={self.directory / f'node-{node_id}'}",
-            "--nodes=" + ",".join(f"{each}={at}" for each, at in self.addresses.items()),
-            f"--http={self.pages[node_id]}",
-            "--http-pages=" + ",".join(f"{each}={self.url(each)}" for each in self.pages),
-            *(f"--objects={name}" for name in self.objects),
-        ]
+    def flags(self, node_id: NodeId) -> dict[str, str]:
+        """Return a node's flags for ``trioraft serve``, with their values."""
+        flags = {
+            "--node-id": str(node_id),
+            "--cluster-id": self.cluster_id,
+            "--data-dir": str(self.directory / f"node-{node_id}"),
+            "--nodes": ",".join(f"{each}={at}" for each, at in self.addresses.items()),
+            "--http": self.pages[node_id],
+            "--http-pages": ",".join(f"{each}={self.url(each)}" for each in self.pages),
+        }
+        return flags | ({"--objects": ",".join(self.objects)} if self.objects else {})
+
+    def check(self) -> None:
+        """Raise the `ConfigError` that every node would print, such as for a missing class."""
+        flags = self.flags(1).items()
+        resolve(
+            None, {}, [Override(flag[2:].replace("-", "_"), text, flag) for flag, text in flags]
+        )
 
     def save(self) -> None:
         """Record what a later start in this directory must keep."""

@@ -62,7 +62,7 @@ class NodeProcesses:
             [
                 *_trioraft(),
                 "serve",
-                *self._plan.serve_arguments(node_id),
+                *map("=".join, self._plan.flags(node_id).items()),
                 f"--log-level={self._log_level}",
                 "--watch-stdin",
             ],
