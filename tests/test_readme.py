@@ -5,63 +5,78 @@ from __future__ import annotations
 import ast
 import os
 import re
-import subprocess
-import sys
-import time
-from contextlib import ExitStack
+import shlex
+import signal
 from pathlib import Path
 
 import pytest
 
-from examples.launcher.ports import free_ports, is_free
+from examples.launcher.ports import free_ports
+from tests.dev_cluster import SECONDS, listens, open_terminal, until
 
 ROOT = Path(__file__).parent.parent
 README = (ROOT / "README.md").read_text()
+QUICKSTART = (ROOT / "docs" / "quickstart.md").read_text()
 
 
-@pytest.mark.processes
-@pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md"])
-def test_the_programs_run_as_printed(page, tmp_path):
-    text = (ROOT / page).read_text()
-    ports = dict(zip(("5001", "5002", "5003"), map(str, free_ports(3)), strict=True))
-    text = re.sub(r"(?<=127.0.0.1:)\d+", lambda found: ports[found[0]], text)
+@pytest.fixture
+def terminal(tmp_path):
+    with open_terminal(tmp_path) as terminal:
+        yield terminal
+
+
+def save_files(text, directory):
     for name, code in re.findall(
         r"Save this as `(\w+\.py)`.*?```python\n(.*?)```", text, re.DOTALL
     ):
-        (tmp_path / name).write_text(code)
-    clients = re.findall(r"```python\n([^`]*)```\n\n```text\n([^`]*)```", text)
+        (directory / name).write_text(code)
 
-    def start(*words):
-        process = subprocess.Popen(
-            [sys.executable, "-W", "error", *words],
-            stdout=subprocess.PIPE,
-            text=True,
-            cwd=tmp_path,
-            env={**os.environ, "PYTHONPATH": str(ROOT)},
-        )
-        ending.enter_context(process)
-        ending.callback(process.kill)
-        return process
 
-    def run(*words):
-        process = start(*words)
-        return process.communicate(timeout=60)[0], process.returncode
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "page", ["README.md", pytest.param("docs/quickstart.md", marks=pytest.mark.slow)]
+)
+def test_the_commands_and_programs_run_as_printed(page, terminal):
+    text = (ROOT / page).read_text()
+    save_files(text, terminal.directory)
+    blocks = re.findall(r"^```(\w+)\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+    dev, compared = None, 0
+    for (kind, code), (next_kind, output) in zip(blocks, [*blocks[1:], ("", "")], strict=True):
+        if kind == "sh" and (found := re.search(r"trioraft dev([^#\n]*)", code)):
+            if dev is not None:
+                dev.process.send_signal(signal.SIGINT)
+                assert dev.process.wait(SECONDS) == 0
+            dev = terminal.dev(*found[1].split())
+        elif (kind, next_kind) == ("python", "text"):
+            assert terminal.run("-c", code) == output
+            compared += 1
+        elif kind == "console":
+            for command, output in re.findall(r"^\$ (.*)\n([^$]*)", code, re.MULTILINE):
+                if command == "kill -9 PID":
+                    os.kill(dev.nodes[1]["pid"], signal.SIGKILL)
+                    assert dev.expect("exited")["node"] == 1
+                else:
+                    assert terminal.run("-m", *shlex.split(command)) == output
+                    compared += 1
+    assert compared >= 3
 
-    with ExitStack() as ending:
-        nodes = [start("node.py", number) for number in ("1", "2", "3")]
-        for process, port in zip(nodes, ports.values(), strict=True):
-            while is_free(int(port)) and process.poll() is None:
-                time.sleep(0.05)
-        for code, output in clients:
-            assert run("-c", code) == (output, 0)
-        nodes[1].kill()
-        nodes[1].wait()
-        code, before = clients[0]
-        after, status = run("-c", code)
-        assert status == 0
-        assert after == {"5\n": "10\n"}.get(before, "ticket 3 of 100; 97 left\n")
-        for command in re.findall(r"^trioraft (.*)", text, re.MULTILINE):
-            assert "demo" in run("-m", "trioraft", *command.split())[0]
+
+@pytest.mark.processes
+def test_the_embedded_nodes_of_the_quickstart(terminal):
+    ports = dict(zip(("5001", "5002", "5003"), map(str, free_ports(3)), strict=True))
+    text = re.sub(r"(?<=127.0.0.1:)500\d", lambda found: ports[found[0]], QUICKSTART)
+    save_files(text, terminal.directory)
+    for number in "123":
+        terminal.start("node.py", number)
+    until(lambda: all(listens(f"127.0.0.1:{port}") for port in ports.values()))
+    (connect,) = re.findall(r"`(trioraft.connect\(\[.*\))`", text)
+    client = (terminal.directory / "buy.py").read_text().replace("trioraft.connect()", connect)
+    assert terminal.run("-c", client) == "ticket 1 of 100; 99 left\n"
+
+
+def test_the_first_screen_has_the_test_command_of_ci():
+    assert "nox -s tests" in "\n".join(README.splitlines()[:24])
+    assert '"${nox[@]}" -s tests\n' in (ROOT / ".ci" / "run").read_text()
 
 
 def nox_sessions() -> set[str]:
