@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import importlib
 import importlib.metadata
+import json
+import os
 import pkgutil
 import re
-import socket
 import subprocess
 import sys
 import tempfile
-import time
-from contextlib import ExitStack, suppress
+import urllib.request
 from pathlib import Path
 
 import trioraft
@@ -19,7 +19,10 @@ import trioraft
 SOURCES = Path(__file__).resolve().parent.parent
 OPTIONAL_MODULES = ("cli._certificates", "group._tracing", "testing.plugin")
 """Modules that need an extra, or pytest."""
-DEPENDENCIES = {"trio", "trio-util", "attrs", "outcome", "cbor2", "caio"}
+DEPENDENCIES = {
+    "trio", "trio-util", "attrs", "outcome", "cbor2", "caio", "h11", "prometheus-client", "msgspec",
+    "tzdata",
+}  # fmt: skip
 
 
 def check(claim: bool, text: str) -> None:
@@ -46,36 +49,32 @@ def files_in(directory: Path) -> set[Path]:
 
 
 def run_readme() -> list[str]:
-    """Run the README's three nodes and then its clients. Return the output of the clients."""
+    """Run the README's cluster, shell commands and client. Return their output."""
     readme = importlib.metadata.metadata("trioraft").get_payload()
-    with ExitStack() as ending:
-        probes = [ending.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
-        ports = [probe.getsockname()[1] for probe in probes]
-    for number, port in enumerate(ports, 5001):
-        readme = readme.replace(f"127.0.0.1:{number}", f"127.0.0.1:{port}")
-    node, *clients = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
-    python = [sys.executable, "-I", "-c"]
-    with ExitStack() as ending:
-        place = ending.enter_context(tempfile.TemporaryDirectory())
-        for number, port in enumerate(ports, 1):
-            process = ending.enter_context(
-                subprocess.Popen([*python, node, str(number)], cwd=place)
-            )
-            ending.callback(process.kill)
-            while process.poll() is None and not answers(port):
-                time.sleep(0.1)
-        return [
-            subprocess.run(
-                [*python, client], stdout=subprocess.PIPE, text=True, timeout=60, check=True
-            ).stdout
-            for client in clients
-        ]
-
-
-def answers(port: int) -> bool:
-    with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-        return True
-    return False
+    shop, client = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    (arguments,) = re.findall(r"^trioraft (dev .*)", readme, re.MULTILINE)
+    script = str(Path(sys.executable).with_name("trioraft"))
+    commands = [
+        [script, *line.split()] for line in re.findall(r"^\$ trioraft (.*)", readme, re.MULTILINE)
+    ]
+    with tempfile.TemporaryDirectory() as place:
+        Path(place, "shop.py").write_text(shop)
+        inherited = {name: value for name, value in os.environ.items() if name in ("PATH", "LANG")}
+        options = {"cwd": place, "env": inherited | {"HOME": place}, "text": True}
+        start = [script, *arguments.split(), "--json", "--port=0"]
+        with subprocess.Popen(start, stdout=subprocess.PIPE, **options) as dev:
+            try:
+                ready = dev.stdout.readline()
+                check(bool(ready), "`trioraft dev` did not start")
+                page = json.loads(ready)["nodes"][0]["page"]
+                for path in ("", "metrics"):
+                    urllib.request.urlopen(page + path, timeout=60).close()
+                return [
+                    subprocess.check_output(command, timeout=60, **options)
+                    for command in [*commands, [sys.executable, "-c", client]]
+                ]
+            finally:
+                dev.terminate()
 
 
 def main() -> None:
@@ -94,7 +93,7 @@ def main() -> None:
         importlib.metadata.metadata("trioraft")["License-Expression"] == "MIT OR Apache-2.0",
         "the licence expression is wrong",
     )
-    check(run_readme() == ["5\n", "10\n", "15\n"], "the README's output differs")
+    check(run_readme() == ["OK\n", "hello\n", "Decimal('19.90')\n"], "the README's output differs")
     print(
         f"trioraft {importlib.metadata.version('trioraft')} works from {package} with"
         f" {', '.join(sorted(DEPENDENCIES))}"
