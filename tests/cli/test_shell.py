@@ -11,6 +11,7 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from decimal import Decimal
 from pathlib import Path
 from uuid import UUID
@@ -25,7 +26,7 @@ from trioraft.objects import Map
 from trioraft.wire import RequestKind
 
 from .kit import Ran, run
-from .shell_kit import Nodes, three_nodes
+from .shell_kit import ROOT, Nodes, three_nodes
 from .shell_nodes import Order
 
 pytestmark = pytest.mark.processes
@@ -260,7 +261,10 @@ def test_call_applies_a_command_once_if_its_response_is_lost(nodes: Nodes, monke
 
 
 def test_a_write_without_a_response_has_its_own_exit_code(nodes: Nodes, monkeypatch) -> None:
-    monkeypatch.setattr(RemoteGroup, "ask", lambda *_: trio.sleep_forever())
+    async def never_respond(*_):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(RemoteGroup, "ask", never_respond)
     ran = nodes.run("put", "k", "v", "--timeout=1")
     assert (ran.code, "may or may not be applied" in ran.err) == (4, True)
 
@@ -348,6 +352,39 @@ def test_the_command_does_not_survive_a_killed_lock_process(nodes: Nodes) -> Non
         assert holder.stdout.readline() == b"held\n"
         holder.kill()
         assert holder.communicate(timeout=30)[0] == b"", "every process has closed the pipe"
+
+
+@pytest.mark.slow
+def test_the_command_is_dead_before_the_next_holder_starts(nodes, monkeypatch, tmp_path) -> None:
+    ask, pid, waiters = RemoteGroup.ask, tmp_path / "pid", []
+
+    async def partitioned(group, route, kind, payload):
+        if b"_renew" not in payload and b"_leave" not in payload:
+            return await ask(group, route, kind, payload)
+        if not waiters:
+            check = f"test -s {pid} && ! kill -0 $(cat {pid})"
+            waiters.append(stack.enter_context(nodes.start("lock", "e", "--", "sh", "-c", check)))
+        return await trio.sleep_forever()
+
+    monkeypatch.setattr(RemoteGroup, "ask", partitioned)
+    with ExitStack() as stack:
+        script = f"trap '' TERM; echo $$ > {pid}; exec sleep 600"
+        assert nodes.run("lock", "e", "--ttl=3", "--", "sh", "-c", script).code == 123
+        assert waiters[0].wait(30) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("platform", ["win32", "darwin"])
+def test_the_commands_need_no_linux(nodes: Nodes, platform: str) -> None:
+    site = ROOT / "tests" / "platforms" / "site"
+    env = os.environ | {"PRETEND_PLATFORM": platform, "PYTHONPATH": f"{site}{os.pathsep}{ROOT}"}
+    for words, code, out in (
+        (["put", platform, "1"], 0, b"OK\n"),
+        (["watch", platform, "--after=0", "--limit=1"], 0, f"put\t{platform}\t1\n".encode()),
+        (["lock", platform, "--", "sh", "-c", "exit 7"], 7, b""),
+    ):
+        with nodes.start(*words, env=env) as process:
+            assert (*process.communicate(timeout=60), process.returncode) == (out, b"", code)
 
 
 def test_the_command_can_use_the_terminal(nodes: Nodes) -> None:
