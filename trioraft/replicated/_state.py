@@ -22,8 +22,8 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Hashable, Iterable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import IntEnum
-from functools import lru_cache
+from enum import Enum, IntEnum
+from functools import cached_property, lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Any, Final
@@ -93,7 +93,7 @@ def _freeze_typed(value: Any, where: str, seen: set[int], depth: int) -> Any:
         seen.add(id(value))
     if isinstance(converter, Instance):
         fields, details = read_fields(converter, value), read_details(converter, value)
-        if not (is_mutable or details) and _IMMUTABLE.issuperset(map(type, fields.values())):
+        if not (is_mutable or details) and all(map(_is_immutable, map(type, fields.values()))):
             return value
         fields = {name: freeze(item, where, seen, depth) for name, item in fields.items()}
         # NB: a detail may be a temporary list, whose id is soon reused.
@@ -106,6 +106,11 @@ def _freeze_typed(value: Any, where: str, seen: set[int], depth: int) -> Any:
     if kind is OrderedDict or kind is Counter:
         return kind({key: freeze(item, where, seen, depth) for key, item in value.items()})
     return copy.deepcopy(value) if isinstance(converter, Custom) else value
+
+
+@lru_cache(maxsize=1024)
+def _is_immutable(kind: type) -> bool:
+    return kind in _IMMUTABLE or issubclass(kind, Enum)
 
 
 @lru_cache(maxsize=1024)
@@ -217,6 +222,10 @@ class _Attribute:
         self._where = f"attribute {name!r} of {owner}"
         self._packer = Packer(STORED_DEPTH_MAX, is_digest=is_digest)
 
+    @cached_property
+    def _converter(self) -> Converter:
+        return attribute_converter(self._kind, self._name)
+
     def pack(self, value: Any, first: int = 0) -> Any:
         """Pack the attribute, or a slice of it that starts at the index `first`.
 
@@ -226,7 +235,7 @@ class _Attribute:
         try:
             return pack(value, self._where, STORED_DEPTH_MAX)
         except WireError as error:
-            converter = attribute_converter(self._kind, self._name)
+            converter = self._converter
             if converter is ANYTHING and self._level < TYPED_LEVEL:
                 raise  # the text may become the result of a migration
             if converter is ANYTHING:
