@@ -244,6 +244,30 @@ def test_nondeterministic_validators_and_hooks_are_named(name: str) -> None:
         check(Forms, [(name, {"form": form})] * 3)
 
 
+class Tickets(Replicated):
+    used: dict[UUID, int]
+
+    def __init__(self) -> None:
+        self.used = {}
+
+    @command
+    def issue(self) -> UUID:
+        ticket = UUID(int=self.context.index)
+        self.used[ticket] = 0
+        return ticket
+
+    @command
+    def use(self, ticket: UUID) -> None:
+        if ticket in self.used:
+            self.used[ticket] = time.time_ns()
+
+
+@pytest.mark.slow
+def test_typed_results_become_arguments() -> None:
+    with pytest.raises(PropertyViolation, match=r"Tickets.use\(ticket='0000.*'used' would differ"):
+        check(Tickets, examples=20)
+
+
 class Calendar(Replicated):
     @command
     def book(self, forms: list[Upcoming]) -> None: ...

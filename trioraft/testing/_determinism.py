@@ -276,8 +276,10 @@ def _check_pydantic_clocks(kind: type[Replicated]) -> None:
 
 def _reachable(body: Body, name: str) -> list[Record]:
     """Return the record types that an argument can contain."""
-    parts = body.annotations.converter(name).reachable()
-    return [each for each in parts if isinstance(each, Record)]
+    with contextlib.suppress(Exception):  # a bad annotation is reported when a value needs it
+        parts = body.annotations.converter(name).reachable()
+        return [each for each in parts if isinstance(each, Record)]
+    return []
 
 
 def _show(kind: type[Replicated], name: str, arguments: dict[str, Any]) -> str:
