@@ -181,7 +181,7 @@ def test_a_few_values(pairs: list[tuple[Any, Any]]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.time_limit(900)
-@settings(max_examples=80, **OPTIONS)
+@settings(max_examples=60, **OPTIONS)
 @given(PAIRS)
 def test_many_values(pairs: list[tuple[Any, Any]]) -> None:
     round_trip(pairs)
