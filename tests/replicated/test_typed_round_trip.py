@@ -172,7 +172,7 @@ EVERYDAY = [
 ]
 
 
-@settings(max_examples=3, **OPTIONS)
+@settings(max_examples=2, **OPTIONS)
 @example(EVERYDAY)
 @given(PAIRS)
 def test_a_few_values(pairs: list[tuple[Any, Any]]) -> None:

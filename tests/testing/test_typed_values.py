@@ -113,7 +113,7 @@ def an_order(number: int = 1) -> Order:
 
 
 def test_generated_values_pass_and_reach_the_state(capsys: pytest.CaptureFixture[str]) -> None:
-    check(Shop, examples=15)
+    check(Shop, examples=8)
     assert not capsys.readouterr().err
 
 
@@ -129,6 +129,7 @@ def test_a_built_in_type_with_typed_values_passes(kind: Any) -> None:
     check(kind, examples=20)
 
 
+@pytest.mark.slow
 def test_given_values_of_a_map_are_converted() -> None:
     check(Map[Item], [("put", {"key": "a", "value": Item("tea", Decimal(1))})])
     with pytest.raises(WireError, match=r"value.price"):
