@@ -216,7 +216,7 @@ async def test_status_shows_the_software_of_each_node_and_warns_of_differences(t
             await cluster.start(2)
         await machine(cluster, 1).note()
         report = node_report(cluster.nodes[1].up)
-        assert [row["feature_level"] for row in report["nodes"]] == [1, 1, 0]
+        assert [row["feature_level"] for row in report["nodes"]] == [FEATURE_LEVEL] * 2 + [0]
         assert [row["code"] for row in report["nodes"]] == [{"Levels": 1}, {"Levels": 1}, {}]
         texts = {problem["kind"]: problem["text"] for problem in report["problems"]}
         assert "on nodes 1, 3; 3.99.1 on node 2" in texts["sqlite-versions"]

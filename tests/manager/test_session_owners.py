@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from trioraft import SessionExpiredError, VersionError, WireError
+from trioraft._features import FEATURE_LEVEL
 from trioraft.group import Waiter
 from trioraft.manager._config import Rights
 from trioraft.manager.admin._service import NodeService
@@ -74,7 +75,7 @@ async def test_a_session_from_before_the_upgrade_has_no_owner(autojump_clock, le
         assert not any(b"shop" in entry.payload for entry in entries), "old code cannot read that"
         await cluster.quit(3)
         await cluster.start(3)
-        await eventually(lambda: levels(cluster) == {1})
+        await eventually(lambda: levels(cluster) == {FEATURE_LEVEL})
         with trio.fail_after(5):
             await ask(node, "sensor", encode_call(session, 2, 0, NOTE))
 
