@@ -51,9 +51,7 @@ def client():
 
 
 def test_a_plain_method_of_a_client_names_the_decorator():
-    with pytest.raises(
-        AttributeError, match=r"total\(\) is a plain method.*@trioraft.command"
-    ):
+    with pytest.raises(AttributeError, match=r"total\(\) is a plain method.*@trioraft.command"):
         client().total()
     with pytest.raises(AttributeError, match=r"'counts'.*@trioraft.query"):
         client().counts  # noqa: B018  # the access is the test
@@ -84,9 +82,7 @@ def test_a_plain_method_that_changes_a_replica_warns(method):
 async def test_awaiting_a_plain_method_of_a_member_names_the_decorator():
     OneLog(tally := Tally())
     for _ in range(100):  # the interpreter rewrites code that runs often
-        with pytest.raises(
-            TypeError, match=r"be awaited.*@trioraft.query if it only reads$"
-        ):
+        with pytest.raises(TypeError, match=r"be awaited.*@trioraft.query if it only reads$"):
             await tally.total()
     with pytest.raises(TypeError, match="It has changed the state of this replica only"):
         await tally.add(name="a")

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter, OrderedDict, deque
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, IntEnum
@@ -123,7 +123,8 @@ def _nature(kind: type) -> tuple[Converter, bool]:
         converter = next((each for each in bases if isinstance(each, Custom)), converter)
     if isinstance(converter, Instance):
         return converter, not is_frozen(converter)
-    return converter, not issubclass(kind, Hashable) and not isinstance(converter, Unsupported)
+    is_hashable = getattr(kind, "__hash__", None) is not None
+    return converter, not is_hashable and not isinstance(converter, Unsupported)
 
 
 def _shared(value: Any, where: str) -> WireError:
