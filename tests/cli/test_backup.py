@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -443,12 +444,13 @@ def test_a_backup_that_just_finished_is_not_overwritten(
     path, part = tmp_path / "backup", tmp_path / "backup.part"
     part.write_text("whole")
     lock = SimpleNamespace(flock=lambda *_: part.rename(path), LOCK_EX=0, LOCK_NB=0)
-    monkeypatch.setattr("trioraft.cli._backup.fcntl", lock)
 
     async def work() -> None:
         async with cluster(tmp_path / "old", "old", groups=1) as managers:
-            with pytest.raises(trioraft.StorageError, match="wait for it"):
-                await back_up(Direct(managers[0]), path)
+            with monkeypatch.context() as patch:
+                patch.setitem(sys.modules, "fcntl", lock)  # the backup imports it when it runs
+                with pytest.raises(trioraft.StorageError, match="wait for it"):
+                    await back_up(Direct(managers[0]), path)
 
     trio.run(work)
     assert path.read_text() == "whole"

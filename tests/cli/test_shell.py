@@ -347,6 +347,7 @@ def test_lock_excludes_others_and_forwards_signals(nodes: Nodes, tmp_path: Path)
     assert nodes.run("lock", "b", "--timeout=9", "--", "true").code == 0, "it was released"
 
 
+@pytest.mark.slow
 def test_the_command_does_not_survive_a_killed_lock_process(nodes: Nodes) -> None:
     with nodes.start("lock", "c", "--", "sh", "-c", "sleep 600 & echo held; wait") as holder:
         assert holder.stdout.readline() == b"held\n"
@@ -387,6 +388,7 @@ def test_the_commands_need_no_linux(nodes: Nodes, platform: str) -> None:
             assert (*process.communicate(timeout=60), process.returncode) == (out, b"", code)
 
 
+@pytest.mark.slow
 def test_the_command_can_use_the_terminal(nodes: Nodes) -> None:
     ours, theirs = pty.openpty()
     words = ("d", "--", "sh", "-c", 'read word; echo "got $word"; read _')
@@ -404,6 +406,7 @@ def test_the_command_can_use_the_terminal(nodes: Nodes) -> None:
 # --- failures, with clusters of their own ---------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_tls_limited_rights_and_dead_nodes(tmp_path: Path, monkeypatch) -> None:
     authority = tmp_path / "authority"
     assert run("certificates", "init", authority, "--cluster", "demo").code == 0
