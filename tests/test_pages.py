@@ -452,7 +452,7 @@ def commands(page: str) -> list[list[str]]:
     for block in blocks(page, "sh", "console"):
         code = block.code.replace("\\\n", " ")
         prompt = "$ " if block.kind == "console" else ""
-        for line in re.sub(r" > \S+", "", code).splitlines():
+        for line in re.sub(r" [<>] \S+", "", code).splitlines():
             if line.startswith(prompt):
                 lexer = shlex.shlex(line.removeprefix(prompt), posix=True, punctuation_chars=True)
                 lexer.whitespace_split = True
