@@ -15,8 +15,8 @@ from .programs.orders import DATABASE
 from .releases import RELEASES, ROOT, run
 from .rolling import Node
 
-LEVEL_1 = "25fb573"
-"""The last commit at feature level 1."""
+LEVEL_1 = "6a3c227"
+"""A commit at feature level 1."""
 
 EARLIER = [LEVEL_1, pytest.param(RELEASES[-1], marks=pytest.mark.slow)]
 
