@@ -39,6 +39,7 @@ from ._placed import (
     PLACED_IDS as PLACED_IDS,
     PlacedGroup as PlacedGroup,
     PlannedMove as PlannedMove,
+    check_name as check_name,
     is_named as is_named,
 )
 from ._pool import ConnectionPool as ConnectionPool, Link as Link

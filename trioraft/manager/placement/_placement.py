@@ -49,7 +49,7 @@ from ..._errors import (
 )
 from ..._machine import StateMachine
 from ..._types import GroupId, GroupKey, NodeId
-from ...client import PLACED_IDS, PlacedGroup, PlannedMove
+from ...client import PLACED_IDS, PlacedGroup, PlannedMove, check_name
 from ...core import Campaign
 from ...group import RaftGroup, driver_of
 from ...objects import untyped
@@ -644,10 +644,7 @@ def _applied(group: RaftGroup) -> int:
 
 
 def _check_request(name: object, class_name: object, replicas: object) -> None:
-    if type(name) is not str or not name.isprintable() or not 1 <= len(name) <= 200:
-        raise ConfigError(
-            f"a group name must be a printable string of 1 to 200 characters, not {repr_of(name)}"
-        )
+    check_name(name)
     if type(class_name) is not str:
         raise ConfigError(f"`kind` must be a class or a class name, not {repr_of(class_name)}")
     if type(replicas) is not int or not 1 <= replicas <= 99:
