@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import math
+import weakref
 
 import pytest
 import trio
@@ -50,6 +52,18 @@ async def test_a_client_has_the_operations_of_a_manager(
             if entry.has_command:
                 assert entry.command.name == "finish"
                 break
+
+
+async def test_a_client_keeps_no_proxy_of_a_deleted_group(autojump_clock: MockClock) -> None:
+    async with placing(3) as cluster, connect(cluster, 2) as client:
+        created = weakref.ref(await client.create_group("jobs", Jobs))
+        opened = weakref.ref(client.open("jobs", Jobs))
+        assert await client.open("jobs", Jobs).finish() == 1
+        assert await client.find_group("jobs", Jobs) is created()
+        await client.delete_group("jobs")
+        await trio.sleep(1)
+        gc.collect()
+        assert (created(), opened()) == (None, None)
 
 
 async def test_a_delete_whose_response_is_lost_is_not_repeated(

@@ -26,6 +26,8 @@ class Proxies:
     def __init__(self, pool: ConnectionPool) -> None:
         self._pool = pool
         self._opened: dict[GroupId | str, dict[Any, tuple[Replicated, RemoteGroup]]] = {}
+        self._ids: dict[str, GroupId] = {}
+        """The id under which `create_group` or `find_group` has opened each name."""
 
     def open(self, target: GroupId | str, kind: type[T], *, name: str | None = None) -> T:
         """See `Cluster.open`.
@@ -41,15 +43,22 @@ class Proxies:
             opened[kind] = stub, RemoteGroup(self._pool, target, stub)
             join_group(*opened[kind])
         proxy, group = opened[kind]
-        group.name = group.name or name
+        if name is not None:
+            group.name, self._ids[name] = name, group.id
         return proxy  # type: ignore[return-value]  # created as a `kind`
 
     def renew(self, name: str, current: PlacedGroup | None) -> None:
-        """Forget the proxies of earlier groups of this name, so that `open` makes new ones."""
+        """Forget the proxies of earlier groups of this name, so that `open` makes new ones, and a
+        program that creates and deletes groups does not accumulate them.
+        """
+        if name in self._ids and (current is None or self._ids[name] != current.id):
+            self._opened.pop(self._ids.pop(name), None)
         opened = self._opened.get(name, {})
         for kind, (_, group) in [*opened.items()]:
             if group.id != group.UNKNOWN_ID and (current is None or group.id != current.id):
                 del opened[kind]
+        if not opened:
+            self._opened.pop(name, None)
 
     async def end_sessions(self) -> None:
         """Close the proxies' sessions, so that the groups can drop their cached results."""
