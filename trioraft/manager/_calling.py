@@ -112,7 +112,7 @@ class _NodePool(ConnectionPool):
         yield from self._peers(())
 
     def _peers(self, first: Iterable[str]) -> Iterator[list[str]]:
-        addresses = dict(self._parts.book.addresses())
+        addresses = self._parts.book.addresses()
         addresses.pop(self._own.node_id, None)
         self._known = [*addresses.values()]
         return super().candidates(each for each in first if each in self._known)

@@ -150,10 +150,10 @@ class MultiRaftManager(ManagerBase):
     def _is_elsewhere(self, group_id: GroupId, kind: Any) -> bool:
         """Whether only other nodes can have the group, and a proxy could call it there."""
         found = self._parts.storage.recovered.get(group_id)
-        is_here = group_id in self.groups or (found is not None and found.tombstone is None)
-        has_peers = bool(self.addresses.keys() - {self.node_id})
+        if group_id in self.groups or (found is not None and found.tombstone is None):
+            return False
         has_no_proxy = isinstance(kind, type) and not issubclass(kind, Replicated)
-        return has_peers and not (is_here or has_no_proxy)
+        return not has_no_proxy and bool(self.addresses.keys() - {self.node_id})
 
     def status(self) -> NodeStatus:
         """Return the node's current status."""
