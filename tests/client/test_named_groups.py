@@ -94,6 +94,19 @@ async def test_names_resolve_on_nodes_without_locate_group(
         assert await client.open("jobs", Jobs).finish() == 1
 
 
+async def test_a_group_is_found_on_nodes_that_joined_after_the_client_connected(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with placing(3) as cluster:
+        monkeypatch.setitem(METHODS, "nodes", Method(lambda node: {2: node.addresses[2]}, None))
+        async with connect(cluster, 2, patience=5) as named, connect(cluster, 2) as creator:
+            monkeypatch.undo()
+            for name in "abc":
+                assert await (await creator.create_group(name, Jobs, replicas=1)).finish() == 1
+                assert await named.open(name, Jobs).finish() == 2
+            assert {group.nodes for group in await named.list_groups()} != {(2,)}
+
+
 async def test_wait_covers_the_whole_start_of_a_cluster(autojump_clock: MockClock) -> None:
     async with placing(4, started=[4]) as cluster, trio.open_nursery() as nursery:
 

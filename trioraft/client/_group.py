@@ -49,7 +49,7 @@ from ..replicated import Call, CallCodec, Replicated, calls_of
 from ..sessions import LoopGuard, QueryWaiter, Session, Waiter, encode_open
 from ..wire import RequestKind, encode_value
 from ._locate import locate
-from ._placed import PlacedGroup, is_named
+from ._placed import is_named
 from ._pool import ConnectionPool, Link
 
 T = TypeVar("T")
@@ -372,8 +372,7 @@ class RemoteGroup:
                 f"there is no group {self._label}: create it with create_group, or run `trioraft"
                 " list-groups` to see those that exist"
             )
-        self.id = group.id
-        self._note_members(group)
+        self.id, self._members = group.id, await self._pool.addresses_of(group.nodes)
 
     async def _confirm_listed(self) -> bool:
         """Return whether the directory lists a named group that no node seems to have.
@@ -393,11 +392,8 @@ class RemoteGroup:
             if self.is_deleted:
                 raise self._deleted_error()
             raise GroupNotFoundError(f"there is no group {self.id}: it may have been deleted")
-        self._note_members(group)
+        self._members = await self._pool.addresses_of(group.nodes)
         return True
-
-    def _note_members(self, group: PlacedGroup) -> None:
-        self._members = {node_id: self._pool.address_of(node_id) for node_id in group.nodes}
 
     def _deleted_error(self) -> GroupNotFoundError:
         return GroupNotFoundError(

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import chain
 from typing import Any, Final, Protocol
 
@@ -97,9 +98,15 @@ class ConnectionPool:
         """Pass a read barrier on the replica that `local` offers. Return whether there is one."""
         return False
 
-    def address_of(self, node_id: NodeId) -> str:
-        """Return a node's address, or an empty string if it is unknown."""
-        return self._nodes.get(node_id, "")
+    async def addresses_of(self, node_ids: Collection[NodeId]) -> dict[NodeId, str]:
+        """Return the addresses of nodes, with an empty string for each one that is unknown."""
+        if not self._nodes.keys() >= {*node_ids}:  # they may have joined since `discover`
+            with trio.move_on_after(self.reach_timeout), suppress(RaftError):
+                self._note_nodes(await self.call_any("nodes"))
+        return {node_id: self._nodes.get(node_id, "") for node_id in node_ids}
+
+    def _note_nodes(self, addresses: dict[NodeId, str]) -> None:
+        self._nodes, self._known = addresses, [*addresses.values()]
 
     def directory_candidates(self) -> Iterator[list[str]]:
         """Yield the addresses at which to look up named groups, in batches."""
@@ -183,8 +190,7 @@ class ConnectionPool:
         async def reach(address: str) -> None:
             try:
                 connection = await self.connection(address)
-                self._nodes = await connection.call("nodes")
-                self._known = list(self._nodes.values())
+                self._note_nodes(await connection.call("nodes"))
             except RaftError as error:
                 reasons[address] = error
             else:

@@ -15,7 +15,7 @@ already send any Raft message.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -99,8 +99,9 @@ class _NodePool(ConnectionPool):
         await self._parts.hosting.handles[group_id].read_barrier()
         return True
 
-    def address_of(self, node_id: NodeId) -> str:
-        return self._parts.book.addresses().get(node_id, "")
+    async def addresses_of(self, node_ids: Collection[NodeId]) -> dict[NodeId, str]:
+        addresses = self._parts.book.addresses()
+        return {node_id: addresses.get(node_id, "") for node_id in node_ids}
 
     def candidates(self, first: Iterable[str]) -> Iterator[list[str]]:
         yield from self._peers(first)
@@ -118,7 +119,7 @@ class _NodePool(ConnectionPool):
         return super().candidates(each for each in first if each in self._known)
 
     async def connection(self, address: str) -> Link:
-        if address in (_HERE, self.address_of(self._own.node_id)):
+        if address in (_HERE, self._parts.book.addresses().get(self._own.node_id)):
             await trio.lowlevel.checkpoint()
             return self._own
         return await super().connection(address)
