@@ -32,8 +32,9 @@ PLAIN = {
     "total": "1.10",
     "placed": "2030-05-17T00:00:00+00:00",
     "state": "open",
-    "items": ({"name": "tea", "price": "0"},),
+    "items": ({"name": "tea", "price": "0", "$defaults": {"price": "0"}},),
     "id": str(TEA.id),
+    "$defaults": {"state": "open"},
 }
 
 
@@ -70,8 +71,8 @@ async def test_a_bad_value_never_reaches_the_log() -> None:
     bad = dataclasses.replace(TEA, items=(Item("tea", 1.5),))
     with pytest.raises(WireError, match=r"^value.items\[0\].price: expected Decimal, not float"):
         await orders.put("a", bad)
-    with pytest.raises(WireError, match="expected Order, not dict"):
-        await orders.put_if("a", PLAIN, 0)
+    with pytest.raises(WireError, match=r"^value.total: expected Decimal"):
+        await orders.put_if("a", {**PLAIN, "total": "much"}, 0)
     with pytest.raises(TypeError, match="missing a required argument: 'value'"):
         await orders.put("a")
     assert group.log == []

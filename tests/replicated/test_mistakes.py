@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import abc
 import inspect
 
 import pytest
@@ -94,3 +95,63 @@ async def test_what_works_on_a_member_stays_silent():
     await tally.add_one()
     assert tally.total() == 1
     assert list(inspect.signature(tally.add).parameters) == ["name"]
+
+
+def test_a_client_does_not_run_the_metaclass_of_the_user():
+    class Registry(abc.ABCMeta):
+        def __new__(cls, name, bases, namespace, *, key):
+            return super().__new__(cls, name, bases, namespace)
+
+    class Registered(Replicated, metaclass=Registry, key="a"):
+        pass
+
+    assert type(make_stub(Registered)) is Registered
+
+
+async def test_a_busy_plain_method_is_unwrapped():
+    class Busy(Replicated):
+        def double(self, number):
+            return 2 * number
+
+        @command
+        def total(self):
+            return sum(self.double(number) for number in range(2000))
+
+    OneLog(busy := Busy())
+    assert hasattr(Busy.double, "__wrapped__")
+    assert await busy.total() == 1999 * 2000
+    assert not hasattr(Busy.double, "__wrapped__")
+
+
+@pytest.mark.filterwarnings("error")
+async def test_all_kinds_of_members_work_on_clients_and_replicas():
+    class Varied(Replicated, abc.ABC):
+        __slots__ = ("label",)
+
+        @property
+        def name(self):
+            return self.label
+
+        @name.setter
+        def name(self, text):
+            self.label = text
+
+        @staticmethod
+        def static():
+            return 1
+
+        @classmethod
+        def of_class(cls):
+            return cls.__name__
+
+        def numbers(self):
+            yield 1
+
+        async def later(self):
+            return self.static()
+
+    OneLog(replica := Varied())
+    for each in (replica, make_stub(Varied)):
+        each.name = "a"
+        assert (each.name, each.of_class(), [*each.numbers()]) == ("a", "Varied", [1])
+        assert await each.later() == 1

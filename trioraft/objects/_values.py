@@ -20,6 +20,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 from .._errors import WireError, repr_of
 from ..replicated import (
     DEPTH_MAX,
+    STORED_DEPTH_MAX,
     Command,
     Converter,
     Method,
@@ -28,6 +29,7 @@ from ..replicated import (
     Replicated,
     Unsupported,
     converter_for,
+    pack,
 )
 
 T = TypeVar("T")
@@ -68,7 +70,14 @@ class Values:
         """
         if self._converter is None:
             return value
-        return self._converter.to_plain(value, path, depth_max=DEPTH_MAX)
+        try:
+            pack(value, path)
+        except WireError:
+            return self._converter.convert_shared(value, path, DEPTH_MAX, encode=True)
+        # A serializable value is stored as it is, as by an untyped caller, if it can be read back.
+        if not self._converter.is_plain:
+            self._converter.convert_shared(value, path, STORED_DEPTH_MAX, encode=False)
+        return value
 
     def decode(self, plain: Any, key: str, version: int | None, advice: str) -> Any:
         """Return the value that is stored under a map's key, or as a job if `version` is None.
@@ -78,8 +87,9 @@ class Values:
         """
         if self._converter is None or self._converter.is_plain:
             return plain
+        path = "body" if version is None else "value"
         try:
-            return self._converter.from_plain(plain, "body" if version is None else "value")
+            return self._converter.convert_shared(plain, path, STORED_DEPTH_MAX, encode=False)
         except WireError as cause:
             what = f"{'job' if version is None else 'key'} {repr_of(key)}"
             error = StoredValueError(

@@ -55,7 +55,11 @@ from ._conversion import (
     converter_for as converter_for,
     register_type as register_type,
 )
-from ._limits import DEPTH_MAX as DEPTH_MAX, limits_at as limits_at
+from ._limits import (
+    DEPTH_MAX as DEPTH_MAX,
+    STORED_DEPTH_MAX as STORED_DEPTH_MAX,
+    limits_at as limits_at,
+)
 from ._methods import (
     LIBRARY_PREFIX as LIBRARY_PREFIX,
     TRIAL as TRIAL,

@@ -782,8 +782,9 @@ class Calls:
             return
         raise VersionError(
             f"{name}(){detail} needs feature level {level}, and group {group.id} is at level"
-            f" {self.level}. The level rises once all members have connected to the leader with"
-            " this version of trioraft: upgrade or start the others. Nothing is in the log"
+            f" {self.level}, because a member has not connected to the leader yet or runs an older"
+            f" trioraft. Start, upgrade or remove that member (see `trioraft members {group.id}`),"
+            " and call again: the level then rises automatically. Nothing is in the log"
         )
 
     async def _mention_upgrade(self, error: Exception, group: ObjectGroup) -> None:

@@ -7,6 +7,7 @@ every command.
 
 from __future__ import annotations
 
+import abc
 import dis
 import functools
 import inspect
@@ -35,6 +36,9 @@ _CHECKS_MAX: Final = 8
 
 _CHECK_SECONDS_MAX: Final = 0.005
 """A method is not checked again once copying the state has taken this long."""
+
+_CALLS_MAX: Final = 1000
+"""After this many calls a plain method is unwrapped, so that a busy one costs nothing more."""
 
 _FIX: Final = "mark it with @trioraft.command, or with @trioraft.query if it only reads"
 
@@ -89,6 +93,8 @@ def _per_class(function: F) -> F:
 @_per_class
 def stub_class(kind: type[T]) -> type[T]:
     """Return the class for a client's object: a subclass that passes for `kind`."""
+    if type(kind) not in (type, abc.ABCMeta):
+        return kind  # the user's metaclass may register, count or reject subclasses
     namespace = {name: getattr(kind, name) for name in ("__module__", "__qualname__", "__doc__")}
     namespace |= {"__slots__": (), "_trioraft_kind": kind}
     metaclass: Any = type(kind)
@@ -119,15 +125,21 @@ def watch_plain_methods(kind: type[Replicated], hooks: Collection[str]) -> None:
             and not value.__code__.co_flags & _SUSPENDS
         )
         if is_plain:
-            setattr(kind, name, _watched(value))
+            type.__setattr__(kind, name, _watched(kind, name, value))
 
 
 _SUSPENDS: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
-def _watched(function: Callable[..., Any]) -> Callable[..., Any]:
+def _watched(kind: type, attribute: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    count = 0
+
     @functools.wraps(function)
     def method(*args: Any, **kwargs: Any) -> Any:
+        nonlocal count
+        count += 1
+        if count >= _CALLS_MAX and vars(kind).get(attribute) is method:
+            type.__setattr__(kind, attribute, function)
         calls = getattr(args[0], "_trioraft", None) if args else None
         if calls is None or calls._running is not None or calls.group is None:
             return function(*args, **kwargs)

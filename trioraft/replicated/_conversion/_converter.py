@@ -50,10 +50,24 @@ class MisfitError(Exception):
 class Walk:
     """The state of one conversion."""
 
-    __slots__ = ("choices", "depth_max", "is_verifying", "items", "items_max")
+    __slots__ = (
+        "choices",
+        "depth_max",
+        "is_lenient",
+        "is_verifying",
+        "items",
+        "items_max",
+        "marks_defaults",
+    )
 
     def __init__(self, depth_max: int, items_max: int | None) -> None:
         self.depth_max, self.items_max, self.items = depth_max, items_max, 0
+        self.marks_defaults = False
+        """Whether records say which fields have their defaults, for readers that lack them."""
+        self.is_lenient = False
+        """Whether a `TypedDict` keeps unknown keys, and other records drop the unknown fields that
+        have their defaults.
+        """
         self.is_verifying = False
         """Set while a decoded copy is encoded for comparison, which needs no second check."""
         self.choices: dict[tuple[int, int], tuple[Any, Any]] = {}
@@ -126,6 +140,23 @@ class Converter:
             return self.decode(plain, 0, Walk(depth_max, items_max))
         except MisfitError as misfit:
             raise misfit.at(path) from misfit.__cause__
+
+    def convert_shared(self, value: Any, path: str, depth_max: int, *, encode: bool) -> Any:
+        """Like `to_plain` or `from_plain`, for a value that programs with different revisions of
+        the type share. Each can read it unless writing it back would lose something.
+        """
+        misfits = []
+        # NB: exact keys come first, because they tell the members of a union apart.
+        for is_lenient in (False, True):
+            walk = Walk(depth_max, ITEMS_MAX)
+            walk.marks_defaults, walk.is_lenient = True, is_lenient
+            try:
+                return (self.encode if encode else self.decode)(value, 0, walk)
+            except MisfitError as misfit:
+                misfits.append(misfit)
+                if misfit.is_final:
+                    break
+        raise misfits[0].at(path) from misfits[0].__cause__
 
     @cached_property
     def is_plain(self) -> bool:

@@ -106,7 +106,7 @@ class Model(Instance):
         return {**super().other_attributes(value), **(value.__pydantic_private__ or {})}
 
     def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
-        given, extra = dict(self.untagged(plain)), {}
+        given, extra = dict(self.untagged(plain, walk)), {}
         unset = given.pop(UNSET, [])
         if type(unset) is not list or any(type(name) is not str for name in unset):
             raise MisfitError(f'"{UNSET}" must be a list of field names')

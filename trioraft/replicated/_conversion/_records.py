@@ -13,17 +13,24 @@ import inspect
 import typing
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property, partial
 from types import MemberDescriptorType
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 import attrs
 
 from ..._errors import full_name
-from ._converter import Converter, MisfitError, Walk, run_user_code, show, sort_key
+from .._limits import STORED_DEPTH_MAX
+from ._converter import ANYTHING, Converter, MisfitError, Walk, run_user_code, show, sort_key
 
 TAG: Final = "$type"
 """The key that names the class of a record in a union of several."""
+
+DEFAULTS: Final = "$defaults"
+"""The key that repeats the fields that have their defaults. A class that lacks such a field may
+drop it, because the writer's class restores it. The values show if someone has edited a field.
+"""
 
 MISSING: Final[Any] = dataclasses.MISSING
 
@@ -154,12 +161,21 @@ class TypedKeys(Record):
     def encode(self, value: Any, depth: int, walk: Walk) -> Any:
         if type(value) is not dict:
             raise self.wrong_type(value, dict)
-        return self.convert_fields(value, depth, walk, encode=True)
+        return self._convert(value, depth, walk, encode=True)
 
     def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
         if type(plain) is not dict:
             raise self.wrong_type(plain)
-        return self.convert_fields(plain, depth, walk, encode=False)
+        return self._convert(plain, depth, walk, encode=False)
+
+    def _convert(self, values: dict[Any, Any], depth: int, walk: Walk, *, encode: bool) -> Any:
+        if not walk.is_lenient:
+            return self.convert_fields(values, depth, walk, encode=encode)
+        known = {name: item for name, item in values.items() if name in self.fields}
+        others = {name: item for name, item in values.items() if name not in known}
+        done = self.convert_fields(known, depth, walk, encode=encode)
+        done |= ANYTHING.encode(others, depth, walk)
+        return {name: done[name] for name in values}
 
     def step(self, name: str) -> str:
         return f"[{name!r}]"
@@ -192,18 +208,43 @@ class Instance(Record):
         self.add_details(value, plain, depth, walk)
         if not walk.is_verifying and (self.runs_code or self.other_attributes(value)):
             self._verify(value, plain, depth, walk)
+        if walk.marks_defaults and self._defaults:
+            defaults = {
+                name: plain[name]
+                for name, default in self._defaults.items()
+                if plain[name] == default and sort_key(plain[name]) == sort_key(default)
+            }
+            if defaults:
+                plain[DEFAULTS] = ANYTHING.encode(defaults, depth + 1, walk)
         return plain
 
+    @cached_property
+    def _defaults(self) -> dict[str, Any]:
+        """The plain forms of the constant defaults."""
+        found, walk = {}, Walk(STORED_DEPTH_MAX, None)
+        walk.marks_defaults = walk.is_verifying = True
+        for name, field in self.fields.items():
+            if field.default is not None:
+                with suppress(MisfitError):  # such as a sentinel, which no stored value can be
+                    plain = field.converter.encode(field.default(), 0, walk)
+                    found[name] = ANYTHING.encode(plain, 0, walk)
+        return found
+
     def decode(self, plain: Any, depth: int, walk: Walk) -> Any:
-        values = self.convert_fields(self.untagged(plain), depth, walk, encode=False)
+        values = self.convert_fields(self.untagged(plain, walk), depth, walk, encode=False)
         return run_user_code(self.name, self.construct, values)
 
-    def untagged(self, plain: Any) -> dict[Any, Any]:
-        """Return a plain form without the tag that a union may have added."""
+    def untagged(self, plain: Any, walk: Walk) -> dict[Any, Any]:
+        """Return the fields in a plain form, without a union's tag and the list of defaults."""
         if type(plain) is not dict:
             raise self.wrong_type(plain)
+        if type(defaults := plain.get(DEFAULTS)) is dict:
+            plain = {name: item for name, item in plain.items() if name != DEFAULTS}
+            for name in (defaults.keys() & plain.keys()) - self.fields.keys():
+                if walk.is_lenient and sort_key(plain[name]) == sort_key(defaults[name]):
+                    del plain[name]
         if TAG not in plain:
-            return plain
+            return cast("dict[Any, Any]", plain)
         if plain[TAG] != self.tag:
             raise MisfitError(f"expected {self.name}, not {show(plain[TAG])}")
         return {name: item for name, item in plain.items() if name != TAG}
@@ -244,6 +285,7 @@ class Instance(Record):
         counted = walk.items
         twin = self.decode(plain, depth, walk)
         again = walk.encode_copy(self, twin, depth)
+        again.pop(DEFAULTS, None)
         walk.items = counted
         for name in {**plain, **again}:
             if sort_key(plain.get(name, MISSING)) != sort_key(again.get(name, MISSING)):
@@ -272,6 +314,11 @@ class Tuple(Instance):
         super().__init__(name, kind, hints)
         # Only a subclass of the generated class can have its own `__new__`.
         self.runs_code = "_fields" not in vars(kind)
+
+    def untagged(self, plain: Any, walk: Walk) -> dict[Any, Any]:
+        if type(plain) is tuple and len(plain) == len(self.fields):  # it equals the named tuple
+            return dict(zip(self.fields, plain, strict=True))
+        return super().untagged(plain, walk)
 
     def read_fields(self) -> Iterator[tuple[str, Field]]:
         for name in self.kind._fields:
