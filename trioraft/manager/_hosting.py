@@ -331,7 +331,8 @@ class Hosting:
         if name not in self._classes:
             raise ConfigError(
                 f"group {group_id} is of class {name}, which this node does not have: add it to"
-                " `objects` of PlacementConfig and restart the node"
+                " `objects` (in the configuration file, --objects or PlacementConfig) and restart"
+                " the node"
             )
         return self._classes[name]
 

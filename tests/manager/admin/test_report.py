@@ -291,6 +291,8 @@ async def test_write_latency_is_sampled(autojump_clock: trio.testing.MockClock) 
             nursery.cancel_scope.cancel()
         assert 0.02 <= latency["disk"]["median"] < 0.04
         assert latency["majority"]["median"] >= latency["disk"]["median"]
+        await trio.sleep(125)
+        assert report_of(leader)["latency"] == {"samples": 0}  # or an alert would keep firing
 
 
 async def test_thousands_of_suspect_groups_are_polled_in_time(

@@ -187,7 +187,7 @@ async def test_a_node_without_the_class_gets_no_group_of_it(autojump_clock: Mock
     async with placing(without_jobs=(1, 2)) as cluster:
         group = await cluster.nodes[4].up.create_group("jobs", Jobs)
         assert group.nodes == (3, 4, 5)
-        with pytest.raises(trioraft.ConfigError, match="Jobs'> is not in `objects`"):
+        with pytest.raises(trioraft.ConfigError, match="Jobs'> is not in `objects`.*--objects"):
             await cluster.nodes[1].up.create_group("more", Jobs)
         await cluster.crash(5)
         await trio.sleep(5)
@@ -337,7 +337,7 @@ async def test_opening_a_group_fails_if_its_class_is_missing(autojump_clock: Moc
         cluster.placement = settings(without_jobs=(3,))
         await cluster.start(3)
         with pytest.raises(
-            trioraft.ConfigError, match=r"class Jobs, which this node does not have"
+            trioraft.ConfigError, match=r"class Jobs, which this node does not have.*--objects"
         ):
             cluster.nodes[3].group(group.id)
         assert await finish(cluster.nodes[1], group.id) == 1

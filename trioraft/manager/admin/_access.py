@@ -38,7 +38,8 @@ class Access:
         if right not in rights.may and (right is not None or not rights.may):
             raise NotAllowedError(
                 f"client {client!r} has no right to {right or 'do anything'} on node {node}, which"
-                f" {what} requires: grant it in `clients` of open_manager"
+                f" {what} requires: grant it in `clients` of open_manager, or of the"
+                " configuration file"
             )
         groups = rights.groups
         if groups is None or (right is None and group_id is None):

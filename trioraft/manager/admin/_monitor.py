@@ -174,14 +174,20 @@ class WriteLatency:
     """Recent samples of write latency for groups that this node leads."""
 
     KEPT: Final = 60
+    _AGE_MAX: Final = 120.0
+    """Seconds. Older samples are dropped, so that an idle node does not report a past slowdown."""
     _SAMPLE_TIMEOUT: Final = 1.0
     """Seconds. A slower write is reported as a problem instead of being sampled."""
 
     def __init__(self) -> None:
-        self._samples: deque[tuple[float, float, float]] = deque(maxlen=self.KEPT)
+        self._samples: deque[tuple[float, tuple[float, float, float]]] = deque(maxlen=self.KEPT)
 
     def __len__(self) -> int:
-        return len(self._samples)
+        return len(self._recent())
+
+    def _recent(self) -> list[tuple[float, float, float]]:
+        oldest = trio.current_time() - self._AGE_MAX
+        return [sample for taken, sample in self._samples if taken > oldest]
 
     def summary(self) -> dict[str, Stage]:
         """Return the latency of each stage.
@@ -192,7 +198,7 @@ class WriteLatency:
         return {
             name: Stage(statistics.median(times), max(times))
             for name, times in zip(
-                ("disk", "majority", "machine"), zip(*self._samples, strict=True), strict=False
+                ("disk", "majority", "machine"), zip(*self._recent(), strict=True), strict=False
             )
         }
 
@@ -219,7 +225,8 @@ class WriteLatency:
             # NB: each poll costs a task switch, so back off in proportion to the elapsed time.
             await trio.sleep(max(0.001, elapsed / 8))
         disk, majority, machine = (seconds or 0.0 for seconds in passed)
-        self._samples.append((disk, majority, max(0.0, machine - max(disk, majority))))
+        sample = (disk, majority, max(0.0, machine - max(disk, majority)))
+        self._samples.append((trio.current_time(), sample))
 
 
 @attrs.frozen

@@ -88,8 +88,8 @@ def node_report(manager: MultiRaftManager) -> Report:
             "log_memory": parts.node.log_memory,
         },
         "latency": {
-            "samples": len(monitor.stages),
             **{name: attrs.asdict(stage) for name, stage in monitor.stages.summary().items()},
+            "samples": len(monitor.stages),  # last, because samples may expire meanwhile
         },
         "snapshots": [
             {

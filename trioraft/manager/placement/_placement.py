@@ -194,8 +194,9 @@ class Placement:
     def _class_name(self, kind: type[StateMachine]) -> str:
         if untyped(kind) not in map(untyped, self._config.objects):
             raise ConfigError(
-                f"{repr_of(kind)} is not in `objects` of PlacementConfig on node {self._me}: add"
-                " it on every node that should host such groups"
+                f"{repr_of(kind)} is not in `objects` on node {self._me}: add it on every node"
+                " that should host such groups (in the configuration file, --objects or"
+                " PlacementConfig)"
             )
         return kind.__name__
 
