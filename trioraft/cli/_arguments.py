@@ -12,6 +12,7 @@ from typing import Any, Final
 from .._errors import ConfigError
 from .._paths import expand_home
 from .._types import NodeId
+from ..serve import duration
 
 _BETWEEN_PAIRS: Final = re.compile(r"[,;\s]+(?=\d+=)")
 
@@ -35,16 +36,23 @@ def count(text: str) -> int:
     raise argparse.ArgumentTypeError(f"{text!r} is not an integer of 0 or more")
 
 
-def seconds(text: str) -> float:
+def _duration(text: str) -> float:
+    """Read a number of seconds, or a duration as in a configuration file."""
     with suppress(ValueError):
-        if 0 <= (number := float(text)) <= 86400:
+        return float(text)
+    return duration(text)
+
+
+def seconds(text: str) -> float:
+    with suppress(ConfigError):
+        if 0 <= (number := _duration(text)) <= 86400:
             return number
     raise argparse.ArgumentTypeError(f"{text!r} is not a duration from 0 to 86400 seconds")
 
 
 def timeout(text: str, *, shortest: float = 0.001, longest: float = 86400) -> float:
-    with suppress(ValueError):
-        if shortest <= (number := float(text)) <= longest:
+    with suppress(ConfigError):
+        if shortest <= (number := _duration(text)) <= longest:
             return number
     raise argparse.ArgumentTypeError(
         f"{text!r} is not a number of seconds from {shortest:g} to {longest:.0f}"

@@ -33,7 +33,7 @@ async def run(options: Namespace) -> int:
                 "class": getattr(error, "class_name", type(error).__name__),
                 "text": getattr(error, "text", str(error)),
             }
-            print_error(f"{options.method}() raised {failure['class']}: {failure['text']}")
+            print_error(f"{options.method}() raised {failure['class']}: {failure['text']}", error)
             return finish(options, {"result": None, "error": failure}, [], EXIT_PROBLEM)
     if result is not None and not options.json:
         print_value(result)

@@ -49,9 +49,9 @@ def bounded(seconds: float, *, is_write: bool = False) -> Iterator[None]:
             yield
             return
     except NotLeaderError as error:
-        raise CommandError(str(error), EXIT_UNUSABLE) from None
+        raise CommandError(str(error), EXIT_UNUSABLE, error) from None
     except OutcomeUnknownError as error:
-        raise CommandError(str(error), EXIT_UNKNOWN if is_write else EXIT_UNUSABLE) from None
+        raise CommandError(str(error), EXIT_UNKNOWN if is_write else EXIT_UNUSABLE, error) from None
     text = f"no response within {seconds:g} s"
     if is_write:
         raise CommandError(f"{text}: the command may or may not be applied", EXIT_UNKNOWN)
@@ -89,7 +89,7 @@ async def open_object(
             if is_same or kind is Replicated or "feature level" in str(error):
                 raise
             text = f"group {group} is a {name}, and this command needs a {kind.__name__}"
-            raise CommandError(f"{text} ({error})", EXIT_UNUSABLE) from None
+            raise CommandError(f"{text} ({error})", EXIT_UNUSABLE, error) from None
 
 
 def _parse_group(group: str) -> GroupId | str:

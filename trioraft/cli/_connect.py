@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from .. import _discovery
 from .._discovery import Target, discover, split_addresses
-from .._errors import ConfigError, GroupNotFoundError, TransportError
+from .._errors import ConfigError, GroupNotFoundError, RaftError, TransportError
 from .._paths import absolute_path
 from .._types import GroupId, NodeId
 from ..client import Cluster, Connection, connect as connect_cluster, connect_node
@@ -216,3 +216,22 @@ async def at_member(options: Namespace) -> AsyncIterator[tuple[Connection, Group
         async with open_nodes(options) as cluster:
             group = await find_group(cluster, options.group)
             yield await cluster.any_of(group.nodes), group.id
+
+
+_ADVICE: Final = {
+    "away": "; is the node running, and is that its `bind_addr`? Set the address with {}",
+    "plain-text": "; pass your certificate directory with --certificates",
+    "no-tls": "; if the node does not use TLS, omit --certificates",
+    "wrong-cluster": "; pass its cluster id with --cluster, or another address as {}",
+}
+"""Advice to append to a `TransportError`, by its kind."""
+
+
+def with_advice(error: RaftError, address: str = "--node") -> str:
+    """Return the error's text and the next step. `address` is the argument that selects a node."""
+    if not isinstance(error, TransportError):
+        return str(error)
+    # A client of the whole cluster reports "away" whatever the reasons of the single nodes are.
+    if error.kind == "away" and "rejected by" in str(error):
+        return f"{error}; check --certificates and --cluster"
+    return f"{error}{_ADVICE.get(error.kind, '').format(address)}"

@@ -491,7 +491,7 @@ async def run(options: Namespace) -> int:
             reports.append(await inspect_directory(directory, deep=True, progress=progress))
         except StorageError as error:
             failures.append(str(error))
-            print_error(str(error))
+            print_error(str(error), error)
     cluster = compare(reports) if len(options.directories) > 1 else None
     count = sum(len(report.findings) for report in reports)
     if cluster is not None:

@@ -17,6 +17,7 @@ from .._errors import ConfigError, RaftError
 from ..objects import LeaseLostError, Lock
 from ._arguments import timeout, utf8
 from ._client import TIMEOUT, open_object
+from ._connect import with_advice
 from ._output import finish, print_error
 from ._parsing import Commands, add_online
 from ._process_group import StartError, run_command
@@ -49,13 +50,14 @@ async def run(options: Namespace) -> int:
                         stdout=sys.stderr.fileno() if options.json else None,
                     )
     except LeaseLostError as error:
-        print_error(f"{error}. The command {'was stopped' if status is None else 'has exited'}")
+        ending = "was stopped" if status is None else "has exited"
+        print_error(f"{error}. The command {ending}", error)
         outcome, code = "lost", EXIT_LOST
     except StartError as error:
         print_error(str(error))
         outcome, code = "failed", error.status
     except RaftError as error:
-        print_error(str(error))
+        print_error(with_advice(error), error)
         outcome, code = "failed", EXIT_FAILED
     else:
         if status is None:

@@ -7,13 +7,15 @@ that function in the module for its subject, and add its parser in that module's
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
 import platform
 import signal
 import sys
 from collections.abc import Sequence
+from contextvars import copy_context
 from inspect import iscoroutinefunction
-from typing import Final
+from typing import Final, NoReturn
 
 import trio
 
@@ -42,7 +44,16 @@ from . import (
     _serve,
     _sql,
 )
-from ._output import EXIT_PROBLEM, EXIT_UNUSABLE, CommandError, finish, print_error, progress
+from ._connect import with_advice
+from ._output import (
+    EXIT_PROBLEM,
+    EXIT_UNUSABLE,
+    CommandError,
+    errors_as_json,
+    finish,
+    print_error,
+    progress,
+)
 from ._parsing import EXIT_CODES_HELP
 
 _SUBJECTS: Final = (
@@ -72,42 +83,46 @@ _NOT_REACHED: Final = (
 )
 """Errors that mean bad usage, or something unreadable or unreachable: exit code 2."""
 
+_COMMAND_OPTIONS: Final = ("--node", "--cluster", "--certificates", "--insecure", "--json")
+"""Options that other tools take before the command."""
+
 _EXIT_BROKEN_PIPE: Final = 141
 """128 plus SIGPIPE, which Windows lacks."""
-
-_ADVICE: Final = {
-    "away": "; is the node running, and is that its `bind_addr`? Set the address with {}",
-    "plain-text": "; pass your certificate directory with --certificates",
-    "no-tls": "; if the node does not use TLS, omit --certificates",
-    "wrong-cluster": "; pass its cluster id with --cluster, or another address as {}",
-}
-"""Advice to append to a `TransportError`, by its kind."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command; return its exit code."""
+    words = list(sys.argv[1:] if arguments is None else arguments)
+    return copy_context().run(_run, words)
+
+
+def _run(arguments: list[str]) -> int:
     parser = _parser()
     if "_ARGCOMPLETE" in os.environ:  # invoked by the shell for tab completion
         import argcomplete
 
         argcomplete.autocomplete(parser)
-    arguments = list(sys.argv[1:] if arguments is None else arguments)
+    errors_as_json.set("--json" in itertools.takewhile("--".__ne__, arguments))
+    flag = arguments[0].partition("=")[0] if arguments else ""
+    if flag in _COMMAND_OPTIONS and "--version" not in arguments:
+        parser.error(f"options follow the command: trioraft COMMAND {flag} ...")
     options, unknown = parser.parse_known_args(arguments, argparse.Namespace(arguments=arguments))
     if unknown and "explain_unknown" in options:
-        print_error(options.explain_unknown(unknown))
+        text = options.explain_unknown(unknown)
+        print_error(text, ConfigError(text))
         return EXIT_UNUSABLE
     if unknown:
         parser.error(f"unrecognized arguments: {' '.join(unknown)}")
+    errors_as_json.set(getattr(options, "json", False))  # the flag may be abbreviated
     run = options.run
     try:
         code: int = trio.run(run, options) if iscoroutinefunction(run) else run(options)
         sys.stdout.flush()
     except CommandError as error:
-        print_error(str(error))
+        print_error(str(error), error.cause)
         return error.code
     except RaftError as error:
-        advice = _advice(error) if isinstance(error, TransportError) else ""
-        print_error(f"{error}{advice.format('--node' if 'node' in options else 'ADDRESS')}")
+        print_error(with_advice(error, "--node" if "node" in options else "ADDRESS"), error)
         # NB: from an online command, this error means that the node reported a disk problem.
         is_remote = isinstance(error, StorageError) and "insecure" in options
         return EXIT_UNUSABLE if isinstance(error, _NOT_REACHED) and not is_remote else EXIT_PROBLEM
@@ -127,11 +142,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return code
 
 
-def _advice(error: TransportError) -> str:
-    # A client of the whole cluster reports "away" whatever the reasons of the single nodes are.
-    if error.kind == "away" and "rejected by" in str(error):
-        return "; check --certificates and --cluster"
-    return _ADVICE.get(error.kind, "")
+class _Parser(argparse.ArgumentParser):
+    """Reports usage errors like all others. The parsers of the commands inherit this class."""
+
+    def error(self, message: str) -> NoReturn:
+        if not errors_as_json.get():
+            super().error(message)
+        print_error(message, ConfigError(message))
+        self.exit(EXIT_UNUSABLE)
 
 
 class _ShowVersion(argparse.Action):
@@ -158,7 +176,7 @@ class _ShowVersion(argparse.Action):
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = _Parser(
         prog="trioraft",
         description="Run, use and operate a trioraft cluster, and check its data directories.",
         epilog=EXIT_CODES_HELP,

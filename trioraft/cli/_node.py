@@ -134,7 +134,7 @@ async def _follow(options: Namespace) -> None:
         except (TransportError, OutcomeUnknownError) as error:
             if before is None:
                 raise
-            print_error(str(error))
+            print_error(str(error), error)
             await trio.sleep(options.interval)
 
 
@@ -582,7 +582,7 @@ async def forget_store(options: Namespace) -> int:
                     await other.call("forget-store", options.forgotten)
                 asked.append(node["node"])
             except TransportError as error:
-                print_error(str(error))
+                print_error(str(error), error)
                 missed.append(node["node"])
     asked.sort()
     text = f"node {options.forgotten} may rejoin with an empty disk (notified: {listed(asked)})"

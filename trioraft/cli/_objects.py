@@ -82,7 +82,7 @@ async def _find_all(cluster: Nodes) -> tuple[list[FoundGroup], list[NodeId]]:
         try:
             rows = await read_groups(await cluster.any_of([node_id]))
         except TransportError as error:
-            print_error(str(error))
+            print_error(str(error), error)
             missed.append(node_id)
             continue
         for row in rows:

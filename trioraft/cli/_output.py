@@ -10,6 +10,7 @@ import json
 import sys
 from argparse import Namespace
 from collections.abc import Collection, Iterable, Sequence
+from contextvars import ContextVar
 from typing import Any, Final
 
 from .._errors import RaftError, printable
@@ -28,16 +29,20 @@ NONE: Final = "-"
 JSON_VERSION: Final = 1
 """Incremented when a field is removed or changes its meaning, but not when one is added."""
 
+errors_as_json: Final = ContextVar("errors_as_json", default=False)
+"""Whether the running command has ``--json``."""
+
 
 class RefusedError(RaftError):
     """The command declined to act. The message says why, and what to do."""
 
 
 class CommandError(RaftError):
-    """A failure with a specific exit code."""
+    """A failure with a specific exit code. `cause` is the library's error, if there was one."""
 
-    def __init__(self, text: str, code: int) -> None:
+    def __init__(self, text: str, code: int, cause: RaftError | None = None) -> None:
         super().__init__(text)
+        self.cause: Final = cause
         self.code: Final = code
 
 
@@ -75,8 +80,15 @@ def print_stderr(text: str) -> None:
     sys.stderr.write(printable(text) + "\n")
 
 
-def print_error(text: str) -> None:
-    print_stderr(f"trioraft: {text}")
+def print_error(text: str, cause: Exception | None = None) -> None:
+    """Print an error to standard error: as text, or as one line of JSON with ``--json``."""
+    if not errors_as_json.get():
+        print_stderr(f"trioraft: {text}")
+        return
+    # Only the library's public classes have names that a script can rely on.
+    names = (kind.__name__ for kind in type(cause).__mro__ if issubclass(kind, RaftError))
+    name = next((each for each in names if hasattr(sys.modules["trioraft"], each)), None)
+    print_stderr(json.dumps({"version": JSON_VERSION, "error": {"class": name, "text": text}}))
 
 
 def finish(

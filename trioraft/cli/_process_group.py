@@ -29,7 +29,10 @@ class StartError(Exception):
     """The command could not be started. `status` is what a shell would return."""
 
     def __init__(self, program: str, error: OSError) -> None:
-        super().__init__(f"cannot run {program!r}: {error.strerror or error}")
+        text = f"cannot run {program!r}: {error.strerror or error}"
+        if isinstance(error, FileNotFoundError) and " " in program:
+            text += "; no shell is used: pass separate words, or run `sh -c 'COMMAND'`"
+        super().__init__(text)
         self.status: Final = 127 if isinstance(error, FileNotFoundError) else 126
 
 

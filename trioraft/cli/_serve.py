@@ -47,7 +47,7 @@ def serve(options: Namespace) -> int:
         if config.log_format == "json":
             logging.getLogger("trioraft.node").error("%s", error)
         else:
-            print_error(str(error))
+            print_error(str(error), error)
         is_unusable = isinstance(error, ConfigError | StorageError | TransportError)
         return EXIT_UNUSABLE if is_unusable else EXIT_PROBLEM
     return EXIT_OK

@@ -22,3 +22,4 @@ from ._objects import import_objects as import_objects
 from ._process import run_node as run_node
 from ._settings import Setting as Setting
 from ._sources import Override as Override, nearest_key as nearest_key
+from ._values import duration as duration
