@@ -97,6 +97,12 @@ async def test_what_works_on_a_member_stays_silent():
     assert list(inspect.signature(tally.add).parameters) == ["name"]
 
 
+def test_the_type_of_a_client_object_opens_another():
+    first = make_stub(Tally)
+    assert type(make_stub(type(first))) is type(first)
+    assert first.__class__ is Tally
+
+
 def test_a_client_does_not_run_the_metaclass_of_the_user():
     class Registry(abc.ABCMeta):
         def __new__(cls, name, bases, namespace, *, key):

@@ -23,13 +23,13 @@ from ._remote import Remote, proxy_class
 P = ParamSpec("P")
 
 
-def _node_of(manager: object) -> MultiRaftManager:
+def _node_of(given: object) -> MultiRaftManager:
     """Return the manager itself, or the one behind a proxy."""
-    node = manager._target if isinstance(manager, Remote) else manager
+    node = given._target if isinstance(given, Remote) else given
     if not isinstance(node, MultiRaftManager):
         raise ConfigError(
             "only a node has a status page: pass the manager that `with` or `async with`"
-            f" open_manager(...) yields, not {repr_of(manager)}"
+            f" open_manager(...) yields, not {repr_of(given)}"
         )
     return node
 
@@ -46,7 +46,7 @@ def _server_on_either_loop(
                     "this node was opened for blocking code: write `with"
                     " trioraft.blocking.open_http(...)`"
                 )
-            return manager._like(server) if isinstance(manager, Remote) else server
+            return proxy._like(server) if isinstance(proxy := manager, Remote) else server
 
         return Opening("open_http", make)
 
@@ -68,13 +68,13 @@ def _server_for_blocking_code(
         block, and yield its URL. Arguments and errors are those of `trioraft.open_http`.
         """
         node = _node_of(manager)
-        if not isinstance(manager, BlockingRemote):
+        if not isinstance(proxy := manager, BlockingRemote):
             raise TypeError(
                 "this node was opened on Trio or asyncio: write `async with"
                 " trioraft.open_http(...)`"
             )
         server = function(node, *args, **kwargs)
-        return proxy_class(_BlockingServer, type(server))(manager._bridge, server)
+        return proxy_class(_BlockingServer, type(server))(proxy._bridge, server)
 
     signature = inspect.signature(function)
     first, *others = signature.parameters.values()
@@ -92,16 +92,14 @@ def _app_on_any_loop(
     @functools.wraps(function)
     def make(manager: object, *args: P.args, **kwargs: P.kwargs) -> web.AsgiApp:
         create = partial(function, _node_of(manager), *args, **kwargs)
-        if not isinstance(manager, Remote):
-            return create()
-        return _bridged(manager, manager._call(create, is_async=False))
+        return _bridged(manager, create) if isinstance(manager, Remote) else create()
 
     return make
 
 
-def _bridged(manager: Remote, app: web.AsgiApp) -> web.AsgiApp:
-    """Return an application for asyncio servers that runs `app` in the node's loop."""
-    bridge = manager._bridge
+def _bridged(proxy: Remote, create: Callable[[], web.AsgiApp]) -> web.AsgiApp:
+    """Return an application for asyncio servers that runs the created one in the node's loop."""
+    bridge, app = proxy._bridge, proxy._call(create, is_async=False)
 
     async def bridged(scope: MutableMapping[str, Any], receive: Any, send: Any) -> None:
         if scope["type"] != "http":  # a lifespan does not involve the node, and may outlast it

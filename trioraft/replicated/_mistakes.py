@@ -93,6 +93,8 @@ def _per_class(function: F) -> F:
 @_per_class
 def stub_class(kind: type[T]) -> type[T]:
     """Return the class for a client's object: a subclass that passes for `kind`."""
+    if issubclass(kind, _Stub):  # the `type` of another client object
+        return kind
     if type(kind) not in (type, abc.ABCMeta):
         return kind  # the user's metaclass may register, count or reject subclasses
     namespace = {name: getattr(kind, name) for name in ("__module__", "__qualname__", "__doc__")}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 import trio
 
@@ -11,8 +13,6 @@ from trioraft.manager.placement._placement import Placement
 from trioraft.objects import Counter, Map, Queue, Set, library_method
 
 from .test_placement import placing, settle
-
-pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 
 class Accounts(Replicated):
@@ -44,7 +44,7 @@ def limits(cluster, group):
     return {node.group(group.id).machine._trioraft.quota for node in cluster.running()}
 
 
-async def test_a_new_group_has_its_quota_when_it_is_returned():
+async def test_a_new_group_has_its_quota_when_it_is_returned(autojump_clock):
     async with placing(3, placement=with_quotas({1: 1000, 2: 1000, 3: 1000})) as cluster:
         manager = cluster.nodes[1].up
         for kind in (Set, Queue, Plans, Map):
@@ -54,7 +54,7 @@ async def test_a_new_group_has_its_quota_when_it_is_returned():
             await made.put("key", "x" * 1000)
 
 
-async def test_classes_without_quotas_are_left_alone():
+async def test_classes_without_quotas_are_left_alone(autojump_clock):
     async with placing(3, placement=with_quotas({1: 1, 2: 1, 3: 1})) as cluster:
         manager = cluster.nodes[1].up
         assert (
@@ -65,16 +65,17 @@ async def test_classes_without_quotas_are_left_alone():
         assert {node.group(accounts.id).machine.calls for node in cluster.running()} == {0}
 
 
-async def test_replicas_agree_although_the_nodes_differ():
+async def test_replicas_agree_although_the_nodes_differ(autojump_clock):
     async with placing(3, placement=with_quotas({1: 1000, 2: 2000, 3: None})) as cluster:
-        groups = [await cluster.nodes[1].up.create_group(f"g{i}", Map) for i in range(6)]
-        await settle(cluster)
-        found = [limits(cluster, group) for group in groups]
-        assert all(len(each) == 1 for each in found)
-        assert set.union(*found) == {1000, 2000, None}, "every node led a group first"
+        seen, names = set(), map(str, itertools.count())
+        while seen != {1000, 2000, None}:  # until every node has been a group's first leader
+            group = await cluster.nodes[1].up.create_group(f"g{next(names)}", Map)
+            await settle(cluster)
+            [limit] = limits(cluster, group)
+            seen.add(limit)
 
 
-async def test_existing_groups_keep_their_quota_through_restarts_and_moves():
+async def test_existing_groups_keep_their_quota_through_restarts_and_moves(autojump_clock):
     quotas = {}
     async with placing(4, started=[1, 2, 3], placement=with_quotas(quotas)) as cluster:
         old = await cluster.nodes[1].up.create_group("old", Map)
@@ -95,7 +96,7 @@ async def test_existing_groups_keep_their_quota_through_restarts_and_moves():
 
 
 @pytest.mark.parametrize("has_set", [False, True])
-async def test_the_first_leader_crashes(monkeypatch, has_set):
+async def test_the_first_leader_crashes(autojump_clock, monkeypatch, has_set):
     """Its successor sets the quota only if it is still missing."""
     original, first = Placement._set_quota, []
 
