@@ -9,6 +9,8 @@ task.
 
 - Clients cannot crowd out peers. They have separate connection slots, and their in-flight requests
   are bounded by count and size. One client may use a quarter of each limit.
+- Buffers do not multiply with the number of clients. Beyond a small allowance per connection,
+  incomplete requests and unsent responses share one `Buffers` budget.
 - The reader yields regularly, so that one client cannot starve the others.
 - A failing request does not affect other requests.
 - A request is cancelled when the client cancels it or disconnects.
@@ -18,7 +20,9 @@ task.
 
 from __future__ import annotations
 
+import enum
 import logging
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -71,6 +75,31 @@ _TASKS_PER_CHECKPOINT: Final = 32
 """Request tasks started between checkpoints, approximately."""
 _PING_BODY: Final = PING[FRAME_HEADER_SIZE:]
 _PONG_BODY: Final = PONG[FRAME_HEADER_SIZE:]
+_ALLOWANCE: Final = 64 << 10
+"""Bytes that a connection may buffer in each direction even if `Buffers` is exhausted."""
+_OVERDRAFTS: Final = 2
+"""Connections that may finish receiving a large frame although `Buffers` is exhausted."""
+
+
+class ClientRole(enum.IntEnum):
+    """What a client says that it is, in the incarnation field of its `Hello`. Each role has its own
+    limits, so that applications cannot lock out the others.
+    """
+
+    APPLICATION = 0
+    OPERATOR = 1
+    NODE = 2
+
+
+@attrs.define
+class Buffers:
+    """The bytes that several connections have buffered, with a limit for each direction."""
+
+    bytes_max: int
+    incoming: int = 0
+    outgoing: int = 0
+    overdraft: trio.Semaphore = attrs.Factory(lambda: trio.Semaphore(_OVERDRAFTS))
+    """Without it, incomplete frames could hold the whole budget and wait for each other."""
 
 
 class CallLink:
@@ -83,7 +112,9 @@ class CallLink:
         frame_bytes_max: int,
         read_timeout: float,
         write_timeout: float,
+        buffers: Buffers | None = None,
     ) -> None:
+        self._buffers = buffers or Buffers(sys.maxsize)
         self.frame_bytes_max: Final = frame_bytes_max
         """The largest body in both directions."""
         self._stream = stream
@@ -110,6 +141,9 @@ class CallLink:
                     nursery.start_soon(self._run_part, part, nursery)
         finally:
             end = self._finish("closed", "this end has closed the connection")
+            self._buffers.outgoing -= self._size
+            self._size = 0
+            self._queue.clear()
             await trio.aclose_forcefully(self._stream)
         return end
 
@@ -142,9 +176,16 @@ class CallLink:
 
     def put(self, frame: bytes) -> None:
         """Queue a frame. It is dropped if the connection ends first."""
-        self._queue.append(frame)
-        self._size += len(frame)
-        self._wakeup.set()
+        if self.end is None:
+            self._queue.append(frame)
+            self._size += len(frame)
+            self._buffers.outgoing += len(frame)
+            self._wakeup.set()
+
+    def can_buffer(self, size: int) -> bool:
+        """Whether the shared budget has capacity for another frame."""
+        buffers = self._buffers
+        return buffers.outgoing < buffers.bytes_max or self._size + size <= _ALLOWANCE
 
     @property
     def waiting_bytes(self) -> int:
@@ -171,6 +212,7 @@ class CallLink:
                 if scope.cancelled_caught:
                     raise TransportError("write-timeout", None, "the other end does not read")
                 self._size -= len(data)
+                self._buffers.outgoing -= len(data)
                 self._drained.set()
 
     def _take(self) -> bytes:
@@ -201,18 +243,45 @@ class CallLink:
         while (body := self._frames.next_frame()) in (None, _PONG_BODY):
             if body is not None:
                 continue  # a pong only resets the read timeout
-            with trio.move_on_after(self._read_timeout) as scope:
-                data = await self._stream.receive_some(_RECEIVE_BYTES)
-            if scope.cancelled_caught:
-                text = f"no data from the other end for {self._read_timeout:g} s"
-                raise TransportError("read-timeout", None, text)
-            if not data:
-                if self._frames.buffered:
-                    raise WireError("the connection closed in the middle of a frame")
+            if self._frames.buffered > _ALLOWANCE:
+                return await self._receive_large()
+            if not await self._fill():
                 return None
-            self._frames.feed(data)
-            self._taken = 1
         return body
+
+    async def _receive_large(self) -> bytes:
+        """Return a frame that has begun to arrive, and count it against the shared budget."""
+        buffers, counted, has_overdraft = self._buffers, 0, False
+        with trio.CancelScope() as scope:
+            try:
+                while (body := self._frames.next_frame()) is None:
+                    if buffers.incoming >= buffers.bytes_max and not has_overdraft:
+                        # Others wait for the overdraft too, so a slow sender must not keep it.
+                        scope.relative_deadline = self._read_timeout
+                        await buffers.overdraft.acquire()
+                        has_overdraft = True
+                    await self._fill()
+                    buffers.incoming += self._frames.buffered - counted
+                    counted = self._frames.buffered
+                return body
+            finally:
+                buffers.incoming -= counted
+                if has_overdraft:
+                    buffers.overdraft.release()
+        raise TransportError("read-timeout", None, "a large request did not arrive in time")
+
+    async def _fill(self) -> bool:
+        """Read from the stream once. Return False if it has ended between two frames."""
+        with trio.move_on_after(self._read_timeout) as scope:
+            data = await self._stream.receive_some(_RECEIVE_BYTES)
+        if scope.cancelled_caught:
+            text = f"no data from the other end for {self._read_timeout:g} s"
+            raise TransportError("read-timeout", None, text)
+        if not data and self._frames.buffered:
+            raise WireError("the connection closed in the middle of a frame")
+        self._frames.feed(data)
+        self._taken = 1
+        return bool(data)
 
     async def ping(self, interval: float, _nursery: trio.Nursery) -> None:
         """Send a ping every `interval` seconds until cancelled. Clients pass this to `run`."""
@@ -360,6 +429,7 @@ class InboundCalls:
                 raise OutcomeUnknownError(
                     "the client reads responses too slowly, so this result was dropped"
                 )
+            self._check_buffers(frame)
         except RaftError as error:
             self.send_error(number, size, error)
             return
@@ -428,6 +498,7 @@ class InboundCalls:
             value = await self._service.call(self._caller, method, request.arguments, send)
             frame = encode_call(Answer(number, value))
             self._check_size(frame, f"the result of {method!r}")
+            self._check_buffers(frame)
             return frame
         except RaftError as error:
             failure = error
@@ -441,6 +512,13 @@ class InboundCalls:
         size, limit = len(frame) - FRAME_HEADER_SIZE, self._link.frame_bytes_max
         if size > limit:
             raise ResultError(f"{what} has {size} bytes; the frame limit is {limit}")
+
+    def _check_buffers(self, frame: bytes) -> None:
+        if not self._link.can_buffer(len(frame)):
+            raise OutcomeUnknownError(
+                f"the clients of node {self._node_id} read responses too slowly, so this result was"
+                " dropped (client_bytes_max)"
+            )
 
     async def _send_part(self, number: int, in_flight: _InFlight, data: bytes) -> None:
         """Send one part of a stream, once the client has credit for it."""

@@ -318,13 +318,20 @@ class RpcServerConfig:
     max_connections_per_addr: int = attrs.field(default=5, validator=whole(3, 64))
     """The limit per peer: control, append, and the rest for snapshots."""
 
-    unauthenticated_connections_max: int = attrs.field(default=64, validator=whole(1, 1 << 16))
+    unauthenticated_connections_max: int = attrs.field(default=1024, validator=whole(1, 1 << 16))
     """The limit on connections that have not completed the handshake. Beyond it, the oldest is
-    closed.
+    closed. More than 64 are allowed only up to an eighth of the descriptor limit.
     """
 
-    clients_max: int = attrs.field(default=64, validator=whole(0, 1 << 16))
-    """The limit on client connections, which do not count towards `max_connections`."""
+    clients_max: int = attrs.field(default=2048, validator=whole(0, 1 << 16))
+    """The limit on client connections, which do not count towards `max_connections`. Clients are
+    also rejected when the process is close to its descriptor limit.
+    """
+
+    clients_reserved: int = attrs.field(default=16, validator=whole(0, 1024))
+    """Connections beyond `clients_max` for operators, such as the command line. Nodes that call
+    groups on this one have as many again.
+    """
 
     client_requests_max: int = attrs.field(default=4096, validator=whole(4, 1 << 20))
     """The limit on in-flight requests of all clients; one client may use a quarter. Further
@@ -357,7 +364,7 @@ class RpcServerConfig:
     tcp_nodelay: bool = attrs.field(default=True, validator=truth)
     """Disable Nagle's algorithm for responses. TCP only."""
 
-    backlog: int = attrs.field(default=128, validator=whole(1, 1 << 16))
+    backlog: int = attrs.field(default=1024, validator=whole(1, 1 << 16))
     """The listen backlog of the socket."""
 
     insecure: bool = attrs.field(default=False, validator=truth)

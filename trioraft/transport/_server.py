@@ -8,6 +8,7 @@ as a peer (`_inbound`) or a client (`_calls`).
 - A peer's new control or append connection replaces the previous one, which is usually half-open.
   Snapshot connections do not replace each other.
 - A peer's newer incarnation closes all connections of the older one.
+- Applications leave slots and descriptors for operators and for nodes (`ClientRole`).
 - TLS is detected from the first three bytes. A plain handshake is shorter than 64 KiB, so its third
   byte is 0; that of a TLS record is 1 or 3.
 - A corrupt frame ends the connection, because the stream has no marker to resynchronize on. A
@@ -39,7 +40,7 @@ from ..wire import (
     Settings,
     decode_hello,
 )
-from ._calls import CallLink, InboundCalls, Load
+from ._calls import Buffers, CallLink, ClientRole, InboundCalls, Load
 from ._config import AnyAddress, RpcServerConfig, UnixAddress, check_protected, parse_address
 from ._contract import (
     Acceptor,
@@ -80,6 +81,9 @@ unauthenticated connections are allowed.
 """
 _UNAUTHENTICATED_MIN: Final = 8
 """Unauthenticated connections that are always allowed, since peers start out as such."""
+_UNAUTHENTICATED_MODEST: Final = 64
+"""Beyond this number, unauthenticated connections may take only a share of the descriptors."""
+_DESCRIPTOR_SHARE: Final = 8
 _PER_PEER: Final = 4
 """Descriptors per peer, excluding snapshots: two connections in each direction."""
 
@@ -116,11 +120,11 @@ def _limit() -> float:
     return resource_limit("RLIMIT_NOFILE")
 
 
-def _is_reserved(newest: trio.abc.Stream) -> bool:
-    """Return whether a new connection uses one of the reserved descriptors."""
+def _is_reserved(newest: trio.abc.Stream, more: float = 0) -> bool:
+    """Return whether a new connection uses a reserved descriptor, or one of `more` below those."""
     taken = socket_below(newest)
     # NB: the system gives the lowest free number, so all lower ones are taken.
-    return taken is not None and taken.fileno() >= _limit() - DESCRIPTORS_RESERVED
+    return taken is not None and taken.fileno() >= _limit() - DESCRIPTORS_RESERVED - more
 
 
 class ServedNode(Protocol):
@@ -148,6 +152,9 @@ class _Caller:
     hello: Hello | None = None
     client: str | None = None
     """See `Caller.name`."""
+    role: ClientRole = ClientRole.APPLICATION
+    is_extra: bool = False
+    """Whether it is a client beyond `clients_max`."""
     is_closed: bool = False
 
     def close(self) -> None:
@@ -177,7 +184,9 @@ class RpcServer(Acceptor):
         self._unauthenticated: dict[_Caller, None] = {}
         self._callers: dict[NodeId, dict[_Caller, None]] = {}
         self._clients: dict[_Caller, None] = {}
-        self._client_load = Load()
+        self._loads = {role: Load() for role in ClientRole}
+        self._client_load = self._loads[ClientRole.APPLICATION]
+        self._buffers = {role: Buffers(config.client_bytes_max) for role in ClientRole}
         self._newest: dict[NodeId, tuple[str, int]] = {}
         self._counters: dict[NodeId, InboundCounters] = {}
         self._refusals: Counter[str] = Counter()
@@ -276,7 +285,8 @@ class RpcServer(Acceptor):
         """Return the limit on unauthenticated connections, which is lower if descriptors are
         scarce.
         """
-        most = self._config.unauthenticated_connections_max
+        share = max(_UNAUTHENTICATED_MODEST, _limit() / _DESCRIPTOR_SHARE)
+        most = int(min(self._config.unauthenticated_connections_max, share))
         return min(most, _UNAUTHENTICATED_MIN) if _is_reserved(newest) else most
 
     def _evict(self, caller: _Caller) -> None:
@@ -524,10 +534,9 @@ class RpcServer(Acceptor):
                 caller.client = who.name if who is not None and who.kind == "client" else None
         if refusal is None and self._node.service is None:
             refusal = "unknown-lane", "this node does not accept clients"
-        elif refusal is None and len(self._clients) >= config.clients_max:
-            refusal = "busy", f"all {config.clients_max} client slots are in use (clients_max)"
-        elif refusal is None and _is_reserved(stream):
-            refusal = "busy", "this process is almost out of file descriptors (ulimit -n)"
+        elif refusal is None:
+            caller.role = self._role_of(caller, hello)
+            refusal = self._find_slot(stream, caller)
         if refusal is not None:
             await self._reject(stream, caller, hello, refusal)
             return False
@@ -541,6 +550,33 @@ class RpcServer(Acceptor):
         await answer(stream, Identity(me.cluster_id, me.node_id, NO_STORE, 0, settings), None)
         return True
 
+    def _role_of(self, caller: _Caller, hello: Hello) -> ClientRole:
+        """Return the role that a client claims, if its certificate permits that."""
+        if hello.incarnation == ClientRole.NODE and caller.client is None:
+            return ClientRole.NODE
+        if hello.incarnation == ClientRole.OPERATOR:
+            is_operator = getattr(self._node.service, "is_operator", None)
+            if caller.client is None or (is_operator is not None and is_operator(caller.client)):
+                return ClientRole.OPERATOR
+        return ClientRole.APPLICATION
+
+    def _find_slot(self, stream: trio.abc.Stream, caller: _Caller) -> tuple[str, str] | None:
+        """Return the rejection for a client that exceeds a connection limit, or None."""
+        config = self._config
+        is_application = caller.role is ClientRole.APPLICATION
+        caller.is_extra = len(self._clients) >= config.clients_max
+        if caller.is_extra:
+            text = f"all {config.clients_max} client slots are in use (clients_max)"
+            if is_application or not config.clients_max:
+                return "busy", text
+            taken = sum(each.is_extra and each.role is caller.role for each in self._clients)
+            if taken >= config.clients_reserved:
+                return "busy", f"{text}, and so are the {taken} reserved ones (clients_reserved)"
+        spare = min(2 * config.clients_reserved, _limit() / _DESCRIPTOR_SHARE)
+        if _is_reserved(stream, spare if is_application else 0):
+            return "busy", "this process is almost out of file descriptors (ulimit -n)"
+        return None
+
     async def _serve_client(self, stream: trio.abc.Stream, caller: _Caller) -> None:
         config, service = self._config, self._node.service
         if service is None:
@@ -550,6 +586,7 @@ class RpcServer(Acceptor):
             frame_bytes_max=config.frame_bytes_max,
             read_timeout=config.read_timeout,
             write_timeout=config.write_timeout,
+            buffers=self._buffers[caller.role],
         )
         calls = InboundCalls(
             link,
@@ -557,7 +594,7 @@ class RpcServer(Acceptor):
             service,
             node_id=self._node.identity.node_id,
             config=config,
-            total=self._client_load,
+            total=self._loads[caller.role],
             repeats=self._repeats,
         )
         end = await calls.run()

@@ -56,6 +56,11 @@ class Access:
             )
         raise self.rejection(client)
 
+    def is_operator(self, client: str) -> bool:
+        """Whether a client may see or operate the whole node."""
+        rights = self._clients.get(client, _READER)
+        return rights.groups is None and not rights.may.isdisjoint(("read", "operate"))
+
     def check_lookup(self, client: str, target: Any) -> frozenset[GroupId | str] | None:
         """Check a lookup in the directory, by name or id.
 

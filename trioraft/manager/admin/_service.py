@@ -414,6 +414,10 @@ class NodeService:
     def __init__(self, manager: MultiRaftManager, clients: Mapping[str, Rights]) -> None:
         self._manager, self._access = manager, Access(manager, clients)
 
+    def is_operator(self, client: str) -> bool:
+        """Whether the client with this name may use the reserved connections."""
+        return self._access.is_operator(client)
+
     async def call(
         self, caller: Caller, method: str, arguments: Sequence[Any], send: SendPiece | None
     ) -> Any:
