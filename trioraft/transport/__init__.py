@@ -40,7 +40,7 @@ network).
 
 from __future__ import annotations
 
-from ._calls import CallLink as CallLink
+from ._calls import CallLink as CallLink, ClientRole as ClientRole
 from ._config import (
     Address as Address,
     AnyAddress as AnyAddress,
@@ -74,7 +74,7 @@ from ._server import (
     ServedNode as ServedNode,
     warn_of_low_limit as warn_of_low_limit,
 )
-from ._tcp import TcpTransport as TcpTransport, open_stream as open_stream
+from ._tcp import TcpTransport as TcpTransport, look_up as look_up, open_stream as open_stream
 from ._tls import (
     Credentials as Credentials,
     PeerName as PeerName,

@@ -194,7 +194,7 @@ _limiters: Final = trio.lowlevel.RunVar[WeakValueDictionary[str, trio.CapacityLi
 )
 
 
-async def _look_up(address: Address) -> list[str]:
+async def look_up(address: Address) -> list[str]:
     """Resolve a host to its IP addresses.
 
     An unresponsive DNS server can block a thread for 30 seconds or more. So each name gets at most
@@ -220,7 +220,7 @@ async def _look_up(address: Address) -> list[str]:
 
 
 async def _dial(address: Address) -> trio.SocketStream:
-    *others, last = await _look_up(address)
+    *others, last = await look_up(address)
     for host in others:
         with trio.move_on_after(_NEXT_SECONDS), suppress(OSError):
             return await _connect(host, address.port)
