@@ -20,6 +20,7 @@ from .._errors import (
     NotAllowedError,
     PlacementError,
     TransportError,
+    check_flag,
     check_kind,
     repr_of,
 )
@@ -56,6 +57,7 @@ async def connect(
     calls_max: int = 4096,
     config: TcpTransportConfig | None = None,
     network: MemoryNetwork | None = None,
+    operator: bool = False,
 ) -> AsyncIterator[Cluster]:
     """Connect to a cluster as a client, for the duration of the block::
 
@@ -87,6 +89,9 @@ async def connect(
             without TLS. By default, a connection is dropped after 4 seconds of silence.
         network: an in-memory network, for tests. Use the addresses that the nodes have for each
             other, or ``node-1:1`` for node 1.
+        operator: use the connections that nodes reserve for operators, so that an administrative
+            tool works when applications have used up `clients_max`. With TLS, this needs the
+            ``read`` or ``operate`` right on all groups.
 
     Raises:
         ConfigError: an address is malformed, a certificate is invalid, or a remote address is used
@@ -110,6 +115,7 @@ async def connect(
     check_kind("cluster_id", cluster_id, str)
     check_kind("config", config, TcpTransportConfig)
     check_kind("tls", tls, TlsConfig)
+    check_flag("operator", operator)
     config = config or DEFAULT_CONFIG
     starting_until = trio.current_time() + wait
     while True:
@@ -122,7 +128,7 @@ async def connect(
             target = Target(tuple(addresses or ()), cluster_id or "", None, "argument")
         if target.certificates is not None:
             tls = TlsConfig(*(target.certificates / name for name in FILES))
-        dial = partial(connect_node, tls=tls, config=config, network=network)
+        dial = partial(connect_node, tls=tls, config=config, network=network, operator=operator)
         cluster = Cluster(
             list(dict.fromkeys(target.addresses)),
             partial(dial, cluster_id=target.cluster_id),

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 import os
+import random
 import socket
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeAlias
 
 import trio
 
@@ -19,7 +20,9 @@ from .._types import GroupKey, NodeId
 from .._wakeup import Wakeup
 from ..sessions import Waiter
 from ..transport import (
+    Address,
     CallLink,
+    ClientRole,
     Credentials,
     MemoryNetwork,
     Reply,
@@ -30,6 +33,7 @@ from ..transport import (
     check_protected,
     distrust,
     greet,
+    look_up,
     open_stream as _open_stream,
     parse_address,
 )
@@ -54,6 +58,11 @@ from ..wire import (
 _WINDOW: Final = 8
 """The flow-control window: how many parts of a stream may be buffered for the reader."""
 
+_NEXT_ADDRESS_DELAY: Final = 0.25
+"""Seconds before the next IP address of a name is tried as well, as in RFC 8305."""
+
+_Opener: TypeAlias = Callable[[], Awaitable[trio.abc.Stream]]
+
 DEFAULT_CONFIG: Final = TcpTransportConfig(connect_timeout=5, ping_interval=1, read_timeout=4)
 """The timeouts for calls of replicated objects, which should leave a silent node quickly."""
 
@@ -67,17 +76,20 @@ async def connect_node(
     tls: TlsConfig | None = None,
     config: TcpTransportConfig | None = None,
     network: MemoryNetwork | None = None,
+    operator: bool = False,
 ) -> AsyncIterator[Connection]:
     """Connect to one node for the duration of the block.
 
     Args:
-        address: ``host:port`` or ``unix:/path``.
+        address: ``host:port`` or ``unix:/path``. Of a name with several IP addresses, the first to
+            complete the handshake is used.
         cluster_id: the expected cluster; a node of another cluster rejects the connection. An empty
             string matches any cluster, but only for local clients and clients with a certificate.
         node_id: the expected node; any other rejects the connection. 0 matches any node.
         tls: the client's certificate, required if the node uses TLS.
         config: supplies the timeouts, and `insecure`, which allows a remote address without TLS.
         network: an in-memory network, for tests.
+        operator: see `connect`.
 
     Raises:
         ConfigError: the address is malformed, a certificate is invalid, or a remote address is used
@@ -94,38 +106,62 @@ async def connect_node(
         check_protected(parsed, config, is_encrypted=tls is not None)
     credentials = None if tls is None else await trio.to_thread.run_sync(Credentials, tls)
 
-    async def open_stream() -> trio.abc.Stream:
+    async def resolve() -> list[_Opener]:
         if network is not None:
-            return await network.dial_client(address)
-        return await _open_stream(parse_address(address))
+            return [partial(network.dial_client, address)]
+        if not isinstance(parsed, Address):
+            return [partial(_open_stream, parse_address(address))]
+        hosts = _shuffled(await look_up(parsed))
+        return [partial(_open_stream, Address(host, parsed.port)) for host in hosts]
 
     if isinstance(parsed, UnixAddress):
         credentials = None
-    hello = Hello(cluster_id, 0, node_id, NO_STORE, 0, CLIENT)
-    async with _connect(open_stream, address, credentials, hello, config) as connection:
+    role = ClientRole.OPERATOR if operator else ClientRole.APPLICATION
+    hello = Hello(cluster_id, 0, node_id, NO_STORE, role.value, CLIENT)
+    async with _connect(resolve, address, credentials, hello, config) as connection:
         yield connection
 
 
+def _shuffled(hosts: list[str]) -> list[str]:
+    """Return IP addresses in random order, except that the resolver's preferred family comes first.
+
+    This spreads clients over the nodes of a name, and lets one that reconnects reach another node.
+    """
+    shuffled = random.Random().sample(hosts, len(hosts))
+    return sorted(shuffled, key=lambda host: (":" in host) != (":" in hosts[0]))
+
+
 def connect_peer(
-    open_stream: Callable[[], Awaitable[trio.abc.Stream]],
-    address: str,
-    cluster_id: str,
-    node_id: NodeId,
+    open_stream: _Opener, address: str, cluster_id: str, node_id: NodeId
 ) -> AbstractAsyncContextManager[Connection]:
     """Like `connect_node`, for a node whose transport opens and secures the stream."""
-    hello = Hello(cluster_id, 0, node_id, NO_STORE, 0, CLIENT)
-    return _connect(open_stream, address, None, hello, DEFAULT_CONFIG)
+
+    async def resolve() -> list[_Opener]:
+        return [open_stream]
+
+    hello = Hello(cluster_id, 0, node_id, NO_STORE, ClientRole.NODE.value, CLIENT)
+    return _connect(resolve, address, None, hello, DEFAULT_CONFIG)
 
 
 @asynccontextmanager
 async def _connect(
-    open_stream: Callable[[], Awaitable[trio.abc.Stream]],
+    resolve: Callable[[], Awaitable[list[_Opener]]],
     address: str,
     credentials: Credentials | None,
     hello: Hello,
     config: TcpTransportConfig,
 ) -> AsyncIterator[Connection]:
-    stream, welcome = await _dial(open_stream, address, credentials, hello, config.connect_timeout)
+    timeout = config.connect_timeout
+    try:
+        with trio.fail_after(timeout):
+            openers = await resolve()
+    except (OSError, UnicodeError) as error:
+        text = f"{address} cannot be reached: {_reason(error)}"
+        raise TransportError("away", None, text) from None
+    except trio.TooSlowError:
+        raise TransportError("away", None, f"the DNS lookup of {address} timed out") from None
+    dials = [partial(_dial, each, address, credentials, hello, timeout) for each in openers]
+    stream, welcome = await (dials[0]() if len(dials) == 1 else _race(dials))
     link = CallLink(
         stream,
         frame_bytes_max=welcome.settings.frame_bytes_max,
@@ -137,8 +173,40 @@ async def _connect(
         yield connection
 
 
+async def _race(
+    dials: Sequence[Callable[[], Awaitable[tuple[trio.abc.Stream, Welcome]]]],
+) -> tuple[trio.abc.Stream, Welcome]:
+    """Start the attempts one after another, and return the first to complete its handshake. A TCP
+    connection alone proves nothing, because the kernel accepts it for a frozen process too.
+    """
+    opened = list[tuple[trio.abc.Stream, Welcome]]()
+    errors = list[TransportError]()
+
+    async def attempt(number: int, failed: trio.Event) -> None:
+        try:
+            opened.append(await dials[number]())
+            nursery.cancel_scope.cancel()
+        except TransportError as error:
+            errors.append(error)
+            failed.set()
+
+    try:
+        async with trio.open_nursery() as nursery:
+            for number in range(len(dials)):
+                failed = trio.Event()
+                nursery.start_soon(attempt, number, failed)
+                with trio.move_on_after(_NEXT_ADDRESS_DELAY):
+                    await failed.wait()
+        if not opened:  # a rejection says more than an address at which nothing listens
+            raise min(errors, key=lambda error: error.kind == "away")
+        return opened.pop()
+    finally:
+        for stream, _ in opened:
+            await trio.aclose_forcefully(stream)
+
+
 async def _dial(
-    open_stream: Callable[[], Awaitable[trio.abc.Stream]],
+    open_stream: _Opener,
     address: str,
     credentials: Credentials | None,
     hello: Hello,
@@ -258,6 +326,11 @@ class Connection:
     @property
     def has_ended(self) -> bool:
         return self._link.end is not None
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a request is in flight."""
+        return bool(self._replies)
 
     @asynccontextmanager
     async def _request(
