@@ -83,7 +83,12 @@ async def connect(
             try:
                 connection = await stack.enter_async_context(
                     connect_node(
-                        each, cluster_id=cluster_id, node_id=node_id, tls=tls, config=config
+                        each,
+                        cluster_id=cluster_id,
+                        node_id=node_id,
+                        tls=tls,
+                        config=config,
+                        operator=True,
                     )
                 )
             except TransportError as error:
@@ -107,6 +112,7 @@ def open_cluster(options: Namespace, *, patience: float) -> AbstractAsyncContext
         cluster_id=target.cluster_id,
         tls=tls_for(options, target.addresses),
         patience=patience,
+        operator=True,
         config=TcpTransportConfig(
             connect_timeout=5, ping_interval=1, read_timeout=4, insecure=options.insecure
         ),
