@@ -15,7 +15,7 @@ import sys
 from collections.abc import Sequence
 from contextvars import copy_context
 from inspect import iscoroutinefunction
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import trio
 
@@ -106,13 +106,11 @@ def _run(arguments: list[str]) -> int:
     flag = arguments[0].partition("=")[0] if arguments else ""
     if flag in _COMMAND_OPTIONS and "--version" not in arguments:
         parser.error(f"options follow the command: trioraft COMMAND {flag} ...")
-    options, unknown = parser.parse_known_args(arguments, argparse.Namespace(arguments=arguments))
-    if unknown and "explain_unknown" in options:
-        text = options.explain_unknown(unknown)
-        print_error(text, ConfigError(text))
+    try:
+        options = parser.parse_args(arguments, argparse.Namespace(arguments=arguments))
+    except ConfigError as error:
+        print_error(str(error), error)
         return EXIT_UNUSABLE
-    if unknown:
-        parser.error(f"unrecognized arguments: {' '.join(unknown)}")
     errors_as_json.set(getattr(options, "json", False))  # the flag may be abbreviated
     run = options.run
     try:
@@ -144,6 +142,12 @@ def _run(arguments: list[str]) -> int:
 
 class _Parser(argparse.ArgumentParser):
     """Reports usage errors like all others. The parsers of the commands inherit this class."""
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
+        options, unknown = super().parse_known_args(args, namespace)
+        if unknown and "explain_unknown" in options:
+            raise ConfigError(options.explain_unknown(unknown))
+        return options, unknown
 
     def error(self, message: str) -> NoReturn:
         if not errors_as_json.get():

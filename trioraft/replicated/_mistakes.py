@@ -93,7 +93,7 @@ def _per_class(function: F) -> F:
 @_per_class
 def stub_class(kind: type[T]) -> type[T]:
     """Return the class for a client's object: a subclass that passes for `kind`."""
-    if issubclass(kind, _Stub):  # the `type` of another client object
+    if _Stub in kind.__mro__:  # the `type` of another client object
         return kind
     if type(kind) not in (type, abc.ABCMeta):
         return kind  # the user's metaclass may register, count or reject subclasses
