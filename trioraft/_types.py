@@ -28,6 +28,11 @@ NEVER: Millis = 1 << 62
 LONG_AGO: Millis = -NEVER
 """A timestamp earlier than any other."""
 
+PLACED_IDS: Final = range(10**12, 2 * 10**12)
+"""The id range reserved for named groups, which `add_group` cannot create. JavaScript numbers
+represent these ids exactly. The first id belongs to the group directory.
+"""
+
 
 class EntryId(NamedTuple):
     """The position of a log entry, shown as ``7@2`` (index@term).

@@ -30,7 +30,7 @@ import attrs
 import trio
 
 from .._errors import ConfigError, TransportError
-from .._types import EntryId, GroupId, GroupKey, Index, Member, NodeId
+from .._types import PLACED_IDS, EntryId, GroupId, GroupKey, Index, Member, NodeId
 from ..client import connect_node
 from ..core import Configuration, has_quorum
 from ..storage import (
@@ -414,11 +414,12 @@ def next_steps(plan: Plan) -> list[str]:
     running = [node_id for node_id in others if node_id in plan.answering]
     gone = [node_id for node_id in others if node_id not in plan.answering]
     steps = [f"Start node {me} as before. It serves these groups alone."]
+    numbered = [group for group in plan.groups if group.key.group_id not in PLACED_IDS]
     if running:
+        rejoin = "add_group(ID, join=True, incarnation=NEW)" if numbered else "restart the node"
         steps.append(
             f"On {nodes(running)} (still running): keep a copy of the data directory. Then call"
-            " remove_group(ID, force=True) for each of these groups, and add_group(ID, join=True,"
-            " incarnation=NEW)."
+            f" remove_group(ID, force=True) for each of these groups, and {rejoin}."
         )
     if gone:
         rest = " ".join(f"{node_id}=NEW-DIRECTORY" for node_id in gone)
@@ -431,9 +432,12 @@ def next_steps(plan: Plan) -> list[str]:
             f"Create new ones: trioraft recover {base_dir} --new-node {rest}",
             f"Start {nodes(gone)} there, as before.",
         ]
-    if others:
+    if others and len(numbered) < len(plan.groups):
+        steps.append("Placement adds them to the named groups again: watch `trioraft status`.")
+    if others and numbered:
+        which = "numbered group" if len(numbered) < len(plan.groups) else "group"
         voters = ",".join(map(str, sorted([me, *others])))
-        steps.append(f"Add them to each group: trioraft change-members GROUP --voters {voters}")
+        steps.append(f"Add them to each {which}: trioraft change-members GROUP --voters {voters}")
     return steps
 
 

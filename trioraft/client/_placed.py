@@ -2,17 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 import attrs
 
 from .._errors import ConfigError, repr_of
-from .._types import GroupId, NodeId
-
-PLACED_IDS: Final = range(10**12, 2 * 10**12)
-"""The id range reserved for named groups, which `add_group` cannot create. JavaScript numbers
-represent these ids exactly. The first id belongs to the group directory.
-"""
+from .._types import PLACED_IDS as PLACED_IDS, GroupId, NodeId
 
 
 @attrs.frozen(kw_only=True)
@@ -40,6 +33,13 @@ class PlannedMove:
     into: NodeId | None
     """The node that joins the group, or None if no replacement is available."""
     reason: str
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the replica should move but cannot. `into` then equals `out`, and `reason` says
+        why.
+        """
+        return self.out == self.into
 
 
 def is_named(group_id: object) -> bool:

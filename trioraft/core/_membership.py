@@ -388,7 +388,7 @@ def _on_other_group(replica: Replica, message: Any, kind: type, now: Millis) -> 
             " with the same members on every node"
         )
     elif node_id in replica.configuration.members_by_id:
-        text = _rejoin_message(node_id)
+        text = _rejoin_message(replica, node_id)
     else:
         return  # it has been removed meanwhile
     _record_mismatch(replica, node_id, text, now)
@@ -398,11 +398,16 @@ def _on_distant_term(replica: Replica, source: Member, term: Term, now: Millis) 
     """Report a mismatch with a peer whose term is implausibly far from this replica's."""
     if term > replica.term:
         replica.drop("term out of reach")
+    step = (
+        "run `trioraft rebalance --without NODE --wait` for its node, and then `trioraft rebalance`"
+        if replica.is_placed
+        else "remove its node with change_membership. Once that has returned, it is not the last"
+        " copy: call remove_group and then add_group with join=True on that node, and add the node"
+        " back"
+    )
     text = (
         f"node {source.node_id} is in term {term} and this replica in term {replica.term}, a gap"
-        " that elections cannot explain. Replace the replica that differs from the majority: remove"
-        " its node with change_membership. Once that has returned, it is not the last copy: call"
-        " remove_group and then add_group with join=True on that node, and add the node back"
+        f" that elections cannot explain. Replace the replica that differs from the majority: {step}"
     )
     _record_mismatch(replica, source.node_id, text, now)
 
@@ -419,10 +424,14 @@ def _record_mismatch(replica: Replica, node_id: NodeId, text: str, now: Millis) 
     continue_change(replica, state, now)
 
 
-def _rejoin_message(node_id: NodeId) -> str:
+def _rejoin_message(replica: Replica, node_id: NodeId) -> str:
+    step = (
+        "the leader replaces it automatically, if the group has a quorum"
+        if replica.is_placed
+        else "remove the node with change_membership, then add it back"
+    )
     return (
-        f"node {node_id} is rejoining the group, and its former replica is still a member: remove"
-        " the node with change_membership, then add it back"
+        f"node {node_id} is rejoining the group, and its former replica is still a member: {step}"
     )
 
 
@@ -447,7 +456,7 @@ def _adopt_new_number(replica: Replica, message: Any, kind: type, now: Millis) -
     if target.replica <= me.replica:
         if replica.awaits_number:
             _send_other_group(replica, leader, asks=False)
-            replica.found_mismatch(leader.node_id, _rejoin_message(me.node_id), now)
+            replica.found_mismatch(leader.node_id, _rejoin_message(replica, me.node_id), now)
         return False
     if not replica.has_place:
         become_follower(replica, replica.term, None, now)

@@ -13,7 +13,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from .._errors import InvariantError, RaftError
-from .._types import LONG_AGO, NEVER, EntryId, GroupId, Index, Member, Millis, NodeId, Term
+from .._types import (
+    LONG_AGO,
+    NEVER,
+    PLACED_IDS,
+    EntryId,
+    GroupId,
+    Index,
+    Member,
+    Millis,
+    NodeId,
+    Term,
+)
 from ._config import GroupConfig, Timing, WallClock
 from ._configuration import Configuration
 from ._events import LoadEntries, Mismatch, Ready, Role, RoleChange
@@ -294,7 +305,7 @@ class Replica:
             awaits_number: this replica is joining an existing group. It adopts any replica number
                 above that of `me` by which a leader addresses it.
             bound_until: when any lease promise made before the restart expires (`bind`).
-            group_id: determines the campaign order and nothing else.
+            group_id: determines the campaign order, and the advice in messages.
             applied: the state machine's applied index, from its own storage or from the snapshot it
                 was restored from; 0 for a new state machine.
             liveness: until when each node counts as live. The node owns this mapping, extends the
@@ -464,6 +475,11 @@ class Replica:
     def is_within_reach(self, term: Term) -> bool:
         """Whether elections could explain the difference between `term` and the current term."""
         return abs(term - self.term) <= TERM_GAP_MAX
+
+    @property
+    def is_placed(self) -> bool:
+        """Whether placement chooses the members, so that users must not be told to change them."""
+        return self._group_id in PLACED_IDS
 
     def found_mismatch(self, node_id: NodeId, text: str, now: Millis) -> None:
         """Record and report a `Mismatch` with the replica on another node."""

@@ -170,8 +170,10 @@ class Admission:
             self._hosting.forget(group, group_id)
             return
         if not force and (found.record is None or self._node_id in self._voters(found, group)):
+            is_placed = group_id in PLACED_IDS
+            step = "decommission or drain the node" if is_placed else "change its members"
             raise GroupExistsError(
-                f"node {self._node_id} is a voter of group {group_id}: change its members first."
+                f"node {self._node_id} is a voter of group {group_id}: {step} first."
                 " force=True removes it anyway, even if it is the last copy of the group"
             )
         key = removed_key(found, incarnation)
