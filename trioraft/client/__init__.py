@@ -28,6 +28,7 @@ Modules:
 The message encoding is in `wire`, and the framing that both ends share is in `transport`.
 """
 
+from .._types import PLACED_IDS as PLACED_IDS
 from ._cluster import Cluster as Cluster, connect as connect
 from ._connection import (
     Connection as Connection,
@@ -36,7 +37,6 @@ from ._connection import (
 )
 from ._locate import CONFIRM_TIMEOUT as CONFIRM_TIMEOUT
 from ._placed import (
-    PLACED_IDS as PLACED_IDS,
     PlacedGroup as PlacedGroup,
     PlannedMove as PlannedMove,
     check_name as check_name,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 
 from .._errors import ConfigError, repr_of
-from .._types import PLACED_IDS as PLACED_IDS, GroupId, NodeId
+from .._types import PLACED_IDS, GroupId, NodeId
 
 
 @attrs.frozen(kw_only=True)
