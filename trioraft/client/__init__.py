@@ -21,7 +21,8 @@ Modules:
 - `_proxies`: opens proxies by name or id. Nodes use it too, for groups that they do not host.
 - `_locate`: looks up named groups. `_placed` has their value types.
 - `_group`: leader discovery and retries for one group.
-- `_pool`: the connections that all groups share.
+- `_pool`: the interface of the connections that all groups share.
+- `_client_pool`, `_contacts`: how a client finds the nodes, and reaches them through each other.
 - `_connection`: one connection, with many concurrent calls and streams.
 - `_deprecated`: former members of `Cluster`.
 
@@ -42,6 +43,6 @@ from ._placed import (
     check_name as check_name,
     is_named as is_named,
 )
-from ._pool import ConnectionPool as ConnectionPool, Link as Link
+from ._pool import ConnectionPool as ConnectionPool, Link as Link, in_batches as in_batches
 from ._proxies import Proxies as Proxies, check_target as check_target
 from ._untyped import identify as identify

@@ -29,12 +29,12 @@ from .._types import GroupId, Index, NodeId
 from ..replicated import Replicated
 from ..sessions import LoopGuard
 from ..transport import MemoryNetwork, TcpTransportConfig, TlsConfig, parse_address
+from ._client_pool import ClientPool
 from ._connection import DEFAULT_CONFIG, connect_node
 from ._deprecated import DeprecatedClusterMembers
 from ._group import RemoteGroup, RemoteTail
 from ._locate import read_group
 from ._placed import PlacedGroup, PlannedMove, check_name
-from ._pool import ConnectionPool
 from ._proxies import Proxies, check_class, check_target
 
 T = TypeVar("T", bound=Replicated)
@@ -145,8 +145,8 @@ async def connect(
         await trio.sleep_until(min(trio.current_time() + _STARTING_PAUSE, starting_until))
 
 
-async def _reach(pool: ConnectionPool, target: Target) -> bool:
-    """See `ConnectionPool.discover`. The error mentions where the addresses came from."""
+async def _reach(pool: ClientPool, target: Target) -> bool:
+    """See `ClientPool.discover`. The error mentions where the addresses came from."""
     try:
         return await pool.discover()
     except TransportError as error:
@@ -171,7 +171,7 @@ class Cluster(DeprecatedClusterMembers):
         calls_max: int,
         reach_timeout: float,
     ) -> None:
-        self._pool = ConnectionPool(
+        self._pool = ClientPool(
             addresses, dial, patience=patience, calls_max=calls_max, reach_timeout=reach_timeout
         )
         self._proxies = Proxies(self._pool)

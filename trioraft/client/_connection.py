@@ -137,6 +137,7 @@ def connect_peer(
     """Like `connect_node`, for a node whose transport opens and secures the stream."""
 
     async def resolve() -> list[_Opener]:
+        await trio.lowlevel.checkpoint()
         return [open_stream]
 
     hello = Hello(cluster_id, 0, node_id, NO_STORE, ClientRole.NODE.value, CLIENT)
@@ -316,6 +317,12 @@ class Connection:
         """
         await self._link.wait_room()
         self._send(Ask(self._newest + 1, group, kind, payload), reply)
+        return self._newest
+
+    async def start(self, method: str, arguments: Sequence[Any], reply: Reply) -> int:
+        """Like `ask`, for a call of a method."""
+        await self._link.wait_room()
+        self._send(Request(self._newest + 1, method, arguments), reply)
         return self._newest
 
     def cancel(self, number: int) -> None:

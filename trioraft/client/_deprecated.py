@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, cast
 
+from ._client_pool import ClientPool
 from ._connection import Connection
-from ._pool import ConnectionPool
 
 
 class DeprecatedClusterMembers:
@@ -15,7 +15,7 @@ class DeprecatedClusterMembers:
     """
 
     if TYPE_CHECKING:
-        _pool: ConnectionPool
+        _pool: ClientPool
 
         async def _end_sessions(self) -> None: ...
 

@@ -48,6 +48,7 @@ from ..group import AppliedEntry, ReadLevel, Reset, StaleRead
 from ..replicated import Call, CallCodec, Replicated, calls_of
 from ..sessions import LoopGuard, QueryWaiter, Session, Waiter, encode_open
 from ..wire import RequestKind, encode_value
+from ._contacts import RelayedLink
 from ._locate import locate
 from ._placed import is_named
 from ._pool import ConnectionPool, Link
@@ -113,6 +114,8 @@ class RemoteGroup:
         """Whether the directory has confirmed that the group no longer exists."""
         self._is_absent = False
         """Whether the directory confirmed in the last search that no group has the name."""
+        self.cache_entry: object = None
+        """Keeps the proxy known to `Proxies` for as long as it is in use."""
         self.home: Final = LoopGuard()
         self._pool, self._stub = pool, stub
         self._route: Route | None = None
@@ -123,6 +126,8 @@ class RemoteGroup:
         self._last_failure: tuple[float, RaftError] | None = None
         """The time and the error of the last failed search for a route."""
         self._refresh_at = 0.0
+        self._shortcut = ""
+        """The leader's address, if there was no connection to it when the route was found."""
         self._round_robin = count()
         self._seen: Index = 0
         """The highest index observed. Reads from other replicas never return an older state."""
@@ -310,8 +315,10 @@ class RemoteGroup:
                 if self._last_failure is not None and self._last_failure[0] >= started:
                     raise self._last_failure[1]  # concurrent callers share one search
                 route = self._route = self._usable_route() or await self._search()
-        elif started >= self._refresh_at:
-            self._refresh_at = started + _REFRESH_INTERVAL
+        elif started >= self._refresh_at or (
+            self._shortcut and self._pool.is_connected(self._shortcut)
+        ):
+            self._refresh_at, self._shortcut = started + _REFRESH_INTERVAL, ""
             self._pool.start_soon(self._refresh)
         return route
 
@@ -332,7 +339,7 @@ class RemoteGroup:
 
     async def _search(self) -> Route:
         """Return a route to the local replica if there is one, and otherwise to the leader."""
-        self._refresh_at = trio.current_time() + _REFRESH_INTERVAL
+        self._refresh_at, self._shortcut = trio.current_time() + _REFRESH_INTERVAL, ""
         try:
             if not self._is_bound:
                 await self._resolve()
@@ -343,6 +350,7 @@ class RemoteGroup:
             return await self._search_nodes()
         except (NotLeaderError, GroupNotFoundError) as error:
             self._last_failure = trio.current_time(), error
+            self._pool.report_failure()
             raise
 
     async def _search_nodes(self) -> Route:
@@ -449,13 +457,18 @@ class RemoteGroup:
         """Connect to the leader if possible. Otherwise keep `connection`, whose node forwards
         requests.
         """
-        address = info["members"].get(info["leader"], "")
-        if info["leader"] != connection.node_id and address:
-            with trio.move_on_after(self._pool.reach_timeout):
+        pool, address = self._pool, info["members"].get(info["leader"], "")
+        pool.learn(info["members"])
+        is_relayed = isinstance(connection, RelayedLink)
+        if address and (is_relayed or info["leader"] != connection.node_id):
+            with trio.move_on_after(pool.reach_timeout):
                 try:
-                    leader = await self._pool.connection(address)
-                    info = await leader.call("object", self.id)
-                    connection = leader
+                    leader = await (pool.connection if is_relayed else pool.direct)(address)
+                    if not pool.is_connected(address):
+                        self._shortcut = address
+                    if leader is not None:
+                        info = await leader.call("object", self.id)
+                        connection = leader
                 except RaftError as error:
                     logger.debug("cannot connect to the leader of group %d: %s", self.id, error)
         return self._adopt(connection, info, is_local=False)
@@ -500,14 +513,8 @@ class RemoteGroup:
         addresses = [address for address in route.members.values() if address]
         if route.is_local or not addresses:
             return route.connection
-        with trio.move_on_after(self._pool.reach_timeout):
-            try:
-                return await self._pool.connection(
-                    addresses[next(self._round_robin) % len(addresses)]
-                )
-            except (TransportError, ConfigError):
-                pass  # unreachable: fall back to the current route
-        return route.connection
+        address = addresses[next(self._round_robin) % len(addresses)]
+        return await self._pool.direct(address) or route.connection
 
 
 class _SessionSender:

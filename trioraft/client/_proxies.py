@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
+from collections import OrderedDict
 from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -19,15 +21,36 @@ T = TypeVar("T", bound=Replicated)
 _END_SESSIONS_TIMEOUT: Final = 0.5
 """Seconds that a client waits for its sessions to close when it disconnects."""
 
+_NEW_MAX: Final = 256
+"""How many newly opened groups are kept, whether or not they exist."""
+
+_USED_MAX: Final = 4096
+"""How many more are kept that have responded, and so may hold a session."""
+
+
+class _Opened(dict[type, tuple[Replicated, RemoteGroup]]):
+    """The proxies of one name or id, by class. Each of them keeps this alive."""
+
+    @property
+    def has_responded(self) -> bool:
+        return any(group.key is not None and not group.is_deleted for _, group in self.values())
+
 
 class Proxies:
-    """Keeps one proxy per group and class, so that repeated `open` calls share a session."""
+    """Keeps one proxy per group and class, so that repeated `open` calls share a session.
+
+    A proxy is kept while the program refers to it, and otherwise only if it was opened recently.
+    Names that do not exist cannot displace the others. The session of a dropped proxy is not
+    closed: its group evicts it in time.
+    """
 
     def __init__(self, pool: ConnectionPool) -> None:
         self._pool = pool
-        self._opened: dict[GroupId | str, dict[Any, tuple[Replicated, RemoteGroup]]] = {}
-        self._ids: dict[str, GroupId] = {}
-        """The id under which `create_group` or `find_group` has opened each name."""
+        self._opened = WeakValueDictionary[GroupId | str, _Opened]()
+        self._found = WeakValueDictionary[str, _Opened]()
+        """What `create_group` or `find_group` has opened for each name, under its id."""
+        self._new = OrderedDict[GroupId | str, _Opened]()
+        self._used = OrderedDict[GroupId | str, _Opened]()
 
     def open(self, target: GroupId | str, kind: type[T], *, name: str | None = None) -> T:
         """See `Cluster.open`.
@@ -37,28 +60,48 @@ class Proxies:
         """
         check_class(kind)
         check_target(target)
-        opened = self._opened.setdefault(target, {})
+        opened = self._opened.get(target)
+        if opened is None:
+            opened = self._opened[target] = _Opened()
         if kind not in opened or opened[kind][1].is_deleted:
             stub = make_stub(kind)
             opened[kind] = stub, RemoteGroup(self._pool, target, stub)
+            opened[kind][1].cache_entry = opened
             join_group(*opened[kind])
         proxy, group = opened[kind]
         if name is not None:
-            group.name, self._ids[name] = name, group.id
+            group.name, self._found[name] = name, opened
+        self._keep(target, opened)
         return proxy  # type: ignore[return-value]  # created as a `kind`
 
+    def _keep(self, target: GroupId | str, opened: _Opened) -> None:
+        self._used.pop(target, None)
+        self._new[target] = opened
+        self._new.move_to_end(target)
+        if len(self._new) > _NEW_MAX:
+            target, opened = self._new.popitem(last=False)
+            if opened.has_responded:
+                self._used[target] = opened
+            if len(self._used) > _USED_MAX:
+                self._used.popitem(last=False)
+
+    def _drop(self, target: GroupId | str) -> None:
+        for book in (self._opened, self._new, self._used):
+            book.pop(target, None)
+
     def renew(self, name: str, current: PlacedGroup | None) -> None:
-        """Forget the proxies of earlier groups of this name, so that `open` makes new ones, and a
-        program that creates and deletes groups does not accumulate them.
-        """
-        if name in self._ids and (current is None or self._ids[name] != current.id):
-            self._opened.pop(self._ids.pop(name), None)
-        opened = self._opened.get(name, {})
+        """Forget the proxies of earlier groups of this name, so that `open` makes new ones."""
+        current_id = None if current is None else current.id
+        for _, group in self._found.get(name, _Opened()).values():
+            if group.id != current_id:
+                self._found.pop(name, None)
+                self._drop(group.id)
+        opened = self._opened.get(name, _Opened())
         for kind, (_, group) in [*opened.items()]:
-            if group.id != group.UNKNOWN_ID and (current is None or group.id != current.id):
+            if group.id not in (group.UNKNOWN_ID, current_id):
                 del opened[kind]
         if not opened:
-            self._opened.pop(name, None)
+            self._drop(name)
 
     async def end_sessions(self) -> None:
         """Close the proxies' sessions, so that the groups can drop their cached results."""

@@ -9,23 +9,32 @@ A session lives in the group and not in a link, so a command is applied once eve
 take different links.
 
 Peers see the node's certificate, which has all rights. That grants nothing new, because a node can
-already send any Raft message.
+already send any Raft message. `Relay` passes on the calls of clients, together with their names.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
 import trio
 
-from .._errors import GroupStoppedError, RaftError, TransportError, explain
+from .._errors import ConfigError, GroupStoppedError, RaftError, TransportError, explain
 from .._types import GroupId, GroupKey, NodeId
-from ..client import Connection, ConnectionPool, Link, PlacedGroup, Proxies, connect_peer
+from ..client import (
+    Connection,
+    ConnectionPool,
+    Link,
+    PlacedGroup,
+    Proxies,
+    connect_peer,
+    in_batches,
+)
 from ..replicated import Replicated
+from ..sessions import Waiter
 from ..transport import Caller, Reply, Service
 from ..wire import Ask, RequestKind
 from ._parts import NodeParts
@@ -65,18 +74,67 @@ class GroupCaller:
             self._proxies.renew(name, current)
 
 
+class Relay:
+    """Calls other nodes for clients that cannot reach them. It has connections of its own, so that
+    clients cannot delay the node's calls, and none until the first call.
+    """
+
+    def __init__(self, parts: NodeParts, service: Service) -> None:
+        self._parts, self._pool = parts, _NodePool(parts, service)
+        parts.nursery.start_soon(self._pool.run)
+
+    async def call(
+        self, client: str | None, node_id: NodeId, method: str, arguments: Sequence[Any]
+    ) -> Any:
+        """Call a method on another node, with the rights and the sessions of `client`.
+
+        Raises:
+            TransportError: that node is unreachable or too old. Nothing was executed.
+            RaftError: see `Connection.call`.
+        """
+        parts = self._parts
+        address = parts.book.addresses().get(node_id)
+        if address is None or not parts.peers.is_live(node_id):
+            text = f"node {node_id} is reachable neither directly nor from node {parts.node_id}"
+            raise TransportError("away", node_id, text)
+        link = await self._pool.connection(address)
+        request = (
+            (method, *arguments) if client is None else ("relayed", client, method, *arguments)
+        )
+        try:
+            if client is None and method == "ask":
+                return await _ask(link, *arguments)
+            return await link.call(*request)
+        except ConfigError as error:
+            if "knows no method 'relayed'" not in str(error):
+                raise
+        text = f"node {node_id} runs a release that accepts no relayed calls: upgrade it"
+        raise TransportError("version", node_id, text)
+
+
+async def _ask(link: Link, group_id: GroupId, incarnation: int, kind: int, payload: bytes) -> Any:
+    """Pass on an ``ask`` as an `Ask`, which earlier releases understand too."""
+    waiter = Waiter()
+    number = await link.ask(GroupKey(group_id, incarnation), RequestKind(kind), payload, waiter)
+    try:
+        return await waiter.wait()
+    finally:
+        link.cancel(number)
+
+
 class _NodePool(ConnectionPool):
     """Takes its addresses from the address book. Like calls on a member, calls have no timeout."""
 
     def __init__(self, parts: NodeParts, service: Service) -> None:
         super().__init__(
-            [],
             self._connect,
             patience=math.inf,
             calls_max=parts.hosting.config.calls_max,
             reach_timeout=2.0,
         )
         self._parts, self._own = parts, _OwnLink(parts, service)
+        self._connections: dict[str, Connection] = {}
+        self._dialling: dict[str, trio.Lock] = {}
 
     @property
     def has_ended(self) -> bool:
@@ -115,14 +173,34 @@ class _NodePool(ConnectionPool):
     def _peers(self, first: Iterable[str]) -> Iterator[list[str]]:
         addresses = self._parts.book.addresses()
         addresses.pop(self._own.node_id, None)
-        self._known = [*addresses.values()]
-        return super().candidates(each for each in first if each in self._known)
+        known = [*addresses.values()]
+        return in_batches([*(each for each in first if each in known), *known])
 
     async def connection(self, address: str) -> Link:
         if address in (_HERE, self._parts.book.addresses().get(self._own.node_id)):
             await trio.lowlevel.checkpoint()
             return self._own
-        return await super().connection(address)
+        if not self.is_connected(address):
+            await self._is_running.wait()
+            async with self._dialling.setdefault(address, trio.Lock()):
+                if self._nursery is None:
+                    raise TransportError("closed", None, f"node {self._own.node_id} is stopping")
+                if not self.is_connected(address):
+                    self._connections[address] = await self._nursery.start(self._keep, address)
+        return self._connections[address]
+
+    async def _keep(self, address: str, *, task_status: trio.TaskStatus[Connection]) -> None:
+        async with self._dial(address) as connection:
+            task_status.started(connection)
+            await connection.ended.wait()
+
+    async def direct(self, address: str) -> Link | None:
+        with trio.move_on_after(self.reach_timeout), suppress(TransportError, ConfigError):
+            return await self.connection(address)
+        return None
+
+    def is_connected(self, address: str) -> bool:
+        return address in self._connections and not self._connections[address].has_ended
 
     def _connect(self, address: str) -> AbstractAsyncContextManager[Connection]:
         parts = self._parts

@@ -7,6 +7,10 @@ validated. It must return a serializable value, and its errors are sent to the c
 Rights are assigned by the name in the client's certificate (`clients` of `open_manager`), and
 default to ``read``. Without TLS, every client has all rights. `_access` has the checks.
 
+Three more methods serve clients that cannot reach every node. ``relay`` calls a method on another
+node, where it arrives as ``relayed`` with the client's name, and both nodes check the rights.
+``ask`` is an `Ask` in the form of a method, so that it can be relayed.
+
 In file order: the methods, their table, and `NodeService`, which dispatches requests.
 """
 
@@ -27,6 +31,7 @@ from ..._errors import (
     ConfigError,
     EntryTooLargeError,
     GroupNotFoundError,
+    NotAllowedError,
     OutcomeUnknownError,
     RaftError,
     check_flag,
@@ -36,9 +41,19 @@ from ..._types import GroupId, GroupKey, Index, NodeId
 from ...client import CONFIRM_TIMEOUT, PlacedGroup, check_target
 from ...group import AppliedEntry, RaftGroup, ReadLevel, driver_of
 from ...replicated import Replicated, calls_of, check_call, library_method
-from ...sessions import OWNERS_LEVEL, check_entry, command_of, encode_open, is_opening, with_owner
+from ...sessions import (
+    OWNERS_LEVEL,
+    QueryWaiter,
+    Waiter,
+    check_entry,
+    command_of,
+    encode_open,
+    is_opening,
+    with_owner,
+)
 from ...transport import Caller, Reply, SendPiece
 from ...wire import Ask, RequestKind
+from .._calling import Relay
 from .._config import Right, Rights
 from .._parts import parts_of
 from ..placement._directory import DIRECTORY, Directory
@@ -196,6 +211,12 @@ def _nodes(nodes: Any) -> list[NodeId]:
 def _check_node_id(node_id: Any) -> None:
     if type(node_id) is not int:
         raise ConfigError(f"a node id must be an integer, not {repr_of(node_id)}")
+
+
+def _topology(manager: MultiRaftManager) -> dict[str, Any]:
+    """Return the addresses of all nodes, and the ids of those that this node hears from."""
+    nodes, peers = dict(manager.addresses), parts_of(manager).peers
+    return {"nodes": nodes, "live": sorted({manager.node_id, *filter(peers.is_live, nodes)})}
 
 
 # --- replicated objects ---------------------------------------------------------------------------
@@ -391,6 +412,7 @@ METHODS: Final[dict[str, Method]] = {
     "rebalance": Method(_rebalance, "operate"),
     "backup": Method(send_backup, "operate", of_group=True, is_stream=True),
     "nodes": Method(lambda manager: dict(manager.addresses), None),
+    "topology": Method(_topology, None),
     "object": Method(_object, None, of_group=True),
     "code-versions": Method(_code_versions, None, of_group=True),
     "upgrade": Method(_upgrade, "operate", of_group=True),
@@ -408,11 +430,21 @@ _REQUEST_RIGHTS: Final[dict[RequestKind, Right]] = {
 """The group requests that clients may send, and the right that each requires."""
 
 
+def _read_ask(arguments: Sequence[Any]) -> Ask:
+    match arguments:
+        case [int(group_id), int(incarnation), int(kind), bytes(payload)] if (
+            kind in _REQUEST_RIGHTS
+        ):
+            return Ask(0, GroupKey(group_id, incarnation), RequestKind(kind), payload)
+    raise ConfigError("'ask' takes a group id, an incarnation, a request code and a payload")
+
+
 class NodeService:
     """Implements `Service`: checks a client's rights and dispatches its requests."""
 
     def __init__(self, manager: MultiRaftManager, clients: Mapping[str, Rights]) -> None:
         self._manager, self._access = manager, Access(manager, clients)
+        self._relay: Relay | None = None
 
     def is_operator(self, client: str) -> bool:
         """Whether the client with this name may use the reserved connections."""
@@ -422,15 +454,18 @@ class NodeService:
         self, caller: Caller, method: str, arguments: Sequence[Any], send: SendPiece | None
     ) -> Any:
         """See `Service.call`."""
-        found = METHODS.get(method)
-        if found is None:
-            raise ConfigError(
-                f"node {self._manager.node_id} knows no method {method!r}: is its version older"
-                " than that of the caller?"
-            )
-        if caller.name is not None:
-            group_id = arguments[0] if found.of_group and arguments else None
-            self._access.check(caller.name, repr(method), found.right, group_id)
+        match method, arguments:
+            case "relay", [int(node_id), str(method), *rest]:
+                return await self._call_other(caller, node_id, method, rest)
+            case "relayed", [str(name), str(method), *rest] if not method.startswith("relay"):
+                if caller.name is not None:
+                    raise NotAllowedError("only a node may call in the name of a client")
+                caller, arguments = attrs.evolve(caller, name=name), rest
+            case "relay" | "relayed", _:
+                raise ConfigError(f"{method!r} does not take these arguments")
+        if method == "ask":
+            return await self._ask_and_wait(caller, _read_ask(arguments))
+        found = self._permitted(caller, method, arguments)
         if found.is_stream is (send is None):
             right = "Connection.stream" if found.is_stream else "Connection.call"
             raise ConfigError(f"{method!r} must be called with {right}")
@@ -446,6 +481,47 @@ class NodeService:
             return await self._look_up(caller.name, partial(found.run, *given), arguments[0])
         result = found.run(*given)
         return await result if inspect.isawaitable(result) else result
+
+    def _permitted(self, caller: Caller, method: str, arguments: Sequence[Any]) -> Method:
+        """Return a method, if it exists and the client may call it."""
+        found = METHODS.get(method)
+        if found is None:
+            raise ConfigError(
+                f"node {self._manager.node_id} knows no method {method!r}: is its version older"
+                " than that of the caller?"
+            )
+        if caller.name is not None:
+            group_id = arguments[0] if found.of_group and arguments else None
+            self._access.check(caller.name, repr(method), found.right, group_id)
+        return found
+
+    async def _call_other(
+        self, caller: Caller, node_id: NodeId, method: str, arguments: Sequence[Any]
+    ) -> Any:
+        """Check a request as if it were for this node, and pass it on to another."""
+        if self._relay is None:
+            self._relay = Relay(parts_of(self._manager), self)
+        run = partial(self._relay.call, caller.name, node_id, method, arguments)
+        if method == "ask":
+            self._check_ask(caller, _read_ask(arguments))
+            return await run()
+        found = self._permitted(caller, method, arguments)
+        if found.is_stream or not (arguments and (found.of_group or found.is_lookup)):
+            raise ConfigError(f"{method!r} cannot be relayed: connect to node {node_id}")
+        if found.is_lookup and caller.name is not None:
+            return await self._look_up(caller.name, run, arguments[0])
+        return await run()
+
+    async def _ask_and_wait(self, caller: Caller, request: Ask) -> Any:
+        is_query = request.kind is RequestKind.QUERY
+        waiter = (QueryWaiter if is_query else Waiter)(trio.current_time())
+        self.ask(caller, request, waiter)
+        try:
+            return await waiter.wait()
+        except trio.Cancelled:
+            if isinstance(waiter, QueryWaiter) and waiter.on_leave is not None:
+                waiter.on_leave()
+            raise
 
     async def _look_up(self, client: str, run: Callable[[], Awaitable[Any]], target: Any) -> Any:
         """Run ``find-group`` or ``locate-group``, and hide groups that the client may not use."""
@@ -472,9 +548,9 @@ class NodeService:
         else:
             driver_of(group).submit(request.kind, payload, reply)
 
-    def _find(self, caller: Caller, request: Ask) -> tuple[RaftGroup, bytes]:
-        """Validate a request, and return its group and the payload to submit."""
-        key, kind, payload = request.group, request.kind, request.payload
+    def _check_ask(self, caller: Caller, request: Ask) -> None:
+        """Check that the client may send a request of this kind to its group."""
+        key, kind = request.group, request.kind
         right = _REQUEST_RIGHTS.get(kind)
         if right is None:
             raise ConfigError(f"a client cannot send a group a {kind.name} request")
@@ -482,6 +558,11 @@ class NodeService:
             # NB: a directory command can delete any group.
             needed: Right = "operate" if key.group_id == DIRECTORY else right
             self._access.check(caller.name, f"this {right}", needed, key.group_id)
+
+    def _find(self, caller: Caller, request: Ask) -> tuple[RaftGroup, bytes]:
+        """Validate a request, and return its group and the payload to submit."""
+        self._check_ask(caller, request)
+        key, kind, payload = request.group, request.kind, request.payload
         group = self._manager.get_group(key.group_id)
         machine = _replicated(group)
         if group.key != key:
