@@ -153,6 +153,19 @@ def _check_quota(instance: object, attribute: attrs.Attribute[Any], value: Any) 
         whole(1, 2**63 - 1, " of bytes")(instance, attribute, value)
 
 
+def _check_label(_instance: object, attribute: attrs.Attribute[Any], value: Any) -> None:
+    if value is not None and not (
+        type(value) is str
+        and 0 < len(value) <= 255
+        and value.isprintable()
+        and value == value.strip()
+    ):
+        raise ConfigError(
+            f"{attribute.name} must be a name of 1 to 255 printable characters without surrounding"
+            f" spaces, not {repr_of(value)}"
+        )
+
+
 @attrs.frozen(kw_only=True)
 class PlacementConfig:
     """Enables named groups on a node: ``open_manager(placement=...)``.
@@ -181,6 +194,21 @@ class PlacementConfig:
     quota: int | None = attrs.field(default=None, validator=_check_quota)
     """The quota of new named groups whose class has quotas, in logical bytes. None sets no limit.
     The group's first leader logs its value, so all replicas agree. Existing groups keep theirs.
+    """
+
+    zone: str | None = attrs.field(default=None, validator=_check_label)
+    """The name of this node's availability zone or rack. With three zones or more, each group is
+    placed so that it survives the loss of any one. None means a zone shared with no other host.
+    """
+
+    host: str | None = attrs.field(default=None, validator=_check_label)
+    """The name of this node's host within its zone. Set it where several nodes share a host, so
+    that each group is spread over hosts. None means a host shared with no other node.
+    """
+
+    even_leaders: bool = attrs.field(default=False, validator=truth)
+    """Whether this node transfers leaderships about once a minute, to even out the number of
+    leaders per node. Set it on all nodes.
     """
 
 

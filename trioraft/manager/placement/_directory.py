@@ -18,25 +18,37 @@ newer item.
 **Ids.** Named groups get ids from `PLACED_IDS`. An id is never reused, even if the directory is
 lost and re-created, because each node registers with the highest id that it has ever stored.
 
+**Versions.** Version 2 adds `resize`. Version 3 adds zones, hosts, decommissioning and admissions.
+It needs feature level 2, because earlier releases do not announce which versions they know. Its
+attributes stay empty until then, so older commands may read them without diverging.
+
 NB: attribute names, row keys, command signatures and error texts are replicated, so changing them
 breaks compatibility with older nodes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from typing import Final, TypeAlias, TypedDict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from hashlib import blake2b
+from typing import Final, NotRequired, TypeAlias, TypedDict
 
 from ..._errors import GroupExistsError, GroupNotFoundError, PlacementError
 from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS, PlacedGroup
 from ...replicated import Replicated, command
+from ._layout import Layout, Location
 
 DIRECTORY: Final[GroupId] = PLACED_IDS.start
 """The id of the directory's own group."""
 
 DIRECTORY_CLASS: Final = "trioraft.Directory"
 """The directory's class name on disk. The dot keeps it distinct from any user class."""
+
+ZONES_VERSION: Final = 3
+"""The version of the directory that has zones, hosts, decommissioning and admissions."""
+
+ZONES_LEVEL: Final = 2
+"""The feature level that `ZONES_VERSION` needs."""
 
 
 class NodeRow(TypedDict):
@@ -90,33 +102,50 @@ class Change(TypedDict):
     """Whether `out` is presumed dead."""
     anew: list[NodeId]
     """Members with a new replica. The group must first remove their previous replicas."""
+    also: NotRequired[list[NodeId]]
+    """Nodes that join together with `into`."""
 
 
-def choose(
+def joiners(change: Change) -> list[NodeId]:
+    """Return the nodes that a change adds to its group."""
+    return [each for each in (change["into"], *change.get("also", ())) if each is not None]
+
+
+def suitable(
     nodes: Mapping[NodeId, NodeRow],
     class_name: str,
     live: Collection[NodeId],
-    count: int,
     without: Collection[NodeId] = (),
 ) -> list[NodeId]:
-    """Choose up to `count` of the least loaded suitable nodes, sorted by id.
-
-    Args:
-        live: the candidates.
-        without: nodes to exclude.
-    """
-    fit = sorted(
-        (row["load"], node_id)
+    """Return the nodes of `live` that have a class and capacity, except those in `without`."""
+    return [
+        node_id
         for node_id, row in nodes.items()
         if node_id in live
         and node_id not in without
         and class_name in row["classes"]
         and row["load"] < row["groups_max"]
-    )
-    return sorted(node_id for _, node_id in fit[:count])
+    ]
 
 
-def _why_unfit(
+def preference(
+    nodes: Mapping[NodeId, NodeRow], group_id: GroupId
+) -> Callable[[NodeId], tuple[int, bytes, NodeId]]:
+    """Return a sort key for a group's candidates: the least loaded first.
+
+    Empty nodes fill in the order of their ids. Other ties are broken differently for each group, or
+    the same nodes would share all their groups, and a failed node's work would fall on two others.
+    """
+
+    def rank(node_id: NodeId) -> tuple[int, bytes, NodeId]:
+        load = nodes[node_id]["load"]
+        lot = blake2b(b"%d %d" % (group_id, node_id), digest_size=8).digest() if load else b""
+        return load, lot, node_id
+
+    return rank
+
+
+def why_unfit(
     nodes: Mapping[NodeId, NodeRow],
     class_name: str,
     live: Collection[NodeId],
@@ -136,7 +165,7 @@ def _why_unfit(
     return "; ".join(reasons) or "no other node takes part in placement"
 
 
-class Directory(Replicated):
+class Directory(Replicated, is_base=True):
     """The desired placement of all named groups. Only `Placement` calls its commands."""
 
     declared_errors = (GroupExistsError, GroupNotFoundError, PlacementError)
@@ -153,6 +182,17 @@ class Directory(Replicated):
         """Nodes being drained."""
         self.is_balancing = False
         """Whether a rebalance is in progress."""
+        self.locations: dict[NodeId, Location] = {}
+        """The labels of the registered nodes that have reported them."""
+        self.decommissioned: dict[NodeId, bool] = {}
+        """The decommissioned ids, and whether each was forced. It outlasts the node's row."""
+        self.admitted: dict[NodeId, str] = {}
+        """Per admitted id, the store id that has used the admission, or "" while it is unused."""
+        self.initial_voters: list[NodeId] = []
+        """`PlacementConfig.directory`, for nodes that joined without it."""
+
+    def _trioraft_upgrade_level(self, version: int) -> int:
+        return ZONES_LEVEL if version >= ZONES_VERSION else 0
 
     # --- nodes ------------------------------------------------------------------------------------
 
@@ -181,13 +221,85 @@ class Directory(Replicated):
         }
         self.next_id = max(self.next_id, newest_id + 1)
 
+    @command(version=ZONES_VERSION)
+    def locate(self, node_id: NodeId, zone: str | None, host: str | None) -> None:
+        """Record the labels of a registered node."""
+        if node_id in self.nodes:
+            self.locations[node_id] = {"zone": zone, "host": host}
+
+    @command(version=ZONES_VERSION)
+    def decommission(self, node_id: NodeId, force: bool) -> None:
+        """Drain a node, and keep groups off it until `cancel_decommission`.
+
+        Args:
+            force: its groups may lose a replica or become more skewed.
+
+        Raises:
+            PlacementError: the node is neither registered nor decommissioned.
+        """
+        if node_id not in self.nodes and node_id not in self.decommissioned:
+            known = ", ".join(map(str, sorted(self.nodes)))
+            raise PlacementError(f"placement is not enabled on node {node_id}, only on: {known}")
+        self.decommissioned[node_id] = force
+
+    @command(version=ZONES_VERSION)
+    def cancel_decommission(self, node_id: NodeId) -> None:
+        """Let a node take groups again."""
+        self.decommissioned.pop(node_id, None)
+        self.leaving = [each for each in self.leaving if each != node_id]
+
+    def draining(self) -> set[NodeId]:
+        """Return the nodes that are left out by a rebalance, or registered and decommissioned."""
+        return {*self.leaving} | (self.decommissioned.keys() & self.nodes.keys())
+
+    def has_labels(self) -> bool:
+        """Return whether any node has a zone or host."""
+        return any(at["zone"] or at["host"] for at in self.locations.values())
+
+    def unlocated(self) -> set[NodeId]:
+        """Return the nodes that have yet to report labels, if any has one. They get no groups."""
+        return self.nodes.keys() - self.locations.keys() if self.has_labels() else set()
+
+    @command(version=ZONES_VERSION)
+    def admit(self, node_id: NodeId, initial_voters: list[NodeId]) -> None:
+        """Allow one data directory to join the cluster with this id."""
+        self.admitted[node_id] = ""
+        self.initial_voters = self.initial_voters or initial_voters
+
+    @command(version=ZONES_VERSION)
+    def claim(
+        self, node_id: NodeId, store_id: str, by_certificate: bool, initial_voters: list[NodeId]
+    ) -> bool:
+        """Use an admission for a data directory. Return whether that directory is admitted.
+
+        Args:
+            by_certificate: admit the id first, if the cluster has never had it.
+        """
+        known = self.admitted, self.nodes, self.decommissioned
+        if by_certificate and not any(node_id in each for each in known):
+            self.admitted[node_id] = ""
+        self.initial_voters = self.initial_voters or initial_voters
+        if self.admitted.get(node_id) == "":
+            self.admitted[node_id] = store_id
+        return self.admitted.get(node_id) == store_id
+
+    @command(version=ZONES_VERSION)
+    def revoke(self, node_id: NodeId) -> bool:
+        """Withdraw an unused admission. Return whether there was one."""
+        is_unused = self.admitted.get(node_id) == ""
+        if is_unused:
+            del self.admitted[node_id]
+        return is_unused
+
     @command
     def forget(self, node_id: NodeId) -> None:
         """Forget a node that is gone, if it has no groups."""
         if self.is_free(node_id):
             del self.nodes[node_id]
             self.todo.pop(node_id, None)
-            self.leaving = [each for each in self.leaving if each != node_id]
+            self.locations.pop(node_id, None)
+            if self.version_in_use < ZONES_VERSION:  # later, a drained node returns as drained
+                self.leaving = [each for each in self.leaving if each != node_id]
 
     def is_free(self, node_id: NodeId) -> bool:
         """Return whether a node has no groups, and no pending move could return one to it."""
@@ -266,11 +378,18 @@ class Directory(Replicated):
                     f" replicas, not {class_name} and {replicas}: choose another name"
                 )
             return known
-        nodes = choose(self.nodes, class_name, live, replicas, self.leaving)
+        live = sorted({*live} - self.unlocated())
+        fit = suitable(self.nodes, class_name, live, self.draining())
+        if self.version_in_use >= ZONES_VERSION:
+            rank = preference(self.nodes, self.next_id)
+            nodes = sorted(Layout(self.locations).pick((), fit, replicas, rank))
+        else:
+            fit.sort(key=lambda node_id: (self.nodes[node_id]["load"], node_id))
+            nodes = sorted(fit[:replicas])
         if len(nodes) < replicas:
             raise PlacementError(
                 f"group {name!r} needs {replicas} nodes, and {len(nodes)} can take it:"
-                f" {_why_unfit(self.nodes, class_name, live, self.leaving)}"
+                f" {why_unfit(self.nodes, class_name, live, self.draining())}"
             )
         group_id = self.next_id
         self.next_id += 1
@@ -344,12 +463,35 @@ class Directory(Replicated):
             group_id, out, into, is_silent=is_silent
         ):
             return False
+        before = self.changing.get(group_id)
         self._replace(group_id, self.groups[group_id], out, into)
         self._change(group_id, out, into, is_silent=is_silent)
+        if before is not None and "also" in before:  # these have not joined yet either
+            self.changing[group_id]["also"] = [each for each in joiners(before) if each != out]
+        return True
+
+    @command(version=ZONES_VERSION)
+    def grow(self, group_id: GroupId, nodes: list[NodeId]) -> bool:
+        """Start adding several members in one membership change. Return whether it was accepted.
+
+        Added one by one, two of four voters would share one of three zones.
+        """
+        if not nodes or any(
+            not self.makes_sense(group_id, None, into)
+            or self.must_wait(group_id, None, into, is_silent=False)
+            for into in nodes
+        ):
+            return False
+        for into in nodes:
+            self._replace(group_id, self.groups[group_id], None, into)
+        self._change(group_id, None, nodes[0])
+        self.changing[group_id]["also"] = nodes[1:]
         return True
 
     def makes_sense(self, group_id: GroupId, out: NodeId | None, into: NodeId | None) -> bool:
         """Return whether a move is valid for the group's current members."""
+        if into in self.decommissioned:
+            return False
         nodes = self.groups[group_id]["nodes"] if group_id in self.groups else []
         return (out is None or (out in nodes and (into is not None or len(nodes) > 1))) and (
             into is None or (bool(nodes) and into not in nodes and into in self.nodes)
@@ -363,11 +505,11 @@ class Directory(Replicated):
         Replacing a node that died while joining the group does not wait for that join.
         """
         own = self.changing.get(group_id)
-        if own is not None and not (is_silent and out is not None and out == own["into"]):
+        if own is not None and not (is_silent and out in joiners(own)):
             return True
         return any(
             node_id is not None
-            and node_id in (change["into"], None if change["is_silent"] else change["out"])
+            and node_id in (*joiners(change), None if change["is_silent"] else change["out"])
             for node_id in (into, None if is_silent else out)
             for change in self.changing.values()
             if change is not own
