@@ -66,7 +66,10 @@ from ._directory import (
     GroupRow,
     Mark,
 )
+from ._labels import Labels
+from ._moves import first_moves, start_moves
 from ._plan import Planner
+from ._voters import choose_voters
 
 if TYPE_CHECKING:
     from .._parts import NodeParts
@@ -82,11 +85,6 @@ _AT_ONCE: Final = 256
 _PAUSE_MIN: Final = 0.02
 _PAUSE_MAX: Final = 1.0
 """Bounds of the retry delay in seconds while work is pending. It doubles while nothing changes."""
-
-_VOTERS_MIN: Final = 3
-"""The directory grows to this many voters once there are enough nodes, so that a cluster that
-started with one node can survive losing it.
-"""
 
 _GAP_MAX: Final = 10.0
 """After a gap of this many seconds between checks, the directory's leader discards its record of
@@ -108,6 +106,7 @@ class Placement:
         self._hosting, self._peers = parts.hosting, parts.peers
         self._election_timeout = parts.node.timing.election_timeout / 1000
         self._repeats = Repeats(trio.lowlevel.current_clock().current_time)
+        self._labels = Labels(parts, config)
         self._group: RaftGroup | None = None
         self._nursery: trio.Nursery | None = None
         self._in_flight = set[GroupId]()
@@ -129,6 +128,7 @@ class Placement:
         class_name = kind if isinstance(kind, str) else self._class_name(kind)
         _check_request(name, class_name, replicas)
         directory, group = await self._wait_directory()
+        await self._labels.wait_for_peers(directory)
         deadline = trio.current_time() + self._node.forward_timeout
         group_id = None
         while group_id is None:
@@ -150,7 +150,7 @@ class Placement:
         """See `MultiRaftManager.resize_group`."""
         _check_request(name, "", replicas)
         directory, _ = await self._wait_directory()
-        await directory.upgrade()
+        await upgrade_to(directory, 2, force=False)  # a later one would fail among older nodes
         await directory.resize(name, replicas)
 
     async def delete(self, name: str) -> None:
@@ -273,7 +273,8 @@ class Placement:
         pause = _PAUSE_MIN
         while True:
             applied = _applied(group)
-            is_busy = await self._reconcile()
+            is_busy = await self._labels.publish(self._directory, is_leader=group.is_leader)
+            is_busy |= await self._reconcile()
             if group.is_leader:
                 is_busy |= await self._lead(group)
             with trio.move_on_after(pause if is_busy else math.inf) as waiting:
@@ -553,6 +554,7 @@ class Placement:
             not is_in_order
             or self._config.replace_after is not None
             or directory.is_balancing
+            or directory.has_labels()  # a zone that comes back writes no entry
             or bool(directory.leaving)
         )
 
@@ -587,12 +589,16 @@ class Placement:
             for node_id, at in status.replicas.items()
             if node_id in nodes and at.index < nodes[node_id]["joined"]
         } - {self._me}
-        voters = status.voters.difference(unfit, former) or status.voters
-        fit = sorted({*live}.difference(unfit, former, voters))
-        wanted = len(self._config.directory)
-        if wanted < _VOTERS_MIN <= len(voters) + len(fit):
-            wanted = _VOTERS_MIN
-        voters |= {*fit[: max(0, wanted - len(voters))]}
+        wanted = len(self._config.directory or self._directory.initial_voters)
+        voters = choose_voters(
+            self._directory,
+            status.voters,
+            wanted,
+            leader=self._me,
+            live=live,
+            unfit=unfit,
+            former=former,
+        )
         learners = {each for each in nodes if each in live or each not in unfit} - voters - former
         is_current = voters == status.voters and learners == status.learners
         if is_current and not status.outgoing:
@@ -619,7 +625,7 @@ class Placement:
     ) -> None:
         """Start the moves that can run now."""
         directory = self._directory
-        purpose = live, gone, directory.leaving, directory.is_balancing
+        purpose = live, gone, directory.leaving, directory.is_balancing, {**directory.locations}
         if purpose != self._purpose:
             self._purpose, self._moves, self._planned = purpose, [], (-1, -math.inf)
         applied, now, (planned, planned_at) = _applied(group), trio.current_time(), self._planned
@@ -627,17 +633,10 @@ class Placement:
             self._planned = applied, now
             planner = Planner(directory, live, leaving=directory.leaving, gone=gone)
             moves = planner.moves(is_balancing=directory.is_balancing)
-            self._moves = list(islice(moves, MOVES_MAX))
+            self._moves = first_moves(moves, MOVES_MAX)
             if directory.is_balancing and not self._moves and not directory.changing:
                 await directory.balanced()
-        waiting = list[PlannedMove]()
-        for move in self._moves:
-            is_silent = move.out is not None and move.out not in live
-            if directory.must_wait(move.group, move.out, move.into, is_silent=is_silent):
-                waiting.append(move)
-            elif directory.makes_sense(move.group, move.out, move.into):
-                await directory.move(move.group, move.out, move.into, is_silent)
-        self._moves = waiting
+        self._moves = await start_moves(directory, self._moves, live)
 
 
 def _applied(group: RaftGroup) -> int:
