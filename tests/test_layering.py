@@ -40,7 +40,7 @@ LAYERS: dict[str, set[str]] = {
     "group": BELOW_GROUPS,
     "replicated": BELOW_GROUPS | {"group"},
     "objects": BELOW_GROUPS | {"group", "replicated"},
-    "client": BELOW_GROUPS | {"group", "replicated"},
+    "client": BELOW_GROUPS | {"group", "replicated", "objects"},
     "manager": BELOW_NODES,
     "web": BELOW_NODES | {"manager"},
     "serve": BELOW_NODES | {"manager", "web"},
