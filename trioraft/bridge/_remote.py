@@ -121,6 +121,8 @@ class Remote:
     def _wrap(self, value: Any) -> Any:
         if type(value) is MappingProxyType:
             return _View(value, self._wrap)
+        if type(value) is tuple and value and all(isinstance(each, Replicated) for each in value):
+            return tuple(map(self._like, value))  # the shards of a `ShardedMap`
         return self._like(value) if _lives_in_loop(value) else value
 
     def _unwrap(self, value: Any) -> Any:

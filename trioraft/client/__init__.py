@@ -20,6 +20,7 @@ Modules:
 - `_cluster`: `connect` and `Cluster`, the public API.
 - `_proxies`: opens proxies by name or id. Nodes use it too, for groups that they do not host.
 - `_locate`: looks up named groups. `_placed` has their value types.
+- `_sharded`: sharded maps over named groups.
 - `_group`: leader discovery and retries for one group.
 - `_pool`: the interface of the connections that all groups share.
 - `_client_pool`, `_contacts`: how a client finds the nodes, and reaches them through each other.
@@ -45,4 +46,5 @@ from ._placed import (
 )
 from ._pool import ConnectionPool as ConnectionPool, Link as Link, in_batches as in_batches
 from ._proxies import Proxies as Proxies, check_target as check_target
+from ._sharded import ShardedMaps as ShardedMaps, sharded_map_of as sharded_map_of
 from ._untyped import identify as identify

@@ -26,6 +26,7 @@ from .._errors import (
 )
 from .._tasks import beside
 from .._types import GroupId, Index, NodeId
+from ..objects import Map, ShardedMap
 from ..replicated import Replicated
 from ..sessions import LoopGuard
 from ..transport import MemoryNetwork, TcpTransportConfig, TlsConfig, parse_address
@@ -36,8 +37,10 @@ from ._group import RemoteGroup, RemoteTail
 from ._locate import read_group
 from ._placed import PlacedGroup, PlannedMove, check_name
 from ._proxies import Proxies, check_class, check_target
+from ._sharded import ShardedMaps
 
 T = TypeVar("T", bound=Replicated)
+V = TypeVar("V")
 
 _STARTING_PAUSE: Final = 0.2
 """Seconds between two attempts while the cluster is starting."""
@@ -176,6 +179,7 @@ class Cluster(DeprecatedClusterMembers):
         )
         self._proxies = Proxies(self._pool)
         self._guard = LoopGuard()
+        self._sharded = ShardedMaps(self.create_group, self.find_group, self.delete_group)
 
     def open(self, group_id: GroupId | str, kind: type[T]) -> T:
         """Return a proxy for the replicated object of a group: ``await counter.add(5)``.
@@ -308,6 +312,52 @@ class Cluster(DeprecatedClusterMembers):
         check_name(name)
         await self._call("delete-group", name, is_idempotent=False)
         self._proxies.renew(name, None)
+
+    async def create_sharded_map(
+        self, name: str, kind: type[Map[V]] = Map, *, shards: int, replicas: int = 3
+    ) -> ShardedMap[V]:
+        """Create a `ShardedMap` over named groups, or return the one that exists.
+
+        Creating it requires the ``operate``, ``command`` and ``query`` rights.
+
+        Args:
+            name: 1 to 180 characters. The groups are ``NAME/shards``, which records the number of
+                shards, and ``NAME/0-of-16`` and so on.
+            kind: the class of the shards, such as ``Map[Order]`` for typed values.
+            shards: 1 to 1,024. It can never change.
+            replicas: the number of members of each group.
+
+        Raises:
+            GroupExistsError: the map exists with another number of shards or replicas.
+            RaftError: see `create_group`.
+
+        *Cancellation:* as after an error, some shards may exist. Calling again creates the rest.
+        """
+        return await self._sharded.create(name, kind, shards, replicas)
+
+    async def open_sharded_map(self, name: str, kind: type[Map[V]] = Map) -> ShardedMap[V]:
+        """Return the `ShardedMap` of this name, with the number of shards that it was created with.
+
+        This looks up every shard, so keep the result. It requires the ``query`` right.
+
+        Raises:
+            GroupNotFoundError: there is no such map, or its creation has not finished.
+            RaftError: see `find_group`.
+
+        *Cancellation:* has no side effects.
+        """
+        return await self._sharded.open(name, kind)
+
+    async def delete_sharded_map(self, name: str) -> None:
+        """Delete a sharded map **and all its data**. It requires the same rights as creating it.
+
+        Raises:
+            GroupNotFoundError: there is no such map.
+            RaftError: see `delete_group`.
+
+        *Cancellation:* as after an error, some shards may be left. Calling again deletes them.
+        """
+        await self._sharded.delete(name)
 
     async def plan(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
         """See `MultiRaftManager.plan`. It requires the ``read`` right.

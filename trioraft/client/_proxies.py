@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections import OrderedDict
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, get_origin
 from weakref import WeakValueDictionary
 
 import trio
 
 from .._errors import ConfigError, repr_of
 from .._types import GroupId
+from ..objects import ShardedMap
 from ..replicated import Replicated, calls_of, join_group, make_stub
 from ._group import RemoteGroup
 from ._placed import PlacedGroup, check_name
@@ -115,6 +116,10 @@ class Proxies:
 
 def check_class(kind: Any) -> None:
     """Raise `ConfigError` unless a proxy can be made of `kind`."""
+    if (get_origin(kind) or kind) is ShardedMap:
+        raise ConfigError(
+            "a ShardedMap is not one group: use create_sharded_map() or open_sharded_map()"
+        )
     if not (inspect.isclass(kind) and issubclass(kind, Replicated)):
         raise ConfigError(f"expected a Replicated subclass, not {repr_of(kind)}")
 

@@ -18,7 +18,7 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import trio
 
@@ -30,6 +30,7 @@ from ..client import (
     Link,
     PlacedGroup,
     Proxies,
+    ShardedMaps,
     connect_peer,
     in_batches,
 )
@@ -38,6 +39,9 @@ from ..sessions import Waiter
 from ..transport import Caller, Reply, Service
 from ..wire import Ask, RequestKind
 from ._parts import NodeParts
+
+if TYPE_CHECKING:
+    from ._manager import MultiRaftManager
 
 T = TypeVar("T", bound=Replicated)
 
@@ -67,6 +71,19 @@ class GroupCaller:
             self._parts.nursery.start_soon(pool.run)
             self._proxies = Proxies(pool)
         return self._proxies.open(target, kind)
+
+    def sharded_maps(self, manager: MultiRaftManager) -> ShardedMaps:
+        """Return the operations on sharded maps, in terms of the manager's named groups."""
+
+        async def create(name: str, kind: type[T], *, replicas: int) -> T:
+            await manager.create_group(name, kind.__name__, replicas=replicas)
+            return self.open(name, kind)
+
+        async def find(name: str, kind: type[T]) -> T:
+            await manager.find_group(name)
+            return self.open(name, kind)
+
+        return ShardedMaps(create, find, manager.delete_group)
 
     def renew(self, name: str, current: PlacedGroup | None) -> None:
         """See `Proxies.renew`."""

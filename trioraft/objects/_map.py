@@ -431,6 +431,9 @@ class ShardedMap(Generic[V]):
     """A map that is partitioned over several groups. They commit in parallel, and their leaders can
     be on different nodes.
 
+    `Cluster.create_sharded_map` and `Cluster.open_sharded_map`, which managers have too, return one
+    over named groups. To use numbered groups, pass the shards:
+
     .. code-block:: python
 
         shards: list[Map[int]] = [Map() for _ in range(16)]

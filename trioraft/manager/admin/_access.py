@@ -6,18 +6,23 @@ gets the same response whether or not it exists.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set as AbstractSet
 from typing import TYPE_CHECKING, Any, Final
 
 from ..._errors import GroupNotFoundError, NotAllowedError
 from ..._types import GroupId
-from ...client import is_named
+from ...client import is_named, sharded_map_of
 from .._config import Right, Rights
 
 if TYPE_CHECKING:
     from .._manager import MultiRaftManager
 
 _READER: Final = Rights()
+
+
+def covers(groups: AbstractSet[GroupId | str], target: GroupId | str | None) -> bool:
+    """Whether a restriction includes a group. The name of a sharded map includes its groups."""
+    return target in groups or (isinstance(target, str) and sharded_map_of(target) in groups)
 
 
 class Access:
@@ -49,7 +54,7 @@ class Access:
         # NB: this excludes the directory's own id, whose label a named group could have too.
         if is_named(group_id) and any(type(each) is str for each in groups):
             # The local directory replica may lag, but an id never changes its name.
-            if self._manager.name_of(group_id) in groups:
+            if covers(groups, self._manager.name_of(group_id)):
                 return
             raise GroupNotFoundError(
                 f"group {group_id} is not on node {node}, or {self.rejection(client)}"
@@ -71,7 +76,7 @@ class Access:
             NotAllowedError: no result could be shown.
         """
         groups = self._clients.get(client, _READER).groups
-        if groups is None or (type(target) in (int, str) and target in groups):
+        if groups is None or (type(target) in (int, str) and covers(groups, target)):
             return None
         if type(target) is str and any(map(is_named, groups)):
             return groups

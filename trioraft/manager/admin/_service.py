@@ -57,7 +57,7 @@ from .._calling import Relay
 from .._config import Right, Rights
 from .._parts import parts_of
 from ..placement._directory import DIRECTORY, Directory
-from ._access import Access
+from ._access import Access, covers
 from ._backup import send_backup
 from ._report import ROWS_MAX, group_report, group_rows, node_report
 
@@ -533,7 +533,7 @@ class NodeService:
         except GroupNotFoundError:
             raise self._access.rejection(client) from None
         group = result.get("group", result)
-        if group is not None and not allowed.isdisjoint((group["id"], group["name"])):
+        if group is not None and (group["id"] in allowed or covers(allowed, group["name"])):
             return result
         if result.get("is_current", True):
             raise self._access.rejection(client)
