@@ -158,9 +158,20 @@ async def named_groups_of_node(node):
     assert await node.plan() == await node.rebalance() == []
     await node.resize_group("a", replicas=2)
     await node.delete_group("a")
+    await named_sharded_map(node)
+
+
+async def named_sharded_map(owner):
+    created = await owner.create_sharded_map("s", Map[Decimal], shards=2, replicas=1)
+    await created.put("price", Decimal("1.10"))
+    opened = await owner.open_sharded_map("s", Map[Decimal])
+    assert await opened.get("price") == await opened.shard("price").get("price") == Decimal("1.10")
+    assert await opened.shards[0].count() + await opened.shards[1].count() == 1
+    await owner.delete_sharded_map("s")
 
 
 async def client(mode, cluster):
+    await named_sharded_map(cluster)
     await (await cluster.create_group("b", Map, replicas=1)).put("key", 1)
     assert await (await cluster.find_group("b", Map)).get("key") == 1
     assert await cluster.open("b", Map).get("key") == 1

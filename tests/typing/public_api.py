@@ -464,6 +464,10 @@ async def use_typed_collections(
     assert_type(manager.open(7, Map[Decimal]), Map[Decimal])
     assert_type(await cluster.find_group("prices", Map[Decimal]), Map[Decimal])
     assert_type(portal.open("prices", BlockingPrices).put("tea", Decimal(1)), int)
+    sharded = await cluster.create_sharded_map("prices", Map[Decimal], shards=4)
+    assert_type(sharded, ShardedMap[Decimal])
+    assert_type(await manager.open_sharded_map("prices", Map[Decimal]), ShardedMap[Decimal])
+    await cluster.delete_sharded_map("prices")
     hosts = await cluster.create_group("hosts", Queue[IPv4Address])
     try:
         async with hosts.work() as job:

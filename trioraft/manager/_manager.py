@@ -25,7 +25,7 @@ from .._types import EntryId, GroupId, NodeId
 from ..client import PlacedGroup, PlannedMove, check_target
 from ..core import GroupConfig
 from ..group import RaftGroup
-from ..objects import view_as
+from ..objects import Map, ShardedMap, view_as
 from ..observe import Counters, SettingDiffers
 from ..replicated import Replicated
 from ._balance import hand_over, plan_balance
@@ -36,6 +36,7 @@ from ._peers import PeerStatus
 from .admin._service import NodeService
 from .placement._placement import Placement
 
+V = TypeVar("V")
 T = TypeVar("T", bound=StateMachine)
 
 
@@ -412,6 +413,20 @@ class MultiRaftManager(ManagerBase):
         self._guard.check()
         await self.placement.delete(name)
         self._caller.renew(name, None)
+
+    async def create_sharded_map(
+        self, name: str, kind: type[Map[V]] = Map, *, shards: int, replicas: int = 3
+    ) -> ShardedMap[V]:
+        """See `Cluster.create_sharded_map`. *Cancellation:* calling again creates the rest."""
+        return await self._caller.sharded_maps(self).create(name, kind, shards, replicas)
+
+    async def open_sharded_map(self, name: str, kind: type[Map[V]] = Map) -> ShardedMap[V]:
+        """See `Cluster.open_sharded_map`. *Cancellation:* has no effect."""
+        return await self._caller.sharded_maps(self).open(name, kind)
+
+    async def delete_sharded_map(self, name: str) -> None:
+        """See `Cluster.delete_sharded_map`. *Cancellation:* calling again deletes the rest."""
+        await self._caller.sharded_maps(self).delete(name)
 
     async def plan(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
         """Return the moves that `rebalance` would make, with their reasons, without making them.
