@@ -27,6 +27,7 @@ Modules, in reading order:
 - `_handshake`: the handshake and the node heartbeat (`Pulse`).
 - `_message`: group messages and snapshot chunks.
 - `_snapshot_file`, `_backup_file`: the two file formats.
+- `_renumbering`: the entries that a restore or a forced recovery writes.
 - `_call`: the client protocol.
 
 Connections are in `transport`, log files in `storage`, and the meaning of Raft messages in `core`.
@@ -121,6 +122,17 @@ from ._message import (
     decode_piece as decode_piece,
     encode_message as encode_message,
     encode_piece as encode_piece,
+)
+from ._renumbering import (
+    FLOOR_MAX as FLOOR_MAX,
+    RAISE_LEVEL as RAISE_LEVEL,
+    Boundary as Boundary,
+    boundary_in as boundary_in,
+    former_entries as former_entries,
+    is_of_renumbering as is_of_renumbering,
+    original as original,
+    renumber as renumber,
+    start_above as start_above,
 )
 from ._snapshot_file import (
     SNAPSHOT_RECORD_BYTES_MAX as SNAPSHOT_RECORD_BYTES_MAX,

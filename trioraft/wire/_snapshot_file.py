@@ -694,11 +694,14 @@ class SnapshotRenewal(SnapshotDecoder):
     `feed` yields the bytes of the new file instead of records.
     """
 
-    def __init__(self, size: int, group: GroupKey, configuration: Configuration) -> None:
+    def __init__(
+        self, size: int, group: GroupKey, configuration: Configuration, at: EntryId | None = None
+    ) -> None:
         """Rewrite a file of `size` bytes for `group`, with `configuration` as of the snapshot's
-        last entry.
+        last entry. `at` replaces the id of that entry.
         """
         super().__init__(size)
+        self._new_at = at
         self._new_group, self._new_configuration = group, configuration
         self._new_hash, self._new_size = sha256(), 0
         self.renewed: SnapshotManifest | None = None
@@ -707,7 +710,7 @@ class SnapshotRenewal(SnapshotDecoder):
     def _open_header(self, part: bytes) -> list[Any]:
         super()._open_header(part)
         number = COMPRESSIONS.index(self._compression)
-        header = _seal(_HEADER.pack(*self._new_group, *self._at, number))
+        header = _seal(_HEADER.pack(*self._new_group, *(self._new_at or self._at), number))
         return self._emit(_seal(_PREFIX.pack(_MAGIC, SNAPSHOT_VERSION)) + header)
 
     def _open_block(self, stored: bytes) -> list[Any]:
@@ -736,6 +739,7 @@ class SnapshotRenewal(SnapshotDecoder):
         self.renewed = attrs.evolve(
             self._manifest,
             group=self._new_group,
+            at=self._new_at or self._at,
             configuration=self._new_configuration,
             stored_bytes=self._new_size,
             sha256=self._new_hash.digest(),

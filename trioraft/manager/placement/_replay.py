@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
+from itertools import chain
 
 from ..._machine import ApplyContext
 from ..._types import GroupId
 from ...core import Entry, EntryKind
 from ...replicated import CallCodec, calls_of
 from ...sessions import SessionTable
-from ...wire import SnapshotDecoder
+from ...wire import SnapshotDecoder, boundary_in, original
 from ._directory import DIRECTORY, Directory
 
 
@@ -25,9 +26,9 @@ def replay_names(snapshot: bytes, entries: Iterable[Entry]) -> dict[str, GroupId
         SnapshotBytesError, RaftError: the data is corrupt, or from a newer release.
     """
     directory, sessions = Directory(), SessionTable(Directory.declared_errors)
-    if snapshot:
-        records = SnapshotDecoder(len(snapshot)).feed(snapshot)
-        sessions = sessions.restored(records)
+    records = SnapshotDecoder(len(snapshot)).feed(snapshot)
+    if (first := next(records, None)) is not None:
+        sessions = sessions.restored(chain([first], records))
         calls_of(directory).level = sessions.level
         directory.restore(records)
 
@@ -36,8 +37,8 @@ def replay_names(snapshot: bytes, entries: Iterable[Entry]) -> dict[str, GroupId
         context = ApplyContext(DIRECTORY, entry.index, entry.term, 0, entry.time)
         return directory.apply(CallCodec().decode(payload), context), None
 
-    for entry in entries:
-        if entry.kind is EntryKind.SESSION:
+    for entry in map(original, entries):
+        if entry.kind is EntryKind.SESSION and boundary_in(entry) is None:
             sessions.apply(entry.index, entry.payload, partial(run, entry))
         elif entry.kind is EntryKind.COMMAND:
             run(entry, entry.payload)

@@ -1,9 +1,9 @@
 """Copies a group from a storage into the backup format, and re-creates a group from such a copy.
 
 A re-created group gets a new, random incarnation above the old one, so it cannot exchange messages
-with the old group or with another group re-created from the same copy. Its index and term continue
-from the copy. Its initial voters are its only members: configuration entries of the old log become
-no-ops.
+with the old group or with another group re-created from the same copy. Its term continues from the
+copy, and its index above a token floor (`wire._renumbering`). Its initial voters are its only
+members: configuration entries of the old log become no-ops.
 """
 
 from __future__ import annotations
@@ -22,17 +22,22 @@ import trio
 
 from ..._errors import CorruptSnapshotError, StorageError, WireError
 from ..._paths import StrPath
-from ..._types import NOTHING, GroupId, GroupKey
+from ..._types import NOTHING, EntryId, GroupId, GroupKey, Index
 from ...core import Configuration, Entry, EntryKind, HardState, InstallSnapshot, LoadEntries
 from ...wire import (
+    RAISE_LEVEL,
     BackupPart,
     BackupReader,
     BackupWriter,
+    Boundary,
     GroupCopied,
     GroupCopy,
     SnapshotBytesError,
+    SnapshotEncoder,
     SnapshotRenewal,
+    renumber,
     seal,
+    start_above,
 )
 from .._contract import GroupRecord, MultiRaftStorage, RecoveredGroup
 
@@ -237,12 +242,15 @@ async def fill_group(
     record: GroupRecord,
     copy: GroupCopy,
     parts: AsyncIterator[BackupPart],
+    floor: Index = 0,
 ) -> None:
     """Create a group with the state of a copy.
 
     Args:
         record: the new group's record, whose configuration lists the initial voters.
         parts: the parts after `copy`. They are consumed up to the end of the group.
+        floor: new entries get higher indexes than this. It must be the same for all initial voters.
+            0 keeps the indexes of the copy.
 
     Raises:
         StorageError: the copy is corrupt, or a write failed.
@@ -251,21 +259,54 @@ async def fill_group(
     writes = _GroupWriter(storage, record.key.group_id)
     # Start in a new term, because the votes of earlier terms are unknown.
     state, install = HardState(max(copy.term, copy.last.term) + 1), None
+    at = copy.snapshot
+    if floor:
+        at = EntryId(max(at.term, 1), start_above(floor, copy.last.index))
     if copy.snapshot != NOTHING:
-        install = await _renew_snapshot(writes, record, copy, parts)
+        install = await _renew_snapshot(writes, record, copy, parts, at)
+    elif floor:
+        install = await _write_empty_snapshot(writes, record, at)
     await writes.write(state, install=install)
+    shift, time = at.index - copy.snapshot.index, install.time if install else 0
     async for part in parts:
         if isinstance(part, GroupCopied):
-            return
-        if isinstance(part, tuple):
-            await writes.write(None, tuple(_renewed(entry, record.key) for entry in part))
+            break
+        if isinstance(part, tuple) and part:
+            await writes.write(None, tuple(_renewed(entry, record.key, shift) for entry in part))
+            time = part[-1].time
+    if floor:
+        payloads = RAISE_LEVEL, Boundary(copy.last.index, at.index).encode()
+        ending = tuple(
+            Entry(index, state.term, EntryKind.SESSION, payload, time)
+            for index, payload in enumerate(payloads, copy.last.index + shift + 1)
+        )
+        for entry in ending:
+            seal(record.key, entry)
+        await writes.write(None, ending)
+
+
+async def _write_empty_snapshot(
+    writes: _GroupWriter, record: GroupRecord, at: EntryId
+) -> InstallSnapshot:
+    data = SnapshotEncoder(record.key, at, record.configuration, compression="none").finish()
+    file = await writes.log.snapshots.create(at)
+    try:
+        await file.append(data)
+        await file.commit()
+    finally:
+        await file.discard()  # noqa: ASYNC102  # `discard` also works when cancelled
+    return InstallSnapshot(record.me, record.me, at.term, at, record.configuration, 0)
 
 
 async def _renew_snapshot(
-    writes: _GroupWriter, record: GroupRecord, copy: GroupCopy, parts: AsyncIterator[BackupPart]
+    writes: _GroupWriter,
+    record: GroupRecord,
+    copy: GroupCopy,
+    parts: AsyncIterator[BackupPart],
+    at: EntryId,
 ) -> InstallSnapshot:
-    renewal = SnapshotRenewal(copy.snapshot_bytes, record.key, record.configuration)
-    file = await writes.log.snapshots.create(copy.snapshot)
+    renewal = SnapshotRenewal(copy.snapshot_bytes, record.key, record.configuration, at)
+    file = await writes.log.snapshots.create(at)
     try:
         while renewal.renewed is None:
             part = await anext(parts)
@@ -284,10 +325,14 @@ async def _renew_snapshot(
     )
 
 
-def _renewed(entry: Entry, key: GroupKey) -> Entry:
-    """Re-encode an entry for the new group. A configuration change becomes a no-op."""
+def _renewed(entry: Entry, key: GroupKey, shift: int) -> Entry:
+    """Re-encode an entry for the new group, `shift` indexes higher. A configuration change becomes
+    a no-op.
+    """
     is_change = entry.kind is EntryKind.CONFIGURATION
     kind, payload = (EntryKind.NOOP, b"") if is_change else (entry.kind, entry.payload)
     renewed = Entry(entry.index, entry.term, kind, payload, entry.time)
+    if shift:
+        renewed = renumber(renewed, entry.index + shift)
     seal(key, renewed)
     return renewed
