@@ -114,7 +114,7 @@ def test_the_most_up_to_date_log_is_used_from_any_directory(tmp_path: Path) -> N
     home = make_node(tmp_path / "one", 1, made_of((1, 5)), commit=2, begun_with=five)
     other = make_node(tmp_path / "two", 2, made_of((1, 3), (2, 1)), commit=4, begun_with=five)
     before = state_of(other)
-    ran = run("recover", home, other, *ALONE)
+    ran = run("recover", home, other, *ALONE, "--token-floor", "0")
     assert ran.code == 0, ran
     assert "log up to 4@2 of node 2" in ran.out
     group = run("inspect", home, "--json").document["groups"][0]

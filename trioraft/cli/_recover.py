@@ -58,6 +58,7 @@ from ._arguments import (
     path_text,
 )
 from ._connect import certificates_in
+from ._floor import add_floor_option, choose_floor, floor_lines
 from ._fsck import compare, present_members
 from ._names import ids_in_directories
 from ._output import (
@@ -102,12 +103,13 @@ async def run(options: Namespace) -> int:
 async def _recover(options: Namespace) -> int:
     base_dir = options.directories[0]
     recovered: dict[GroupId, GroupKey] = {}
+    floor = choose_floor(options)
     if has_copies(base_dir):
         if options.dry_run:
             raise RefusedError(
                 f"{base_dir}: a recovery was interrupted here: run it again without --dry-run"
             )
-        recovered = await execute(await inspect_directory(base_dir), {})
+        recovered = await execute(await inspect_directory(base_dir), {}, floor)
     options.group = await ids_in_directories(options.group, options.directories)
     plan = await make_plan(
         [
@@ -131,16 +133,18 @@ async def _recover(options: Namespace) -> int:
         if not options.yes and not _confirm(question):
             raise RefusedError("nothing was changed")
         sources = {group.key.group_id: plan.reports[group.source] for group in lost}
-        recovered |= await execute(plan.home, sources)
+        recovered |= await execute(plan.home, sources, floor)
     has_new = bool(recovered or plan.those("done")) and not options.dry_run
     steps = next_steps(plan) if has_new else []
     lines = list[str]()
     if recovered:
+        lines += floor_lines(floor, (group.last.index for group in lost if group.last))
         lines.append(f"{counted(len(recovered), 'group')} recovered. Next:")
         lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
     is_refused = bool(plan.those("alive")) and not lost and not recovered
     code = EXIT_PROBLEM if is_refused or plan.those("damaged") else EXIT_OK
-    return finish(options, _document(plan, recovered, steps), lines, code)
+    document = {**_document(plan, recovered, steps), "token_floor": floor if recovered else None}
+    return finish(options, document, lines, code)
 
 
 def _confirm(question: str) -> bool:
@@ -470,7 +474,7 @@ def _document(plan: Plan, recovered: Mapping[GroupId, GroupKey], steps: Sequence
 
 
 async def execute(
-    home: DirectoryReport, sources: Mapping[GroupId, DirectoryReport]
+    home: DirectoryReport, sources: Mapping[GroupId, DirectoryReport], floor: Index
 ) -> dict[GroupId, GroupKey]:
     """Re-create groups in `home`, each from its source directory, which may be `home` itself.
     Finish any interrupted recovery first. Return the new group keys.
@@ -490,6 +494,7 @@ async def execute(
             node_of(home).cluster_id,
             secrets.randbelow,
             lambda key: progress(f"group {key} recovered", 0),
+            floor,
         )
         await renewal.recover({group_id: storages[report] for group_id, report in sources.items()})
         await renewal.forget_stores()
@@ -624,6 +629,7 @@ def add_commands(commands: Commands) -> None:
         help="also recover groups whose majority responds. DANGER: causes split brain, with the"
         " old and the new group accepting different writes",
     )
+    add_floor_option(recover)
     recover.add_argument(
         "--dry-run", action="store_true", help="show the plan without changing anything"
     )

@@ -45,10 +45,12 @@ from ..sessions import (
     command_of,
 )
 from ..storage import LogStorage
+from ..wire import is_of_renumbering, original
 from ._context import Host
 from ._inbox import Inbox
 from ._nursery import Nursery
 from ._queries import SLOW_SECONDS, QueryRunner
+from ._startup import find_renumbered
 from ._views import ViewRequest, Views
 from .snapshots._restoring import defines, restore_machine
 
@@ -96,6 +98,8 @@ class Applier:
             "_restore_scope",
             "_sessions",
             "_snapshot",
+            "_search_to",
+            "_skip_to",
             "_thread_scope",
             "_slow_reported_until",
             "_waiting",
@@ -138,6 +142,9 @@ class Applier:
         # The last two measurements of seconds per command.
         self._paces = (_PACE_UNKNOWN, _PACE_UNKNOWN)
         self._snapshot: EntryId | None = None  # to be restored before any further entry
+        # After a forced recovery, a durable state machine reports its position by a former index.
+        # The log is searched for it up to the first index, and then skipped up to the second.
+        self._search_to = self._skip_to = 0
         self.is_restoring = False
         """Whether a snapshot is being restored or is about to be."""
         self.views: Final = Views(self, machine)
@@ -160,8 +167,10 @@ class Applier:
         self.uses = 0
         """Counts commands, queries and restores. The state cannot change while this does not."""
 
-    def begin(self, applied: Index, snapshot: EntryId | None) -> None:
-        """Set the initial state: everything up to `applied`, once `snapshot` is restored."""
+    def begin(self, applied: Index, snapshot: EntryId | None, last: Index) -> None:
+        """Set the initial state: everything up to `applied`, once `snapshot` is restored. The log
+        ends at `last`.
+        """
         if snapshot is None:
             self.applied_index = applied
             if applied and self._machine._trioraft_has_levels:
@@ -169,6 +178,7 @@ class Applier:
                 self.views.pending += (ViewRequest(int, self._load_level, None),)
         else:
             self.restore(snapshot)
+            self._search_to = last
             self.wake()
 
     def _load_level(self) -> None:
@@ -195,7 +205,7 @@ class Applier:
             self.queue
             or self._is_busy
             or self._machine.blocking
-            or self._snapshot is not None
+            or self.is_restoring
             or self.halted is not None
             or self.views.pending
             or self.queries.questions.due
@@ -211,6 +221,7 @@ class Applier:
         """
         self.queue.clear()
         self._snapshot, self.is_restoring = at, True
+        self._search_to = self._skip_to = 0
         # A diverged replica may already be at this index with a wrong state, so callers must wait
         # for the restore.
         self.applied_index = min(self.applied_index, at.index - 1)
@@ -229,7 +240,7 @@ class Applier:
     @property
     def is_idle(self) -> bool:
         """Whether no batch, restore or view is in progress, and no restore is pending."""
-        return not self._is_busy and self._snapshot is None
+        return not self._is_busy and not self.is_restoring
 
     def work(self, nursery: Nursery) -> None:
         """Apply the next slice, or start a batch in a thread. Schedules another step if work
@@ -254,6 +265,9 @@ class Applier:
             snapshot, self._snapshot = self._snapshot, None
             self.start_exclusive(nursery, "restore snapshot", self._restore, snapshot)
             return
+        if self._skip_to:
+            self._skip_stored()
+            return
         if self.halted is not None:
             return
         if self.views.pending:
@@ -276,6 +290,17 @@ class Applier:
             self.views.pending
             and any(request.at == self.applied_index for request in self.views.pending)
         ):
+            self.wake()
+
+    def _skip_stored(self) -> None:
+        """Drop queued entries that the state machine has stored under their former indexes. This
+        counts as restoring, because its state is ahead of `applied_index` meanwhile.
+        """
+        if count := min(len(self.queue), self._skip_to - self.applied_index):
+            del self.queue[:count]
+            self._advance(self.applied_index + count)
+            if self.applied_index == self._skip_to:
+                self._skip_to, self.is_restoring = 0, False
             self.wake()
 
     def start_exclusive(
@@ -339,6 +364,7 @@ class Applier:
             return
         self._slow_reported_until = perf_counter()
         if isinstance(argument, Entry):
+            argument = original(argument)
             payload = (
                 command_of(argument.payload)
                 if argument.kind is EntryKind.SESSION
@@ -496,6 +522,8 @@ class Applier:
         if entry.kind is _COMMAND:
             return self._run_command(entry, entry.payload)
         if entry.kind is EntryKind.SESSION:
+            if is_of_renumbering(entry.payload):
+                return self._apply_renumbering(entry)
             level = self._sessions.level
             result = self._sessions.apply(
                 entry.index, entry.payload, lambda command: self._run_command(entry, command)
@@ -503,6 +531,15 @@ class Applier:
             if self._sessions.level != level:
                 self._load_level()
             return result
+        return entry.index, None
+
+    def _apply_renumbering(self, entry: Entry) -> Result:
+        """Apply an entry that a restore or a forced recovery wrote (`wire._renumbering`)."""
+        if (logged := original(entry)) is not entry:
+            return self._apply(logged)
+        if end_history := getattr(self._machine, "_trioraft_end_history", None):
+            self.uses += 1
+            end_history(entry.index)
         return entry.index, None
 
     def _run_command(self, entry: Entry, payload: bytes) -> Result:
@@ -551,17 +588,23 @@ class Applier:
         if self.is_closed():
             return
         failure: Exception | None = None
+        last, self._search_to, position = self._search_to, 0, 0
         with trio.CancelScope() as self._restore_scope:
             try:
-                self._sessions = await restore_machine(
-                    self._machine,
-                    self._sessions,
-                    self._log.snapshots,
-                    self._key,
-                    at,
-                    self.threads.limiter,
-                    patience=self.threads.patience,
-                )
+                if last and (stored := self._machine.stored_index()):
+                    position = await find_renumbered(
+                        self._key, self._log, stored, at.index + 1, last
+                    )
+                if not position:
+                    self._sessions = await restore_machine(
+                        self._machine,
+                        self._sessions,
+                        self._log.snapshots,
+                        self._key,
+                        at,
+                        self.threads.limiter,
+                        patience=self.threads.patience,
+                    )
             except Exception as error:  # noqa: BLE001  # any error stops only this group
                 failure = error
         if self.is_closed():
@@ -577,7 +620,10 @@ class Applier:
         # A failure is ignored if a newer snapshot is pending, which may have replaced this file.
         elif self._snapshot is None:
             self._failure = failure
-        self._is_busy, self.is_restoring = False, self._snapshot is not None
+        if self._snapshot is None:
+            self._skip_to = position
+        self._is_busy = False
+        self.is_restoring = self._snapshot is not None or bool(self._skip_to)
         self.wake()
 
     def session_records(self) -> Iterator[Any]:

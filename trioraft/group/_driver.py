@@ -139,7 +139,7 @@ class Driver:
             key, machine, self.codec, self.proposals, log, self.inbox, host
         )
         applied, restore = find_start(key, machine, durable)
-        self.applier.begin(applied, restore)
+        self.applier.begin(applied, restore, durable.outline.last_index)
         core = Raft(
             record.me,
             record.configuration,

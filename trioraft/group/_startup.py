@@ -18,7 +18,7 @@ from ..core import (
     LoadEntries,
 )
 from ..storage import LogStorage
-from ..wire import RECORD_HEADER_SIZE
+from ..wire import RAISE_LEVEL, RECORD_HEADER_SIZE, boundary_in, former_entries, original
 
 
 def find_start(
@@ -71,6 +71,40 @@ _READ_BYTES: Final = 1 << 20
 """How many bytes of commands are read from the log at once."""
 
 
+async def find_renumbered(
+    key: GroupKey, log: LogStorage, stored: Index, first: Index, last: Index
+) -> Index:
+    """Find the position of a durable state machine whose log was renumbered since it stored its
+    state (`wire._renumbering`).
+
+    Returns:
+        The present index of the entry that had the index `stored`, or 0 if it is not among the
+        entries from `first` to `last`.
+
+    Raises:
+        StorageError: ``mismatch``: the state includes entries that the group has lost.
+    """
+    while first <= last and (
+        entries := await log.read(LoadEntries(None, first, last, _READ_BYTES))
+    ):
+        for entry in entries:
+            former = [*former_entries(entry)]
+            if any(each.index == stored for each in former):
+                return entry.index
+            boundary = boundary_in(original(entry))
+            if boundary is not None and boundary.last < stored < boundary.start:
+                text = (
+                    f"the state machine has stored everything up to index {stored}, but the group"
+                    f" was restored or recovered as of index {boundary.last}: move the state"
+                    " machine's files away"
+                )
+                raise StorageError("mismatch", str(key), text)
+            if not former and entry.payload != RAISE_LEVEL:
+                return 0
+        first += len(entries)
+    return 0
+
+
 async def check_limit(
     key: GroupKey, durable: Durable, log: LogStorage, config: GroupConfig
 ) -> None:
@@ -87,7 +121,7 @@ async def check_limit(
     following = outline.start.index + 1
     while following <= outline.last_index:
         entries = await log.read(LoadEntries(None, following, outline.last_index, _READ_BYTES))
-        for entry in entries:
+        for entry in map(original, entries):
             if len(entry.payload) > limit and entry.kind is not EntryKind.CONFIGURATION:
                 raise ConfigError(
                     f"entry_bytes_max of group {key.group_id} is {limit}, but entry {entry} of its"

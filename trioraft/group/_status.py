@@ -20,6 +20,7 @@ from ..core import Entry, EntryKind, LoadEntries, Raft, Role
 from ..observe import ReplicaDiffers, ReplicasDisagree
 from ..sessions import LoopGuard, command_of
 from ..storage import LogStorage
+from ..wire import original
 from ._applier import Applier
 from ._problems import find_warnings
 
@@ -122,7 +123,8 @@ class GroupStatus:
     """
     feature_level: int = 0
     """The version of the library's rules that the group uses, as of the applied index. It rises
-    when all members support a newer one. Always 0 unless the state machine is a `Replicated`.
+    when all members support a newer one. Unless the state machine is a `Replicated`, only a restore
+    or a forced recovery raises it.
     """
 
 
@@ -200,8 +202,8 @@ class AppliedEntry:
 
 @attrs.frozen
 class Reset:
-    """Marks a gap in a tail: the next entries were compacted into a snapshot, and the stream
-    continues after it.
+    """Marks a gap in a tail: the next entries were compacted into a snapshot, or the position
+    is from before a restore or a forced recovery. The stream continues after the snapshot.
     """
 
     snapshot: EntryId
@@ -273,7 +275,8 @@ class Tail:
             self._piece.append(Reset(snapshot))
 
     def _describe(self, entry: Entry) -> AppliedEntry:
-        command = command_of(entry.payload) if entry.kind is EntryKind.SESSION else entry.payload
-        if entry.kind in (EntryKind.COMMAND, EntryKind.SESSION) and command is not None:
+        logged = original(entry)
+        command = command_of(logged.payload) if logged.kind is EntryKind.SESSION else logged.payload
+        if logged.kind in (EntryKind.COMMAND, EntryKind.SESSION) and command is not None:
             return AppliedEntry(entry.index, entry.term, True, self._codec.decode(command))
         return AppliedEntry(entry.index, entry.term, False)

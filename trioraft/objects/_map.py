@@ -1,7 +1,8 @@
 """`Map`, a sorted key-value store with expiry and watches, and `ShardedMap`, which spans groups.
 
 **Versions** count the changes of a map, from 1. Each key carries the version of its last change.
-Recent changes are part of the state, so a watcher can resume on any replica.
+Recent changes are part of the state, so a watcher can resume on any replica. After a restore or a
+forced recovery, they continue from the group's new log index.
 
 **Expiry** uses log time, the timestamp that the leader assigns to each command. A key has expired
 once a command with a later timestamp is applied, so all replicas agree. Log time stands still in an
@@ -203,6 +204,13 @@ class Map(WithQuota, Generic[V]):
             self._changes_bytes = max(0, self._changes_bytes - weigh(oldest, is_deep))
         return self._version
 
+    def _trioraft_end_history(self, index: int) -> None:
+        """Skip the versions that a lost history may have used. Called by the applier at the
+        boundary after a restore or a forced recovery, whose log index is `index`.
+        """
+        self._version = max(self._version + 1, index)
+        self._changes, self._changes_bytes = SortedDict(), 0
+
     # --- reads ------------------------------------------------------------------------------------
 
     async def get(self, key: str) -> V | None:
@@ -290,7 +298,7 @@ class Map(WithQuota, Generic[V]):
 
         Raises:
             ChangesLostError: the watcher fell so far behind that the changes are no longer
-                retained.
+                retained, or its position is from before a restore or a forced recovery.
             ConfigError: `after` is greater than the map's version.
             RaftError: as for any query.
         """

@@ -249,15 +249,16 @@ async def restore_machine(
     *Cancellation:* the state is undefined and the thread may still be running, so do not use the
     state machine again.
     """
-    if not defines(machine, "restore"):
-        raise SnapshotError(
-            f"{type(machine).__name__} must define restore(): group {key} has to resume from the"
-            f" snapshot at {at}"
-        )
     reader = await snapshots.open(at)
     file = _File(reader)
     try:
-        await read_manifest_of(reader, key, at)
+        if not (await read_manifest_of(reader, key, at)).records:
+            return sessions  # the initial state of a recovered group (`wire._renumbering`)
+        if not defines(machine, "restore"):
+            raise SnapshotError(
+                f"{type(machine).__name__} must define restore(): group {key} has to resume from"
+                f" the snapshot at {at}"
+            )
         records = _Records(file)
 
         def restore() -> SessionTable:

@@ -30,7 +30,7 @@ import trio
 
 from ..._errors import StorageError
 from ..._paths import StrPath
-from ..._types import RANDOM_INCARNATION_MIN, GroupId, GroupKey, Member, NodeId
+from ..._types import RANDOM_INCARNATION_MIN, GroupId, GroupKey, Index, Member, NodeId
 from ...core import Configuration
 from ...wire import (
     BackupHead,
@@ -128,6 +128,7 @@ class Renewal:
         storage: the node's storage, opened with `at_work`.
         randbelow: like `secrets.randbelow`.
         progress: called with the key of each re-created group.
+        floor: see `fill_group`.
     """
 
     storage: DirectoryStorage
@@ -136,6 +137,7 @@ class Renewal:
     cluster_id: str
     randbelow: Callable[[int], int]
     progress: Callable[[GroupKey], None] = lambda key: None
+    floor: Index = 0
     renewed: dict[GroupId, GroupKey] = attrs.Factory(dict)
     """The new keys of the re-created groups."""
 
@@ -212,7 +214,7 @@ class Renewal:
         key = GroupKey(group_id, draw_incarnation(newest, self.randbelow))
         initial_voters = Configuration.bootstrap({self.node_id})
         record = GroupRecord(key, Member(self.node_id), initial_voters, class_name=copy.class_name)
-        await fill_group(self.storage, record, copy, parts)
+        await fill_group(self.storage, record, copy, parts, self.floor)
         self.renewed[group_id] = key
         self.progress(key)
 
