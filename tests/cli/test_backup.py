@@ -23,6 +23,7 @@ from trioraft.cli._connect import certificates_in
 from trioraft.manager.admin._backup import send_backup
 from trioraft.objects import ReplicatedDatabase
 from trioraft.transport import Credentials
+from trioraft.wire import BackupReader
 
 NODES = (1, 2, 3)
 
@@ -111,6 +112,11 @@ class Direct:
     def __init__(self, manager: trioraft.MultiRaftManager, parts: int = 1 << 30) -> None:
         self._manager, self.parts = manager, parts
         self.asked: list[tuple[Any, ...]] = []
+        self.node_id, self.address = manager.node_id, "direct"
+
+    @property
+    def has_ended(self) -> bool:
+        return self.parts < 0
 
     async def call(self, method: str, *arguments: Any) -> Any:
         assert (method, arguments[0]) == ("groups", False)
@@ -130,9 +136,9 @@ class Direct:
 
         async def receive() -> AsyncIterator[bytes]:
             for data in pieces:
-                if self.parts <= 0:
-                    raise TransportError("closed", 1, "the connection broke")
                 self.parts -= 1
+                if self.has_ended:
+                    raise TransportError("closed", 1, "the connection broke")
                 yield data
 
         yield receive()
@@ -159,13 +165,23 @@ def make(tmp_path: Path, size: int = 1000) -> tuple[Path, dict[int, list[str]]]:
         with trio.fail_after(30):
             async with cluster(tmp_path / "old", "old") as managers:
                 await write(managers, size)
-                copies = await back_up(Direct(managers[1]), path)
+                copies = (await back_up(Direct(managers[1]), path)).copies
                 assert [copy.key.group_id for copy in copies] == [1, 2]
                 for copy in copies:
                     found[copy.key.group_id] = await notes_of(managers[0], copy.key.group_id).get()
 
     trio.run(work)
     return path, found
+
+
+def snapshots_in(path: Path) -> dict[int, bytes]:
+    found = dict[int, bytes]()
+    reader = BackupReader()
+    for part in reader.feed(path.read_bytes()):
+        if isinstance(part, bytes):
+            group_id = reader.copy.key.group_id
+            found[group_id] = found.get(group_id, b"") + part
+    return found
 
 
 def into(base_dir: Path) -> list[str]:
@@ -290,8 +306,8 @@ def test_an_interrupted_backup_resumes(tmp_path: Path) -> None:
                 assert any(offset > 0 for *_, offset in connection.asked)
                 whole = tmp_path / "whole"
                 await back_up(Direct(managers[1]), whole)
-                assert path.read_bytes()[100:-100] == whole.read_bytes()[100:-100]
-                await back_up(Direct(managers[2]), tmp_path / "one", group_ids=[2])
+                assert snapshots_in(path) == snapshots_in(whole)
+                await back_up(Direct(managers[2]), tmp_path / "one", groups=[2])
 
     trio.run(work)
     assert run("restore", tmp_path / "backup", "--into", f"1={tmp_path / 'x'}").code == 0
@@ -311,7 +327,7 @@ def test_a_group_whose_snapshot_is_gone_is_copied_again(tmp_path: Path) -> None:
                     await notes_of(managers[1], 1).add(str(number))
                     await managers[1].get_group(1).snapshot()
                 connection.parts = 100
-                [copy] = await back_up(connection, tmp_path / "backup")
+                [copy] = (await back_up(connection, tmp_path / "backup")).copies
                 assert copy.last.index >= 5
 
     trio.run(work)
@@ -334,7 +350,7 @@ def test_a_backup_fails_without_a_majority(tmp_path: Path) -> None:
                 machine_factory=lambda _: Notes(),
             ) as manager:
                 with pytest.raises(trioraft.NotLeaderError):
-                    await back_up(Direct(manager), tmp_path / "backup")
+                    await back_up(Direct(manager), tmp_path / "backup", patience=0)
 
     trio.run(work)
 

@@ -90,7 +90,7 @@ def test_commands_resolve_names(tmp_path: Path) -> None:
 
     assert run("restore", whole, f"--into=1={tmp_path}/new", "--group=late").code == 0
     restored = run("inspect", tmp_path / "new", "--json").document["groups"]
-    assert [row["group"] for row in restored] == [ids["late"]]
+    assert [row["group"] for row in restored] == [DIRECTORY, ids["late"]]
     ran = run("restore", part, f"--into=1={tmp_path}/other", "--group=kv")
     assert (ran.code, "no intact group directory" in ran.err) == (2, True)
     assert not (tmp_path / "other").exists()

@@ -61,7 +61,7 @@ async def test_the_other_groups_are_copied_and_the_gap_is_visible(tmp_path: Path
         assert path.read_bytes()[8] == 2  # older releases reject this version
         rejected = await command("restore", path, "--into", into)
         assert rejected.code == 1
-        assert "incomplete: groups [1, 3]" in rejected.err
+        assert "incomplete: it lacks groups 1 and 3" in rejected.err
         assert not (tmp_path / "new").exists()
         restored = await command("restore", path, "--into", into, "--group", "2", "--group", "4")
         assert restored.code == 0

@@ -42,9 +42,10 @@ sys.exit(code)
 
 BACKUP = """
 import os, signal, sys
-from trioraft.cli import _backup, main
+from trioraft.cli import main
+from trioraft.cli._backup import _part_file
 
-steps, write = int(sys.argv.pop(1)), _backup._write
+steps, write = int(sys.argv.pop(1)), _part_file._write
 
 def step(file, data):
     global steps
@@ -54,7 +55,7 @@ def step(file, data):
         os.kill(os.getpid(), signal.SIGKILL)
     write(file, data)
 
-_backup._write = step
+_part_file._write = step
 code = main()
 sys.stderr.write(f"steps {-steps}")
 sys.exit(code)

@@ -14,6 +14,7 @@ from trioraft.testing.storage_suite._parts import entries
 from trioraft.wire import (
     BACKUP_END_BYTES,
     BackupEnd,
+    BackupGaps,
     BackupHead,
     BackupPart,
     BackupReader,
@@ -139,7 +140,7 @@ def test_a_partly_written_group_can_be_restarted() -> None:
 
 def test_a_later_version_is_named() -> None:
     data = bytearray(backup())
-    data[8] = 3
+    data[8] = 4
     data[12:16] = crc32(data[:12]).to_bytes(4, "little")
     with pytest.raises(WireError, match="later version"):
         read(bytes(data))
@@ -147,11 +148,16 @@ def test_a_later_version_is_named() -> None:
         read(b"x" * 100)
 
 
-def test_missing_groups_are_listed_just_before_the_end() -> None:
+@pytest.mark.parametrize(
+    ("gaps", "version"),
+    [(BackupGaps((7, 9)), 2), (BackupGaps((7,), (2,), (8,)), 3), (BackupGaps(deleted=(8,)), 3)],
+)
+def test_gaps_are_listed_just_before_the_end(gaps: BackupGaps, version: int) -> None:
+    assert BackupWriter.prefix(gaps)[8] == version
     writer = BackupWriter()
-    head, end = writer.begin(HEAD), writer.finish([7, 9])
+    head, end = writer.begin(HEAD), writer.finish(gaps)
     reader = BackupReader()
-    assert list(reader.feed(head + end)) == [HEAD, BackupEnd(0, (7, 9))]
+    assert list(reader.feed(head + end)) == [HEAD, BackupEnd(0, gaps)]
     assert reader.offset - reader.end_bytes == len(head)
     plain = writer.finish()
     listed = end[: -len(plain)]

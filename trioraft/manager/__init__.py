@@ -70,3 +70,4 @@ from .admin._report import (
 )
 from .placement._directory import DIRECTORY as DIRECTORY
 from .placement._replay import replay_names as replay_names
+from .placement._restore import DirectoryCopy as DirectoryCopy

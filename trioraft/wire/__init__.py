@@ -39,6 +39,7 @@ from ._backup_file import (
     BACKUP_END_BYTES as BACKUP_END_BYTES,
     CLASS_BYTES_MAX as CLASS_BYTES_MAX,
     BackupEnd as BackupEnd,
+    BackupGaps as BackupGaps,
     BackupHead as BackupHead,
     BackupPart as BackupPart,
     BackupReader as BackupReader,

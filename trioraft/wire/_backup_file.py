@@ -13,8 +13,8 @@ the snapshot, and a group end marker. A group may have no snapshot or no entries
   is hashed only once.
 - The final marker has a fixed size, so truncation can be detected from the last bytes (`is_whole`).
 - An interrupted backup can resume after its last complete part (`BackupReader.continued`).
-- If some groups could not be copied, they are listed just before the final marker. Only such a file
-  has format version 2, so older releases read complete backups and reject incomplete ones.
+- What the backup lacks (`BackupGaps`) is listed just before the final marker. A file has the lowest
+  format version that can express its gaps, so older releases reject only what they would misread.
 - Files are untrusted: lengths are checked before anything is allocated.
 """
 
@@ -31,15 +31,16 @@ import attrs
 import cbor2
 
 from .._errors import InvariantError, WireError
-from .._types import NOTHING, EntryId, GroupKey, Index, Millis, NodeId, Term
+from .._types import NOTHING, EntryId, GroupId, GroupKey, Index, Millis, NodeId, Term
 from ..core import Entry
 from ._frame import FRAME_HEADER_SIZE, FrameReader, encode_frame, open_records
 from ._handshake import FRAME_BYTES_LIMIT
 from ._value import INCARNATION_MAX, checked_number, decode_strict
 
 BACKUP_VERSION: Final = 1
-"""The format version of a complete backup."""
-_VERSION_INCOMPLETE: Final = 2
+"""The format version of a backup without gaps."""
+_VERSION_MISSING: Final = 2
+_VERSION_GAPS: Final = 3
 
 CLASS_BYTES_MAX: Final = 255
 """The maximum length of a state machine's class name, in UTF-8 bytes."""
@@ -65,6 +66,7 @@ class _Kind(IntEnum):
     GROUP_END = 5
     END = 6
     MISSING = 7
+    GAPS = 8
 
 
 @attrs.frozen
@@ -103,12 +105,35 @@ class GroupCopied:
 
 
 @attrs.frozen
+class BackupGaps:
+    """How a backup differs from the cluster's set of groups."""
+
+    missing: tuple[GroupId, ...] = ()
+    """The groups that could not be copied, or not reliably."""
+    unreachable: tuple[NodeId, ...] = ()
+    """The nodes that could not be asked for their groups."""
+    deleted: tuple[GroupId, ...] = ()
+    """The groups that were deleted during the backup. They are not part of it, even if the file has
+    a copy, or if its group directory lists them.
+    """
+
+    @property
+    def version(self) -> int:
+        """The lowest format version that can express these gaps."""
+        if self.unreachable or self.deleted:
+            return _VERSION_GAPS
+        return _VERSION_MISSING if self.missing else BACKUP_VERSION
+
+
+_NO_GAPS: Final = BackupGaps()
+
+
+@attrs.frozen
 class BackupEnd:
     """Marks the end of the backup."""
 
     groups: int
-    missing: tuple[int, ...] = ()
-    """The ids of the groups that could not be copied."""
+    gaps: BackupGaps = _NO_GAPS
 
 
 BackupPart: TypeAlias = BackupHead | GroupCopy | bytes | tuple[Entry, ...] | GroupCopied | BackupEnd
@@ -167,7 +192,7 @@ class _Progress:
             self.last = entry.id
 
     def last_part(self, listed: bytes) -> bytes:
-        """Return the body of the final marker, given the body of the list of missing groups."""
+        """Return the body of the final marker, given the body of the list of gaps."""
         whole = self.whole.copy()
         whole.update(listed)
         return _END.pack(_Kind.END, self.groups, whole.digest())
@@ -189,13 +214,12 @@ class BackupWriter:
     def begin(self, head: BackupHead) -> bytes:
         body = _body(_Kind.HEAD, [head.cluster_id, head.node_id, head.time])
         self._progress.whole.update(body)
-        return self.prefix(is_complete=True) + encode_frame([body])
+        return self.prefix(_NO_GAPS) + encode_frame([body])
 
     @staticmethod
-    def prefix(*, is_complete: bool) -> bytes:
-        """Return the file's prefix. Rewrite it with the final `is_complete` before `finish`."""
-        version = BACKUP_VERSION if is_complete else _VERSION_INCOMPLETE
-        prefix = _PREFIX.pack(_MAGIC, version, 0)[:_PREFIX_CHECKED]
+    def prefix(gaps: BackupGaps) -> bytes:
+        """Return the file's prefix. Rewrite it with the final `gaps` before `finish`."""
+        prefix = _PREFIX.pack(_MAGIC, gaps.version, 0)[:_PREFIX_CHECKED]
         return prefix + _LENGTH.pack(crc32(prefix))
 
     def begin_group(self, copy: GroupCopy) -> bytes:
@@ -225,11 +249,15 @@ class BackupWriter:
         self._progress.whole.update(body)
         return encode_frame([body])
 
-    def finish(self, missing: Sequence[int] = ()) -> bytes:
+    def finish(self, gaps: BackupGaps = _NO_GAPS) -> bytes:
         progress = self._progress
         if progress.copy is not None:
             raise InvariantError("a backup ends inside a group")
-        listed = _body(_Kind.MISSING, list(missing)) if missing else b""
+        listed = b""
+        if gaps.version == _VERSION_GAPS:
+            listed = _body(_Kind.GAPS, [gaps.missing, gaps.unreachable, gaps.deleted])
+        elif gaps.missing:
+            listed = _body(_Kind.MISSING, list(gaps.missing))
         return (listed and encode_frame([listed])) + encode_frame([progress.last_part(listed)])
 
 
@@ -252,7 +280,7 @@ class BackupReader:
         """The file offset after the last complete part. The prefix counts as part of the header."""
         self.is_finished = False
         self.end_bytes = 0
-        """The size of the final marker and the list of missing groups, once they are read."""
+        """The size of the final marker and the list of gaps, once they are read."""
         self._listed = b""
 
     @property
@@ -288,7 +316,8 @@ class BackupReader:
         while (body := self._frames.next_frame()) is not None:
             if self.is_finished:
                 raise WireError("unexpected data after the end of the backup")
-            if body[0] == _Kind.MISSING and self.head is not None and not self._listed:
+            is_list = body[0] in (_Kind.MISSING, _Kind.GAPS)
+            if is_list and self.head is not None and not self._listed:
                 self._listed = body  # verified together with the final marker
                 continue
             part = self._open(body)
@@ -317,7 +346,7 @@ class BackupReader:
         if (kind == _Kind.HEAD) != (self.head is None):
             raise WireError("the backup header is missing or misplaced")
         if self._listed and kind != _Kind.END:
-            raise WireError("the list of missing groups is not followed by the end")
+            raise WireError("the list of gaps is not followed by the end")
         if kind in (_Kind.PIECE, _Kind.ENTRIES):
             if progress.copy is None:
                 raise WireError("group data outside any group")
@@ -350,12 +379,11 @@ class BackupReader:
             raise WireError("the backup does not match its checksum")
         if progress.copy is not None:
             raise WireError("the backup ends inside a group")
-        listed = _fields(self._listed, 1, len(self._listed)) if self._listed else []
-        missing = tuple(checked_number(each, "the id of a missing group") for each in listed)
-        listed_bytes = FRAME_HEADER_SIZE + len(self._listed) if missing else 0
+        gaps = _open_gaps(self._listed) if self._listed else _NO_GAPS
+        listed_bytes = FRAME_HEADER_SIZE + len(self._listed) if self._listed else 0
         self.is_finished, self.end_bytes = True, listed_bytes + BACKUP_END_BYTES
         self.offset += listed_bytes
-        return BackupEnd(progress.groups, missing)
+        return BackupEnd(progress.groups, gaps)
 
 
 def _check_prefix(prefix: bytes) -> None:
@@ -364,10 +392,10 @@ def _check_prefix(prefix: bytes) -> None:
         raise WireError("not a trioraft backup")
     if checksum != crc32(prefix[:_PREFIX_CHECKED]):
         raise WireError("the file prefix does not match its checksum")
-    if version not in (BACKUP_VERSION, _VERSION_INCOMPLETE):
+    if not BACKUP_VERSION <= version <= _VERSION_GAPS:
         raise WireError(
             f"written by a later version of trioraft: format version {version}; this one reads"
-            f" up to version {_VERSION_INCOMPLETE}"
+            f" up to version {_VERSION_GAPS}"
         )
 
 
@@ -377,6 +405,18 @@ def _fields(body: bytes, count: int, known: int = 0) -> list[Any]:
     if type(fields) is not list or len(fields) < count:
         raise WireError(f"a part is not an array of {count} elements")
     return fields[: max(count, known)]
+
+
+def _open_gaps(body: bytes) -> BackupGaps:
+    if body[0] == _Kind.MISSING:
+        lists = [_fields(body, 1, len(body)), [], []]
+    else:
+        lists = decode_strict(body[1:], depth_max=2)
+        if type(lists) is not list or [type(each) for each in lists[:3]] != [list] * 3:
+            raise WireError("the list of gaps is not an array of 3 arrays")
+    return BackupGaps(
+        *(tuple(checked_number(each, "each id of a gap") for each in ids) for ids in lists[:3])
+    )
 
 
 def _open_head(fields: list[Any]) -> BackupHead:

@@ -1,4 +1,4 @@
-"""Reads the names of groups from a stored replica of the group directory, without a node."""
+"""Reads a stored replica of the group directory, without a node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,12 @@ from ._directory import DIRECTORY, Directory
 
 
 def replay_names(snapshot: bytes, entries: Iterable[Entry]) -> dict[str, GroupId]:
-    """Return the id of each named group.
+    """Return the id of each named group. See `replay_directory`."""
+    return replay_directory(snapshot, entries).names
+
+
+def replay_directory(snapshot: bytes, entries: Iterable[Entry]) -> Directory:
+    """Return the state of a stored replica.
 
     Args:
         snapshot: the directory's snapshot file, or empty if it has none.
@@ -42,4 +47,4 @@ def replay_names(snapshot: bytes, entries: Iterable[Entry]) -> dict[str, GroupId
             sessions.apply(entry.index, entry.payload, partial(run, entry))
         elif entry.kind is EntryKind.COMMAND:
             run(entry, entry.payload)
-    return directory.names
+    return directory

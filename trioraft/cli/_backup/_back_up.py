@@ -1,0 +1,271 @@
+"""Backs up every group of a cluster, while groups move, appear and disappear.
+
+A backup works in rounds. Each round asks all nodes for their groups, reads the group directory, and
+copies the groups that the file still lacks from any of their replicas.
+
+- **Named groups** are those in the directory. It is written last, in the state that the backup has
+  caught up with. Only the first rounds accept new groups, so that a backup ends however fast they
+  are created. A group that is deleted meanwhile is recorded as such, and a restore leaves it out.
+- **Numbered groups** are those that any node lists. There are at least two rounds, because a group
+  may move between the responses of two nodes. A node that never responds may hold a group that no
+  other node knows, so it makes the backup incomplete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+import attrs
+import trio
+
+from ..._errors import ConfigError, GroupNotFoundError, RaftError, TransportError
+from ..._types import GroupId, NodeId
+from ...client import PLACED_IDS, Connection
+from ...manager import DIRECTORY
+from ...wire import BackupGaps, GroupCopy
+from .._names import ids_of
+from .._output import nodes
+from ._copier import Copier, FetchedDirectory
+from ._part_file import PartFile, RunSync
+from ._survey import Dial, Survey, open_tasks
+
+TIMEOUT: Final = 20.0
+
+_OPEN_ROUNDS: Final = 3
+"""The number of rounds that accept new groups."""
+
+_PAUSE: Final = 0.5
+"""Seconds between rounds that copy nothing."""
+
+
+@attrs.frozen
+class Outcome:
+    """What a backup contains and lacks."""
+
+    copies: list[GroupCopy]
+    """Sorted by group id."""
+    names: dict[GroupId, str]
+    missing: dict[GroupId, RaftError]
+    unreachable: dict[NodeId, RaftError]
+    deleted: list[GroupId]
+
+    @property
+    def is_complete(self) -> bool:
+        return not (self.missing or self.unreachable)
+
+
+async def back_up(
+    first: Connection,
+    path: Path,
+    *,
+    dial: Dial | None = None,
+    groups: Sequence[GroupId | str] = (),
+    stale: bool = False,
+    patience: float = TIMEOUT,
+    run_sync: RunSync = trio.to_thread.run_sync,
+) -> Outcome:
+    """Copy groups to a file. The file is also written if the outcome is incomplete.
+
+    Args:
+        first: a connection to any node.
+        dial: connects to the other nodes. None copies only the groups of the first node.
+        groups: the ids or names of the groups to copy. Empty means all.
+        stale: use the replicas' local state, without a read barrier.
+        patience: the seconds without progress after which the remaining groups count as missing.
+
+    Raises:
+        StorageError: ``exists``: the file exists; ``locked``: another backup is writing it; ``io``;
+            ``backup``: the partial file is not a backup of this cluster.
+        RaftError: no group could be copied, or no node is reachable any more.
+
+    *Cancellation:* as after an error, the partial file is kept, and the next run resumes it.
+    """
+    async with open_tasks() as connections:
+        survey = Survey(first, dial, connections)
+        await _refresh(survey)
+        chosen = await _resolve(survey, groups)
+        file = await PartFile.open(path, run_sync)
+        try:
+            run = _Run(survey, Copier(survey, file, stale=stale), chosen, stale, dial is None)
+            await run.copy_all(patience)
+            outcome = await run.conclude()
+            lists = outcome.missing, outcome.unreachable, outcome.deleted
+            await file.finish(BackupGaps(*(tuple(sorted(each)) for each in lists)))
+        finally:
+            file.close()
+        connections.cancel_scope.cancel()
+    return outcome
+
+
+async def _refresh(survey: Survey) -> None:
+    await survey.refresh()
+    if not survey.connections:
+        raise survey.failures[survey.first.node_id]
+
+
+def _names(survey: Survey) -> dict[GroupId, str]:
+    return {
+        group_id: row["name"]
+        for group_id, rows in survey.replicas.items()
+        for row in rows.values()
+        if "name" in row
+    }
+
+
+async def _resolve(survey: Survey, groups: Sequence[GroupId | str]) -> set[GroupId]:
+    """Return the ids of the groups that the user chose."""
+    if survey.denial is not None and not groups:
+        raise survey.denial
+    names = {name: group_id for group_id, name in _names(survey).items()}
+    for name in groups:
+        if isinstance(name, str) and name not in names and name != "directory":
+            with suppress(GroupNotFoundError, ConfigError):  # `ids_of` lists the choices
+                connection = next(iter(survey.connections.values()))
+                names[name] = (await connection.call("find-group", name))["id"]
+    where = f"the groups of {nodes(survey.connections)}"
+    chosen = {*ids_of(groups, names, where)}
+    for group_id in chosen:
+        if group_id in groups and not survey.sources(group_id) and not survey.failures:
+            raise GroupNotFoundError(
+                f"group {group_id} is not on {nodes(survey.connections)}: run `trioraft groups` to"
+                " list the groups"
+            )
+    return chosen
+
+
+class _Run:
+    """The state of one backup.
+
+    Args:
+        chosen: the groups to copy. Empty means all.
+        is_local: only one node's groups are wanted, whatever the directory lists.
+    """
+
+    def __init__(
+        self, survey: Survey, copier: Copier, chosen: set[GroupId], stale: bool, is_local: bool
+    ) -> None:
+        self._survey, self._copier, self._chosen = survey, copier, chosen
+        self._stale, self._is_local = stale, is_local
+        self._found = {*chosen}
+        """The groups to copy besides those that the directory lists."""
+        self._directory: FetchedDirectory | None = None
+        """The state of the directory that goes into the file."""
+        self._deleted = set[GroupId]()
+        self._seen = set[GroupId]()
+        """The groups that any node has listed."""
+        self._listed = set[NodeId]()
+        """The nodes that had listed their groups by the previous round."""
+        self._absent = set[GroupId]()
+        """The groups that no node listed in the previous round."""
+        self._names: dict[GroupId, str] = {}
+
+    async def copy_all(self, patience: float) -> None:
+        survey, copier = self._survey, self._copier
+        deadline = trio.current_time() + patience
+        for number in count(1):
+            is_open = number <= _OPEN_ROUNDS
+            if not self._chosen:
+                self._note_replicas(is_open=is_open)
+            self._names |= _names(survey)
+            if DIRECTORY in self._found:
+                await self._read_directory(is_open=is_open)
+            pending = {each for each in self._lacking() if not copier.is_hopeless(each)}
+            if not pending and (number > 1 or self._chosen):
+                return
+            if number > _OPEN_ROUNDS and trio.current_time() >= deadline:
+                return
+            before = len(copier.copies)
+            # A copy must not be older than the end of a creation that the directory records.
+            early = self._unbegun() if number < _OPEN_ROUNDS else set()
+            await copier.copy(pending - early - {DIRECTORY})
+            if len(copier.copies) > before:
+                deadline = trio.current_time() + patience
+            elif pending and trio.current_time() < deadline:
+                await trio.sleep(_PAUSE)
+            elif pending and not early and number > 1:
+                return
+            await _refresh(survey)
+
+    def _note_replicas(self, *, is_open: bool) -> None:
+        """Take new and removed groups from the latest survey."""
+        survey, directory = self._survey, self._directory
+        for group_id, rows in survey.replicas.items():
+            is_unlisted = group_id <= DIRECTORY or group_id not in PLACED_IDS or self._is_local
+            is_stray = directory is not None and directory.state.is_stray(group_id)
+            # A node that responds late may hold groups that are not new.
+            is_late = not rows.keys() <= self._listed
+            if (is_unlisted or is_stray) and (is_open or is_late):
+                self._found.add(group_id)
+        self._seen.update(survey.replicas)
+        self._listed = {*survey.listed}
+        absent = self._found - survey.replicas.keys() - {DIRECTORY}
+        if not survey.failures:
+            self._deleted |= (absent & self._absent) - self._copier.copies.keys()
+        self._absent = set() if survey.failures else absent
+
+    async def _read_directory(self, *, is_open: bool) -> None:
+        copier, kept = self._copier, self._directory
+        newest = await copier.fetch_directory(stale=self._stale)
+        if newest is None and kept is None and not self._stale:
+            newest = await copier.fetch_directory(stale=True)  # outdated names are better than none
+        if newest is None:
+            return
+        if kept is None or self._is_doubtful() or (is_open and newest.copy.last > kept.copy.last):
+            self._directory = kept = newest
+        self._names |= {group.id: group.name for group in kept.state.groups.values()}
+        if newest.copy.last >= kept.copy.last:
+            gone = kept.state.groups.keys() - newest.state.groups.keys()
+            self._deleted |= gone - copier.copies.keys()
+
+    def _is_doubtful(self) -> bool:
+        """Whether the directory may lack groups, because no leader has confirmed it."""
+        return self._directory is None or (self._directory.is_stale and not self._stale)
+
+    def _unbegun(self) -> set[GroupId]:
+        state = self._directory and self._directory.state
+        return {each for each in state.groups if not state.has_begun(each)} if state else set()
+
+    def _wanted(self) -> set[GroupId]:
+        if self._chosen or self._is_local:
+            return self._found - self._deleted
+        listed = self._directory.state.groups.keys() if self._directory else set()
+        seen = self._seen if self._is_doubtful() else set()
+        return (self._found | listed | seen) - self._deleted
+
+    def _lacking(self) -> set[GroupId]:
+        has_directory = set() if self._is_doubtful() else {DIRECTORY}
+        return self._wanted() - self._copier.copies.keys() - has_directory
+
+    async def conclude(self) -> Outcome:
+        """Write the directory, and determine what the backup lacks."""
+        survey, copier, directory = self._survey, self._copier, self._directory
+        missing = {group_id: self._reason(group_id) for group_id in sorted(self._lacking())}
+        if directory is not None:
+            await copier.store_directory(directory)
+            if not self._chosen and not self._is_doubtful():
+                named = {each for each in copier.copies if each in PLACED_IDS}
+                self._deleted |= named - self._found - directory.state.groups.keys()
+        if not copier.copies:
+            none = GroupNotFoundError(f"there is no group to back up on {nodes(survey.listed)}")
+            raise next(iter(missing.values()), none)
+        for group_id in copier.copies.keys() - self._deleted:
+            if leaders := survey.separate_groups(group_id):
+                missing[group_id] = RaftError(
+                    f"{nodes(leaders)} lead separate groups with this id, and a file holds only"
+                    " one: back up each node with --local"
+                )
+        unreachable = {
+            node_id: error
+            for node_id, error in sorted(survey.failures.items())
+            if node_id not in survey.listed and not self._chosen
+        }
+        copies = [copy for each, copy in sorted(copier.copies.items()) if each not in self._deleted]
+        return Outcome(copies, self._names, missing, unreachable, sorted(self._deleted))
+
+    def _reason(self, group_id: GroupId) -> RaftError:
+        error = self._copier.errors.get(group_id)
+        return error or TransportError("away", None, "no reachable node has a replica of it")

@@ -1,0 +1,307 @@
+"""The arguments and the output of ``backup`` and ``restore``."""
+
+from __future__ import annotations
+
+import shlex
+from argparse import ArgumentTypeError, Namespace
+from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager, suppress
+from copy import copy as shallow_copy
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from ..._errors import ConfigError, NotAllowedError
+from ..._types import GroupId, NodeId
+from ...client import PLACED_IDS, Connection
+from ...storage import FileStorage, WalStorage
+from ...wire import GroupCopy
+from .._arguments import PerNode, new_directories, node_ids, path, path_text, timeout
+from .._connect import connect
+from .._output import (
+    EXIT_OK,
+    EXIT_PROBLEM,
+    counted,
+    finish,
+    nodes,
+    position,
+    print_error,
+    size,
+)
+from .._parsing import INSECURE_HELP, Commands, add_command, connection_options, group_filter
+from .._recover import directories_of
+from ._back_up import TIMEOUT, back_up
+from ._contents import BackupFile, Contents, read_contents
+from ._restore import labels, lacks, make_cluster
+
+
+async def back_up_groups(options: Namespace) -> int:
+    if options.verify:
+        if options.address or options.group or options.stale or options.local:
+            raise ConfigError("--verify takes only files: trioraft backup --verify FILE...")
+        return await verify_files(options)
+    if options.file is None:
+        raise ConfigError("give a node and a file: trioraft backup ADDRESS FILE")
+    target: Path = options.file
+    async with connect(options, options.address) as first:
+        # A node of another cluster must not pass for one of ours that once had its address.
+        pinned = shallow_copy(options)
+        if not options.cluster and not options.local:
+            with suppress(NotAllowedError):  # then the certificate names the cluster
+                pinned.cluster = (await first.call("status"))["node"]["cluster"]
+
+        def dial(node_id: NodeId, address: str) -> AbstractAsyncContextManager[Connection]:
+            return connect(pinned, address, node_id=node_id)
+
+        outcome = await back_up(
+            first,
+            target,
+            dial=None if options.local else dial,
+            groups=options.group,
+            stale=options.stale,
+            patience=options.timeout,
+        )
+    names, total = outcome.names, target.stat().st_size
+    for group_id, error in outcome.missing.items():
+        print_error(f"group {_label(group_id, names)} is not in the backup: {error}")
+    for node_id, error in outcome.unreachable.items():
+        text = f"node {node_id} is unreachable, and may hold groups that the backup lacks"
+        print_error(f"{text}: {error}")
+    lines = [
+        *(_line(copy, names) for copy in outcome.copies),
+        *_deleted(outcome.deleted, names),
+        f"{target}: {counted(len(outcome.copies), 'group')}, {size(total)}",
+    ]
+    if not outcome.is_complete:
+        lines.append(
+            f"INCOMPLETE: it lacks {lacks([*outcome.missing], outcome.unreachable, names)}"
+        )
+    document = {
+        "file": str(target),
+        "bytes": total,
+        "complete": outcome.is_complete,
+        "groups": [_row(copy, names) for copy in outcome.copies],
+        "missing": [
+            {"group": group_id, "name": names.get(group_id), "error": str(error)}
+            for group_id, error in outcome.missing.items()
+        ],
+        "unreachable": [
+            {"node": node_id, "error": str(error)} for node_id, error in outcome.unreachable.items()
+        ],
+        "deleted": outcome.deleted,
+    }
+    return finish(options, document, lines, EXIT_OK if outcome.is_complete else EXIT_PROBLEM)
+
+
+async def verify_files(options: Namespace) -> int:
+    contents = await read_contents(options.verify)
+    names = contents.names
+    lines = [
+        *(_line(copy, names) for copy in contents.copies),
+        *_deleted(contents.deleted, names),
+        *map(_summary, contents.files),
+        *_unnamed(contents),
+        "All checksums match, and no group is missing."
+        if contents.is_complete
+        else f"INCOMPLETE: it lacks {lacks(contents.missing, contents.unreachable, names)}",
+    ]
+    document = {
+        "files": [
+            {"file": file.path, "bytes": file.size, "time": file.head.time / 1000}
+            for file in contents.files
+        ],
+        "cluster_id": contents.cluster_id,
+        "complete": contents.is_complete,
+        "groups": [_row(copy, names) for copy in contents.copies],
+        "missing": [{"group": each, "name": names.get(each)} for each in contents.missing],
+        "unreachable": [{"node": node_id} for node_id in contents.unreachable],
+        "deleted": contents.deleted,
+    }
+    return finish(options, document, lines, EXIT_OK if contents.is_complete else EXIT_PROBLEM)
+
+
+async def restore(options: Namespace) -> int:
+    targets = directories_of(options.into)
+    contents = await read_contents(options.file)
+    restored = await make_cluster(
+        contents,
+        targets,
+        cluster_id=options.cluster,
+        groups=options.group,
+        members=dict(options.members),
+        incomplete=options.incomplete,
+        kind=FileStorage if options.file_storage else WalStorage,
+    )
+    cluster_id, names = restored.cluster_id, contents.names
+    lines = [*map(_summary, contents.files), *_unnamed(contents)]
+    if not contents.is_complete and not options.group:
+        lines.append(f"Restored without {lacks(contents.missing, contents.unreachable, names)}.")
+    lines += [
+        f"group {group_id}: open it with add_group on {nodes(members)}"
+        for group_id, members in restored.members.items()
+        if group_id not in PLACED_IDS and len(members) < len(targets)
+    ]
+    for node_id, directory in targets.items():
+        count = counted(sum(node_id in each for each in restored.members.values()), "group")
+        lines.append(f"{directory}: node {node_id} of cluster {cluster_id!r}, with {count}")
+    lines += [
+        f"Start each node in its directory, with cluster_id={cluster_id!r}.",
+        "With TLS, the old cluster's certificates are rejected: create a new authority first.",
+        f"  trioraft certificates init DIR --cluster {shlex.quote(cluster_id)}",
+        *(f"  trioraft certificates add-node DIR --node {node_id}" for node_id in targets),
+    ]
+    document = {
+        "backup": contents.files[0].path,
+        "backups": [file.path for file in contents.files],
+        "missing": contents.missing,
+        "unreachable": contents.unreachable,
+        "old_cluster_id": contents.cluster_id,
+        "cluster_id": cluster_id,
+        "directories": targets,
+        "groups": [
+            {
+                "group": group_id,
+                "name": names.get(group_id),
+                "last": position(contents.sources[group_id].copies[group_id].last),
+                "nodes": members,
+            }
+            for group_id, members in restored.members.items()
+        ],
+    }
+    return finish(options, document, lines)
+
+
+def _label(group_id: GroupId, names: Mapping[GroupId, str]) -> str:
+    return f"{group_id} ({names[group_id]})" if group_id in names else str(group_id)
+
+
+def _line(copy: GroupCopy, names: Mapping[GroupId, str]) -> str:
+    label = _label(copy.key.group_id, names)
+    return f"group {label}: up to {copy.last}, {size(copy.snapshot_bytes)}"
+
+
+def _row(copy: GroupCopy, names: Mapping[GroupId, str]) -> dict[str, Any]:
+    group_id = copy.key.group_id
+    return {
+        "group": group_id,
+        "name": names.get(group_id),
+        "class": copy.class_name or None,
+        **position(copy.last),
+        "bytes": copy.snapshot_bytes,
+    }
+
+
+def _deleted(group_ids: list[GroupId], names: Mapping[GroupId, str]) -> list[str]:
+    return [f"Deleted during the backup: {labels(group_ids, names)}"] if group_ids else []
+
+
+def _unnamed(contents: Contents) -> list[str]:
+    found = [each for each in contents.sources if each in PLACED_IDS and each not in contents.names]
+    text = "No group directory in the backup lists these groups, so they have no name any more"
+    return [f"{text}: {labels(found, {})}"] if found else []
+
+
+def _summary(file: BackupFile) -> str:
+    count = counted(len(file.copies.keys() - {*file.gaps.deleted}), "group")
+    text = f"{file.path}: {count} of cluster {file.head.cluster_id!r}, {size(file.size)}"
+    with suppress(ValueError, OverflowError, OSError):  # the node's clock may have been wrong
+        text += f", from {datetime.fromtimestamp(file.head.time // 1000, UTC):%Y-%m-%d %H:%M} UTC"
+    return text
+
+
+# --- arguments ------------------------------------------------------------------------------------
+
+
+def add_commands(commands: Commands) -> None:
+    _add_backup(commands)
+    _add_restore(commands)
+
+
+def _add_backup(commands: Commands) -> None:
+    parser = add_command(
+        commands,
+        "backup",
+        back_up_groups,
+        "back up all groups of a cluster to a file, or verify a backup",
+        group_filter(),
+        connection_options("cluster", "certificates"),
+    )
+    # NB: with nargs="?", no option could stand between the two.
+    for positional in (
+        parser.add_argument("address", metavar="ADDRESS", help="HOST:PORT or unix:/PATH of a node"),
+        parser.add_argument("file", metavar="FILE", type=path, help="the backup file to create"),
+    ):
+        positional.required = False
+    parser.add_argument(
+        "--verify",
+        metavar="FILE",
+        nargs="+",
+        type=path_text,
+        help="check these backups and list their groups; takes no ADDRESS",
+    )
+    parser.add_argument(
+        "--stale",
+        action="store_true",
+        help="use the replicas' local state, however stale; works without a leader",
+    )
+    parser.add_argument(
+        "--local", action="store_true", help="only the groups of the node at ADDRESS"
+    )
+    parser.add_argument(
+        "--timeout",
+        type=timeout,
+        default=TIMEOUT,
+        metavar="SECONDS",
+        help=f"how long to retry groups that cannot be copied (default: {TIMEOUT:g})",
+    )
+    parser.add_argument("--insecure", action="store_true", help=INSECURE_HELP)
+
+
+def _members(text: str) -> tuple[GroupId, list[NodeId]]:
+    group, _, voters = text.partition("=")
+    if not (group.isascii() and group.isdecimal() and voters and (found := node_ids(voters))):
+        raise ArgumentTypeError(f"{text!r} is not a group id with its nodes, such as 7=1,2,3")
+    return int(group), found
+
+
+def _add_restore(commands: Commands) -> None:
+    parser = add_command(
+        commands,
+        "restore",
+        restore,
+        "create the data directories of a new cluster from backups",
+        group_filter(),
+    )
+    parser.add_argument(
+        "file", metavar="FILE", nargs="+", type=path_text, help="files from `trioraft backup`"
+    )
+    parser.add_argument(
+        "--into",
+        metavar="NODE=DIR",
+        nargs="+",
+        type=new_directories,
+        action=PerNode,
+        required=True,
+        help="a new directory for each node of the new cluster: 1=data-1 2=data-2 3=data-3",
+    )
+    parser.add_argument(
+        "--cluster",
+        metavar="NAME",
+        help="the new cluster id (default: the old one with a random suffix)",
+    )
+    parser.add_argument(
+        "--incomplete", action="store_true", help="restore what there is, if groups are missing"
+    )
+    parser.add_argument(
+        "--members",
+        metavar="GROUP=NODES",
+        type=_members,
+        action="append",
+        default=[],
+        help="the voters of a numbered group, as in 7=1,2,3; may be repeated",
+    )
+    parser.add_argument(
+        "--file-storage",
+        action="store_true",
+        help="create directories for FileStorage instead of WalStorage",
+    )

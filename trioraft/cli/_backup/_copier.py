@@ -1,0 +1,226 @@
+"""Copies groups from their replicas into a backup file."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from typing import Any, Final
+
+import attrs
+import trio
+
+from ..._errors import (
+    BusyError,
+    ConfigError,
+    GroupNotFoundError,
+    NotAllowedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    RaftError,
+    StorageError,
+    TransportError,
+)
+from ..._types import EntryId, GroupId, GroupKey, NodeId
+from ...manager import DIRECTORY, DirectoryCopy
+from ...wire import BackupHead, GroupCopy, SnapshotBytesError, decode_value
+from .._output import progress, size
+from ._part_file import PIECE_BYTES, PartFile
+from ._survey import Survey, open_tasks
+
+_STAGGER: Final = 0.25
+"""Seconds after which the next group is requested, although a node has not responded yet. Without
+that, groups that lack a majority would add up their timeouts.
+"""
+_AT_ONCE: Final = 32
+
+_SNAPSHOT_SECONDS: Final = 3600.0
+"""The longest wait for a replica to catch up and take its snapshot."""
+
+_TRANSIENT: Final = (
+    BusyError,
+    GroupNotFoundError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    TransportError,
+)
+
+
+@attrs.frozen
+class _Offer:
+    """A node's response: the description of a snapshot, and its chunks from `offset`."""
+
+    head: BackupHead
+    copy: GroupCopy
+    offset: int
+    pieces: AsyncIterator[bytes]
+
+
+@attrs.frozen
+class FetchedDirectory:
+    """The group directory, held in memory until the backup has all of its groups."""
+
+    head: BackupHead
+    copy: GroupCopy
+    snapshot: bytes
+    state: DirectoryCopy
+    is_stale: bool
+
+
+class _FatalError(Exception):
+    """Carries an error that no other replica can help with, such as one of the local file."""
+
+    def __init__(self, error: RaftError) -> None:
+        self.error = error
+
+
+class Copier:
+    """Copies groups, and records the outcome for each."""
+
+    def __init__(self, survey: Survey, file: PartFile, *, stale: bool) -> None:
+        self._survey, self._file, self._stale = survey, file, stale
+        self._writing = trio.Lock()
+        self._unable = defaultdict[GroupId, set[NodeId]](set)
+        """The replicas that failed in a way that a retry would not change."""
+        self.copies = {copy.key.group_id: copy for copy in file.copies}
+        self.errors: dict[GroupId, RaftError] = {}
+        """The most telling error of each group that has failed."""
+
+    def is_hopeless(self, group_id: GroupId) -> bool:
+        """Return whether every reachable replica has failed permanently."""
+        sources = self._survey.sources(group_id)
+        return bool(sources) and self._unable[group_id].issuperset(sources)
+
+    async def copy(self, group_ids: Iterable[GroupId]) -> None:
+        """Try each replica of each group once, until the group is copied.
+
+        Raises:
+            StorageError: the file cannot be written.
+            NotAllowedError: the client lacks the right.
+        """
+        pending, begun = sorted(group_ids), self._file.begun
+        if begun is not None and begun.key.group_id in pending:  # any other group would discard it
+            pending.remove(begun.key.group_id)
+            await self._from_any(begun.key.group_id, self._stale, self._store, resumes=True)
+        slots = trio.Semaphore(_AT_ONCE)
+
+        async def copy_one(group_id: GroupId, done: trio.Event) -> None:
+            await self._from_any(group_id, self._stale, self._store)
+            slots.release()
+            done.set()
+
+        async with open_tasks() as tasks:
+            for group_id in pending:
+                await slots.acquire()
+                async with self._writing:  # request nothing while a large group is arriving
+                    tasks.start_soon(copy_one, group_id, done := trio.Event())
+                with trio.move_on_after(_STAGGER):
+                    await done.wait()
+
+    async def _store(self, offer: _Offer) -> None:
+        file, copy = self._file, offer.copy
+        async with self._writing:
+            if offer.offset and (file.begun, file.begun_bytes) != (copy, offer.offset):
+                raise BusyError("the node resumed another snapshot than the requested one")
+            await _local(file.begin(offer.head))
+            if not offer.offset:
+                await _local(file.begin_group(copy))
+            async for data in offer.pieces:
+                await _local(file.add_piece(data))
+                total = size(copy.snapshot_bytes)
+                progress(f"of {total} of group {copy.key.group_id}", file.begun_bytes)
+            if not file.has_valid_snapshot:
+                # Two replicas may encode one state differently, so a resumed copy can be a mix.
+                await _local(file.begin_group(copy))
+                raise BusyError("the snapshot that arrived does not match its checksums")
+            await _local(file.end_group())
+        self.copies[copy.key.group_id] = copy
+
+    async def fetch_directory(self, *, stale: bool) -> FetchedDirectory | None:
+        """Read the group directory into memory. Return None if no replica could provide it."""
+        found: FetchedDirectory | None = None
+
+        async def take(offer: _Offer) -> None:
+            nonlocal found
+            snapshot = b"".join([data async for data in offer.pieces])
+            try:
+                state = DirectoryCopy(snapshot)
+            except (SnapshotBytesError, RaftError) as error:
+                raise ConfigError(
+                    f"cannot read the group directory ({error}): use the nodes' release of trioraft"
+                ) from error
+            found = FetchedDirectory(offer.head, offer.copy, snapshot, state, stale)
+
+        await self._from_any(DIRECTORY, stale, take)
+        return found
+
+    async def store_directory(self, directory: FetchedDirectory) -> None:
+        await self._file.begin(directory.head)
+        await self._file.begin_group(directory.copy)
+        for start in range(0, len(directory.snapshot), PIECE_BYTES):
+            await self._file.add_piece(directory.snapshot[start : start + PIECE_BYTES])
+        await self._file.end_group()
+        self.copies[DIRECTORY] = directory.copy
+
+    async def _from_any(
+        self,
+        group_id: GroupId,
+        stale: bool,
+        take: Callable[[_Offer], Awaitable[None]],
+        *,
+        resumes: bool = False,
+    ) -> None:
+        sources = self._survey.sources(group_id)
+        if stale:  # no read barrier makes up for a replica that lags
+            rows = self._survey.replicas.get(group_id, {})
+            sources.sort(key=lambda node_id: -rows.get(node_id, {}).get("applied_index", 0))
+        begun = self._file.begun if resumes else None
+        for node_id in sources:
+            if node_id in self._unable[group_id]:
+                continue
+            try:
+                await self._request(node_id, group_id, stale, begun, take)
+            except _FatalError as fatal:
+                raise fatal.error from fatal.error.__cause__
+            except NotAllowedError:
+                raise
+            except RaftError as error:
+                begun = None
+                is_transient = isinstance(error, _TRANSIENT) or (
+                    isinstance(error, StorageError) and error.kind == "missing"
+                )
+                if not is_transient:
+                    self._unable[group_id].add(node_id)
+                if not is_transient or group_id not in self.errors:
+                    self.errors[group_id] = error
+            else:
+                return
+
+    async def _request(
+        self,
+        node_id: NodeId,
+        group_id: GroupId,
+        stale: bool,
+        begun: GroupCopy | None,
+        take: Callable[[_Offer], Awaitable[None]],
+    ) -> None:
+        known = None if begun is None else [begun.snapshot.index, begun.snapshot.term]
+        have = 0 if begun is None else self._file.begun_bytes
+        connection = self._survey.connections[node_id]
+        async with connection.stream("backup", group_id, stale, known, have) as pieces:
+            with trio.move_on_after(_SNAPSHOT_SECONDS) as waiting:
+                head: dict[str, Any] = decode_value(await anext(pieces))
+            if waiting.cancelled_caught:
+                raise RaftError(f"node {node_id} took no snapshot within {_SNAPSHOT_SECONDS:g} s")
+            index, term = head["snapshot"]
+            at, key = EntryId(term, index), GroupKey(group_id, head["incarnation"])
+            copy = GroupCopy(key, at, head["size"], at, index, term, head.get("class", ""))
+            source = BackupHead(head["cluster"], self._survey.first.node_id, head["time"])
+            await take(_Offer(source, copy, head["offset"], pieces))
+
+
+async def _local(operation: Awaitable[None]) -> None:
+    """Keep an error of the backup file apart from those that nodes report."""
+    try:
+        await operation
+    except StorageError as error:
+        raise _FatalError(error) from None
