@@ -97,6 +97,9 @@ async def manager(node, addresses):
     await node.remove_group(2, force=True)
     assert 2 not in node.groups
     await node.mark_ready()
+    assert await node.admit(9)
+    assert node.waiting_nodes == {}
+    await node.cancel_admission(9)
     await node.set_address(2, addresses[2])
     with pytest.raises(trioraft.ConfigError, match="no certificates"):
         await node.reload_certificates()

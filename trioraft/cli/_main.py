@@ -29,6 +29,7 @@ from .._errors import (
 )
 from .._features import FEATURE_LEVEL
 from . import (
+    _admit,
     _backup,
     _call,
     _certificate_commands,
@@ -64,6 +65,7 @@ _SUBJECTS: Final = (
     _call,
     _sql,
     _node,
+    _admit,
     _objects,
     _inspect,
     _fsck,

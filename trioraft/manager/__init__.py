@@ -42,7 +42,7 @@ leader's node. The router there submits it with a `RemoteToken`, which sends the
 - Traffic: `_node` (the node as its groups see it), `_router` (incoming), `_dispatcher` (outgoing),
   `_forwards`, `_snapshot_traffic`, `_calling` (calls to groups on any node).
 - Peers and time: `_peers` (node heartbeats and liveness), `_address_book`, `_certificates`,
-  `_clock`, `_ticker`.
+  `_clock`, `_ticker`. Adding nodes: `_joiner` (the new node), `_join_requests` (the members).
 - `admin/`: status, health checks, backups and the client service. `placement/`: named groups.
 """
 
@@ -55,6 +55,7 @@ from ._config import (
     Right as Right,
     Rights as Rights,
 )
+from ._joiner import check_joinable as check_joinable
 from ._manager import MultiRaftManager as MultiRaftManager, NodeStatus as NodeStatus
 from ._open import open_manager as open_manager, serve_manager as serve_manager
 from ._peers import PeerStatus as PeerStatus

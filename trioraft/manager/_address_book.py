@@ -14,7 +14,8 @@
   what a peer has heard.
 - Messages may be lost, so nodes exchange all announcements whenever they connect.
 - A node with a known address is a peer: it is dialled and its connections are accepted. A forgotten
-  node that returns announces itself and becomes a peer again.
+  node that returns announces itself and becomes a peer again, unless it had joined by admission
+  (`_join_requests`): then it needs another.
 
 **Store ids.** The first store id seen for a node is pinned, and any other is rejected. Otherwise a
 wiped node would vote and acknowledge as if it still had its data. A peer's messages are dropped
@@ -25,7 +26,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 import attrs
@@ -120,14 +121,15 @@ def check_addresses(
     normal = dict[NodeId, str]()
     for node_id, text in addresses.items():
         try:
-            normal[node_id] = _checked(text, transport)
+            normal[node_id] = checked_address(text, transport)
         except ConfigError as error:
             raise ConfigError(f"`addresses` of node {node_id}: {error}") from None
     check_distinct(normal)
     return normal
 
 
-def _checked(address: str, transport: MultiplexedTransport) -> str:
+def checked_address(address: str, transport: MultiplexedTransport) -> str:
+    """Return an address in normalized form, or raise `ConfigError` if it cannot be dialled."""
     if (
         type(address) is not str
         or not address.isprintable()
@@ -158,6 +160,8 @@ class AddressBook:
         self._met: set[NodeId] = set()
         self._changed: set[NodeId] = set()
         self._gossip_due = trio.Event()
+        self.needs_admission: Callable[[NodeId], bool] = lambda _node_id: False
+        """Returns whether a forgotten node is barred from announcing itself."""
         self._load()
         for node_id in self.addresses().keys() - {given.node_id}:
             peers.add(node_id)
@@ -209,6 +213,23 @@ class AddressBook:
         entry = self._newest(node_id)
         return entry.version > 0 and not entry.address
 
+    def may_return(self, node_id: NodeId) -> bool:
+        """Return whether a node was forgotten, and becomes a peer again by connecting."""
+        return self.has_forgotten(node_id) and not self.needs_admission(node_id)
+
+    def store_of(self, node_id: NodeId) -> str | None:
+        """Return a node's pinned store id."""
+        return self._records.find(node_id).store_id
+
+    def members(self) -> list[NodeAddress]:
+        """Return the addresses for a joining node. Version 0 marks one that is only configured."""
+        is_one_host = all(map(is_local, self.addresses().values()))
+        return [
+            NodeAddress(node_id, *entry)
+            for node_id, entry in sorted(self._entries.items())
+            if entry.address and (entry.version or is_one_host or not is_local(entry.address))
+        ]
+
     def dial(self) -> None:
         """Give the transport all peer addresses. Call this only after its `serve` has started, so
         that a transport that is in use by another node is not modified.
@@ -230,7 +251,7 @@ class AddressBook:
         if not self._has_moved:
             return
         address = self._configured[self._node_id]
-        if _is_local(address) and not all(map(_is_local, self._configured.values())):
+        if is_local(address) and not all(map(is_local, self._configured.values())):
             _log.warning(
                 (
                     "`addresses` has this node, %d, at %s, which other hosts cannot reach, so it"
@@ -246,7 +267,7 @@ class AddressBook:
     async def set(self, node_id: NodeId, address: str) -> None:
         """See `MultiRaftManager.set_address`."""
         checked_node(node_id)
-        address = _checked(address, self._transport)
+        address = checked_address(address, self._transport)
         async with self._setting:
             newest = self._newest(node_id)
             if node_id not in self._entries and len(self._entries) >= ADDRESSES_MAX:
@@ -259,6 +280,22 @@ class AddressBook:
             await self._adopt(node_id, newest if is_known else self._next(node_id, address))
         self._changed.add(node_id)
         self._gossip_due.set()
+
+    async def learn(self, members: Iterable[NodeAddress]) -> None:
+        """Store the result of a member's `members`, and make those nodes peers.
+
+        Raises:
+            ConfigError: an address cannot be dialled from here.
+            StorageError: a write failed.
+        """
+        for told in members:
+            if told.node_id == self._node_id or len(self._entries) >= ADDRESSES_MAX:
+                continue
+            # Version 1 is stored, unlike 0, and yields to any real announcement.
+            version = min(max(told.version, 1), _VERSION_MAX)
+            address = checked_address(told.address, self._transport)
+            await self._adopt(told.node_id, VersionedAddress(version, address))
+            self._transport.retry_now(told.node_id)
 
     async def forget(self, node_id: NodeId) -> None:
         """See `MultiRaftManager.forget_node`, which has checked that the node may be forgotten."""
@@ -286,7 +323,7 @@ class AddressBook:
             self._warn(f"told time {peer}", text, peer, node_id)
             return
         newest = self._newest(node_id)
-        if entry.address and node_id == peer and self.has_forgotten(node_id):
+        if entry.address and node_id == peer and self.may_return(node_id):
             entry = max(entry, self._next(node_id, entry.address))  # a forgotten node has returned
         if entry <= newest:
             return
@@ -308,7 +345,7 @@ class AddressBook:
             return
         try:
             if entry.address:
-                _checked(entry.address, self._transport)
+                checked_address(entry.address, self._transport)
         except ConfigError as error:
             text = "ignoring the address that a peer announced for node %d: %s"
             self._warn(f"told address {node_id}", text, node_id, error)
@@ -402,7 +439,7 @@ class AddressBook:
             self._transport.send_vote(peer, [Envelope(NO_GROUP, address) for address in told])
 
 
-def _is_local(address: str) -> bool:
+def is_local(address: str) -> bool:
     """Return whether an address is local to this host. False for custom address formats."""
     try:
         return parse_address(address).is_loopback

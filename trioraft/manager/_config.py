@@ -137,7 +137,7 @@ def _check_objects(_instance: object, _attribute: object, value: Any) -> None:
 
 
 def _check_directory(_instance: object, _attribute: object, value: Any) -> None:
-    if not (isinstance(value, tuple) and value and len({*value}) == len(value)):
+    if not (isinstance(value, tuple) and len({*value}) == len(value)):
         raise ConfigError(f"directory must be a list of distinct node ids, not {repr_of(value)}")
     for node_id in value:
         checked_node(node_id)
@@ -180,9 +180,12 @@ class PlacementConfig:
     Nodes identify a class by its name, so do not rename it.
     """
 
-    directory: tuple[NodeId, ...] = attrs.field(converter=_as_tuple, validator=_check_directory)
+    directory: tuple[NodeId, ...] = attrs.field(
+        default=(), converter=_as_tuple, validator=_check_directory
+    )
     """The initial voters of the group directory, normally three or five nodes. The ids matter only
-    at the cluster's first start. After that, the directory chooses that many voters itself.
+    at the cluster's first start. After that, the directory chooses that many voters itself. A
+    node that is started with `join` does not need it.
     """
 
     replace_after: float | None = attrs.field(default=None, validator=_check_replace_after)

@@ -466,6 +466,42 @@ class MultiRaftManager(ManagerBase):
 
     # --- nodes ------------------------------------------------------------------------------------
 
+    async def admit(self, node_id: NodeId) -> bool:
+        """Let a new node join the cluster. Call it on any member, before or after the node starts
+        with `join`.
+
+        The admission is durable when the call returns, and is good for one node. That node gets new
+        groups once it has joined, and existing ones at the next `rebalance`.
+
+        Returns: False if the node is a member already, in which case nothing was changed.
+
+        Raises:
+            ConfigError: the id is invalid, placement is not enabled on this node, or a member runs
+                a release that does not support joining.
+            BusyError: this node is not admitted itself.
+
+        *Cancellation:* the node may have been admitted. The call is idempotent.
+        """
+        self._guard.check()
+        return await self._parts.join_requests.admit(node_id)
+
+    async def cancel_admission(self, node_id: NodeId) -> None:
+        """Withdraw an admission that no node has used.
+
+        Raises:
+            ConfigError: there is no such admission.
+            BusyError: this node is not admitted itself.
+
+        *Cancellation:* the admission may have been withdrawn.
+        """
+        self._guard.check()
+        await self._parts.join_requests.cancel(node_id)
+
+    @property
+    def waiting_nodes(self) -> Mapping[NodeId, str]:
+        """The addresses of up to 64 nodes that have asked to join, and wait for `admit`."""
+        return self._parts.join_requests.waiting()
+
     async def set_address(self, node_id: NodeId, address: str) -> None:
         """Set a node's address throughout the cluster. Call it on any one node.
 

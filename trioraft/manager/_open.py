@@ -16,9 +16,10 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, NotRequired, TypedDict, Unpack
 
+import attrs
 import trio
 
-from .._errors import ConfigError, check_kind, checked_node, repr_of
+from .._errors import ConfigError, check_flag, check_kind, checked_node, repr_of
 from .._types import GroupId, NodeId
 from ..core import GroupConfig, PeerDown, PeerUp
 from ..group import make_tracing
@@ -27,6 +28,7 @@ from ..sessions import LoopGuard
 from ..storage import MultiRaftStorage
 from ..transport import (
     Identity,
+    MemoryTransport,
     MultiplexedTransport,
     RpcServer,
     RpcServerConfig,
@@ -50,6 +52,8 @@ from ._config import (
 )
 from ._forwards import Forwards
 from ._hosting import Hosting
+from ._join_requests import JoinRequests
+from ._joiner import Joiner, check_join
 from ._lease_promise import LeasePromise
 from ._manager import MultiRaftManager
 from ._node import Node
@@ -59,6 +63,7 @@ from ._router import Router
 from ._ticker import Alarm, DeadlineQueue, DiskWatch, Elections, LoopWatch, run_ticker
 from ._versions import CodeVersions
 from .admin._monitor import HealthMonitor
+from .placement._directory import DIRECTORY
 from .placement._placement import Placement
 
 if TYPE_CHECKING:
@@ -68,8 +73,16 @@ if TYPE_CHECKING:
 class NodeRuntime:
     """Creates and connects the parts of one node, and runs its startup and shutdown steps."""
 
-    def __init__(self, given: NodeContext, providers: trio.Nursery) -> None:
+    def __init__(
+        self,
+        given: NodeContext,
+        providers: trio.Nursery,
+        *,
+        join: Sequence[str] = (),
+        admit_by_certificate: bool = False,
+    ) -> None:
         self._given, self._providers = given, providers
+        self._admit_by_certificate = admit_by_certificate
         config = self._config = given.config
         self._timing = config.timing()
         peer_records = PeerRecords(given.storage)
@@ -97,6 +110,8 @@ class NodeRuntime:
         if given.credentials is not None:
             self._certificates = Certificates(given.credentials, given.announcer)
         self._book = AddressBook(given, peer_records, peers=self._peers, nursery=providers)
+        stores = KnownStores(peer_records, providers, given.announcer)
+        self.joiner = Joiner(given, join, self._book, stores, self._has_leader)
         due_at_pulse = set[GroupId]()
         self._monitor = HealthMonitor(self._hosting, due_at_pulse, given.announcer)
         self._node = Node(
@@ -118,7 +133,7 @@ class NodeRuntime:
             hosting=self._hosting,
             peers=self._peers,
             forwards=self._forwards,
-            stores=KnownStores(peer_records, providers, given.announcer),
+            stores=stores,
             book=self._book,
             clock=self._clock,
             engine=self._node.engine,
@@ -131,6 +146,22 @@ class NodeRuntime:
     def manager(self, groups: trio.Nursery) -> MultiRaftManager:
         self._hosting.begin(self._node, groups)
         given, record = self._given, self._given.record
+        admission = Admission(
+            given.node_id,
+            storage=given.storage,
+            hosting=self._hosting,
+            peers=self._peers,
+            promise=self._promise,
+        )
+        join_requests = JoinRequests(
+            given,
+            book=self._book,
+            peers=self._peers,
+            admission=admission,
+            joiner=self.joiner,
+            by_certificate=self._admit_by_certificate,
+        )
+        self._book.needs_admission = join_requests.needs_admission
         parts = NodeParts(
             identity=Identity(
                 record.cluster_id,
@@ -148,13 +179,9 @@ class NodeRuntime:
             peers=self._peers,
             book=self._book,
             hosting=self._hosting,
-            admission=Admission(
-                given.node_id,
-                storage=given.storage,
-                hosting=self._hosting,
-                peers=self._peers,
-                promise=self._promise,
-            ),
+            admission=admission,
+            joiner=self.joiner,
+            join_requests=join_requests,
             monitor=self._monitor,
             certificates=self._certificates,
         )
@@ -176,6 +203,10 @@ class NodeRuntime:
         # NB: set peer addresses only now. A transport that already serves another node has raised
         # above, before that node's peers could be redirected.
         self._book.dial()
+        transport, me = self._given.transport, self._given.node_id
+        if isinstance(transport, MemoryTransport) and me in self._given.addresses:
+            # The network learns names from peers, and the only node of a cluster has none.
+            transport.set_address(me, self._given.addresses[me])
         self._providers.start_soon(self._book.tell)
         self._providers.start_soon(self._given.announcer.log_latest)
         self._providers.start_soon(self._monitor.run)
@@ -222,6 +253,9 @@ class NodeRuntime:
         with trio.move_on_after(self._config.shutdown_timeout):
             await self._peers.wait_all_acknowledged()
 
+    def _has_leader(self) -> bool:
+        return any(group.leader is not None for group in self._running.values())
+
     def _wake_group(self, group_id: GroupId, event: PeerUp | PeerDown) -> None:
         group = self._running.get(group_id)
         if group is not None:
@@ -246,6 +280,8 @@ async def open_manager(
     generator: random.Random | None = None,
     tracer: Tracer | None = None,
     placement: PlacementConfig | None = None,
+    join: str | Sequence[str] | None = None,
+    admit_by_certificate: bool = False,
 ) -> AsyncIterator[MultiRaftManager]:
     """Run a node until the block exits.
 
@@ -275,12 +311,19 @@ async def open_manager(
             one on the leader that records when the entry was appended and committed.
         placement: enables named groups: the cluster can place them on this node, and this node can
             call `MultiRaftManager.create_group`. Disabled by default, at no cost.
+        join: the address of any member of a running cluster, or of several. The node starts at
+            once, and takes part after `MultiRaftManager.admit`. It learns the other addresses, and
+            never bootstraps a group directory. Its own address is its entry in `addresses`, by
+            default the one that it listens on. Once the node has joined, `join` is not contacted.
+        admit_by_certificate: admit any joining node that has a valid certificate for an id that the
+            cluster has never used. Requires `tls`.
 
     Raises:
         StorageError: the data directory is locked, belongs to another node, is not writable, or was
             written by a newer version.
         ConfigError: an argument or a certificate is invalid, or a remote address is used without
-            TLS.
+            TLS; or the member in `join` is of another cluster, does not support joining, or has
+            another node with this id.
         TransportError: the listen address cannot be bound (kind ``bind``).
 
     After a failed start, `storage` and `transport` can be reused for another attempt.
@@ -315,10 +358,22 @@ async def open_manager(
     if server is not None:
         check_protected(server.address, server, is_encrypted=credentials is not None)
     addresses = check_addresses(addresses or {}, transport)
+    check_flag("admit_by_certificate", admit_by_certificate)
+    if admit_by_certificate and tls is None:
+        raise ConfigError("admit_by_certificate needs `tls`: without it, anyone could join")
+    members = list[str]()
+    if join is not None:
+        members, addresses[node_id] = check_join(join, node_id, addresses, server, transport)
+        placement = placement and attrs.evolve(placement, directory=())
     body_error: BaseException | None = None
     # NB: keep this outside the `try`, so that a storage in use by another node is not closed here.
     record = await storage.open(node_id, cluster_id)
     try:
+        if placement and not (placement.directory or members or DIRECTORY in storage.recovered):
+            raise ConfigError(
+                "`directory` of PlacementConfig must name the cluster's first nodes, unless this"
+                " node joins a running cluster with `join`"
+            )
         async with trio.open_nursery() as providers:
             given = NodeContext(
                 record=record,
@@ -337,11 +392,14 @@ async def open_manager(
                 clients=check_clients(clients or {}),
                 placement=placement,
             )
-            runtime = NodeRuntime(given, providers)
+            runtime = NodeRuntime(
+                given, providers, join=members, admit_by_certificate=admit_by_certificate
+            )
             try:
                 async with trio.open_nursery() as groups:
                     manager = runtime.manager(groups)
                     await runtime.start_providers(manager, server)
+                    await runtime.joiner.start(groups)
                     if placement is not None:
                         await manager.placement.start(groups)
                     try:
@@ -395,6 +453,8 @@ class _Arguments(TypedDict):
     generator: NotRequired[random.Random | None]
     tracer: NotRequired[Tracer | None]
     placement: NotRequired[PlacementConfig | None]
+    join: NotRequired[str | Sequence[str] | None]
+    admit_by_certificate: NotRequired[bool]
 
 
 def _is_cancellation(error: BaseException) -> bool:

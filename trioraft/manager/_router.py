@@ -142,11 +142,11 @@ class Router:
         if (
             peer.node_id not in self._peers
             and not self._peers.is_watched(peer.node_id)
-            and not self._book.has_forgotten(peer.node_id)
+            and not self._book.may_return(peer.node_id)
         ):
             return (
-                f"unknown-node: node {peer.node_id} is not in the address book: add it to"
-                " `addresses`, or call set_address"
+                f"unknown-node: node {peer.node_id} is not in the address book: run"
+                f" `trioraft admit {peer.node_id}`, add it to `addresses`, or call set_address"
             )
         # NB: check the store first, because an empty disk restarts its incarnations from 1.
         if (reason := self._stores.check(peer.node_id, peer.store_id)) is not None:

@@ -63,6 +63,8 @@ class NodeConfig:
     node_id: NodeId
     cluster_id: str
     nodes: Mapping[NodeId, str]
+    join: tuple[str, ...] = ()
+    admit_by_certificate: bool = False
     manager: MultiRaftConfig
     placement: PlacementConfig
     group: GroupConfig
@@ -114,15 +116,16 @@ def resolve(
     in_file = () if file is None else from_file(file)
     settings = Settings(chain(in_file, from_variables(environ), from_overrides(overrides)))
 
-    settings.require("cluster_id", "nodes", "data_dir", file=file)
-    cluster_id, nodes = settings["cluster_id"], settings["nodes"]
+    settings.require("cluster_id", "join" if settings["join"] else "nodes", "data_dir", file=file)
+    cluster_id = settings["cluster_id"]
     with settings.blame("cluster_id"):
         check_cluster_id(cluster_id)
     with settings.blame("nodes"):
-        check_distinct(nodes, "it")
+        check_distinct(settings["nodes"], "it")
     node_id = _node_id(settings)
+    nodes = {**settings["nodes"], node_id: _own_address(settings, node_id)}
     settings.resolve_paths(node_id)
-    settings.derive("listen", nodes[node_id], "nodes")
+    settings.derive("listen", nodes[node_id], "advertise" if settings["advertise"] else "nodes")
     for table in ("transport", "server"):
         if settings["insecure"]:
             settings.derive(f"{table}.insecure", True, "insecure")
@@ -130,6 +133,8 @@ def resolve(
         node_id=node_id,
         cluster_id=cluster_id,
         nodes=nodes,
+        join=tuple(settings["join"]),
+        admit_by_certificate=settings["admit_by_certificate"],
         manager=settings.build("manager"),
         group=settings.build("group"),
         storage=settings.build("storage", base_dir=settings["data_dir"]),
@@ -153,10 +158,18 @@ def _node_id(settings: Settings) -> NodeId:
     nodes, given = settings["nodes"], settings["node_id"]
     with settings.blame("node_id"):
         if isinstance(given, int):
-            if given not in nodes:
+            if given not in nodes and not settings["join"]:
                 known = ", ".join(map(str, nodes))
-                raise ConfigError(f"`nodes` lists {known}, but not {given}: add its address there")
+                raise ConfigError(
+                    f"`nodes` lists {known}, but not {given}: add its address there, or pass --join"
+                    " with the address of a member"
+                )
             return given
+        if not nodes:
+            raise ConfigError(
+                "a node that joins needs a number that the cluster has never used: set it as"
+                " node_id, TRIORAFT_NODE_ID or --node-id"
+            )
         host = (given or socket.gethostname()).lower()
         found: list[NodeId] = [
             node_id for node_id, address in nodes.items() if _is_on(address, host)
@@ -169,6 +182,32 @@ def _node_id(settings: Settings) -> NodeId:
     settings.derive("node_id", found[0], f"host name {host}")
     settings.replace("node_id", found[0])
     return found[0]
+
+
+def _own_address(settings: Settings, node_id: NodeId) -> str:
+    """Return the address at which the other nodes reach this one."""
+    listed, listen = settings["nodes"].get(node_id), settings["listen"]
+    address: str | None = settings["advertise"] or listed
+    with settings.blame("advertise"):
+        if listed is not None and parse_address(listed) != parse_address(address or listed):
+            raise ConfigError(f"`nodes` has node {node_id} at {listed}: set only one of them")
+    if address is None:
+        if listen is None:
+            raise ConfigError("a node that joins needs an address: set listen, or pass --listen")
+        with settings.blame("listen"):
+            try:
+                address = str(parse_address(listen))
+            except ConfigError:
+                raise ConfigError(
+                    f"other nodes cannot dial {listen}: set advertise (--advertise) to the host and"
+                    " port at which they reach this node"
+                ) from None
+    with settings.blame("join"):
+        if {*settings["join"]} == {str(parse_address(address))}:
+            raise ConfigError(f"{address} is this node: give the address of a member")
+    with settings.blame("advertise", "listen"):
+        check_distinct({**settings["nodes"], node_id: address}, "`nodes`")
+    return address
 
 
 def _is_on(address: str, host: str) -> bool:
@@ -224,16 +263,25 @@ def _http(settings: Settings) -> HttpSettings | None:
     )
 
 
+def has_run(data_dir: StrPath) -> bool:
+    """Return whether a data directory belongs to a node already."""
+    return os.path.lexists(Path(data_dir, "node.toml"))
+
+
 def _placement(settings: Settings, directories: list[Path]) -> PlacementConfig:
     # Not the three lowest ids: a node that replaces node 1 must join, and not bootstrap.
     first = tuple(node_id for node_id in settings["nodes"] if node_id <= 3)
-    settings.derive("placement.directory", first, "nodes")
+    if settings["join"]:
+        settings.derive("placement.directory", (), "join")
+    else:
+        settings.derive("placement.directory", first, "nodes")
     directory = settings["placement.directory"]
     with settings.blame("nodes"):
-        if not directory:
+        # A node that has run, or was restored, has its replica of the directory.
+        if not (directory or settings["join"] or has_run(settings["data_dir"])):
             raise ConfigError(
                 "none of the nodes 1, 2 and 3 is listed, which would bootstrap the cluster: set"
-                " placement.directory to the ids of the cluster's first nodes"
+                " placement.directory to the ids of the cluster's first nodes, or pass --join"
             )
     builtins = {name: BUILTINS[name] for name in settings["builtins"]}
     with settings.blame("objects"):
@@ -249,15 +297,25 @@ def _placement(settings: Settings, directories: list[Path]) -> PlacementConfig:
         placement: PlacementConfig = settings.build(
             "placement", objects=[*builtins.values(), *classes]
         )
-    with settings.blame("quota"):
-        return attrs.evolve(placement, quota=settings["quota"])
+    for name in ("quota", "zone", "host"):
+        with settings.blame(name):
+            placement = attrs.evolve(placement, **{name: settings[name]})
+    return placement
 
 
 def _check_protected(settings: Settings, config: NodeConfig) -> None:
     """Reject plaintext between hosts as `open_manager` would, but with advice about our keys."""
     if config.tls is not None:
         return
-    checks = [("nodes", each, config.transport.insecure) for each in config.nodes.values()]
+    with settings.blame("admit_by_certificate"):
+        if config.admit_by_certificate:
+            raise ConfigError("without TLS, anyone could join: set tls_dir")
+    dialled = {
+        "nodes": settings["nodes"].values(),
+        "join": config.join,
+        "advertise": filter(None, [settings["advertise"]]),
+    }
+    checks = [(name, each, config.transport.insecure) for name in dialled for each in dialled[name]]
     for name, address, is_allowed in (
         *checks,
         ("listen", settings["listen"], config.server.insecure),

@@ -67,6 +67,10 @@ def _listen(value: object) -> str:
     return address
 
 
+def _address(value: object) -> str:
+    return str(parse_address(_values.text(value)))
+
+
 def _http(value: object) -> str:
     if not isinstance(value, str):
         raise _values.BadValueError('expected an address such as "127.0.0.1:8001", or "off"')
@@ -85,6 +89,11 @@ TOP_KEYS: Final = (
     Key("node_id", _values.node_or_host, "this node's id, or its host name in `nodes`"),
     Key("data_dir", _values.path, "this node's data directory"),
     Key("listen", _listen, "where to listen, if not on this node's address in `nodes`"),
+    Key("join", list_of(_address), "for a new node: the address of any member", ()),
+    Key("advertise", _address, "the address at which others reach a node that joins"),
+    Key("admit_by_certificate", _values.flag, "let nodes join without `trioraft admit`", False),
+    Key("zone", _values.text, "this node's availability zone or rack"),
+    Key("host", _values.text, "this node's host, if several nodes share it"),
     Key("objects", list_of(class_or_name), "your classes to host, as MODULE:CLASS", ()),
     Key("builtins", list_of(one_of(*BUILTINS)), "the built-in types to host", tuple(BUILTINS)),
     Key("quota", or_off(_values.size), "the size limit of new named groups, or off", 1 << 30),
@@ -117,6 +126,8 @@ MOVED: Final = {
     "server.bind_addr": "listen",
     "placement.objects": "objects",
     "placement.quota": "quota",
+    "placement.zone": "zone",
+    "placement.host": "host",
 }
 """Fields that have a key at the top level instead of one in their table."""
 

@@ -13,12 +13,18 @@ from typing import TYPE_CHECKING
 import trio
 
 from .._errors import ConfigError, TransportError, repr_of
-from ..manager import MachineFactory, MultiRaftManager, open_manager, read_certificates
+from ..manager import (
+    MachineFactory,
+    MultiRaftManager,
+    check_joinable,
+    open_manager,
+    read_certificates,
+)
 from ..observe import Instrument
 from ..storage import WalStorage
 from ..transport import TcpTransport
 from ..web import open_http
-from ._config import HttpSettings, NodeConfig
+from ._config import HttpSettings, NodeConfig, has_run
 from ._settings import label
 
 if TYPE_CHECKING:
@@ -50,6 +56,8 @@ async def open_node(
     if not isinstance(config, NodeConfig):
         raise ConfigError(f"open_node takes the result of load_config(...), not {repr_of(config)}")
     ssl_context = await check_files(config)
+    if config.join and not has_run(config.storage.base_dir):
+        await _check_join(config)
     async with AsyncExitStack() as stack:
         manager = await stack.enter_async_context(
             open_manager(
@@ -64,6 +72,8 @@ async def open_node(
                 group_config=config.group,
                 clients=config.clients,
                 placement=config.placement,
+                join=config.join or None,
+                admit_by_certificate=config.admit_by_certificate,
                 machine_factory=machine_factory,
                 instruments=instruments,
                 tracer=tracer,
@@ -73,11 +83,12 @@ async def open_node(
         _log.info(
             "node %d of cluster %s is listening on %s", config.node_id, config.cluster_id, bound
         )
-        if len(config.nodes) < 3 and _source(config, "placement.directory") == "nodes":
+        voters = list(config.placement.directory)
+        if voters and len(config.nodes) < 3 and _source(config, "placement.directory") == "nodes":
             _log.warning(
-                "before you add nodes to this cluster, set placement.directory = %s on all of them,"
-                " or they may bootstrap a second group directory",
-                list(config.placement.directory),
+                "add nodes to this cluster with --join. If you list them in `nodes` instead, first"
+                " set placement.directory = %s on all nodes, or they bootstrap a second directory",
+                voters,
             )
         if (http := config.http) is not None:
             server = open_http(
@@ -93,6 +104,15 @@ async def open_node(
             except TransportError as error:
                 raise TransportError(error.kind, None, f"http: {error}") from error
         yield manager
+
+
+async def _check_join(config: NodeConfig) -> None:
+    """Find a wrong node id or cluster id before the data directory is bound to it."""
+    transport, node_id = TcpTransport(config.transport), config.node_id
+    if config.tls is not None:
+        transport.use_tls(await read_certificates(config.tls, config.cluster_id, node_id))
+    address = transport.check_address(config.nodes[node_id])
+    await check_joinable(transport, config.cluster_id, config.join, node_id, address)
 
 
 async def check_files(config: NodeConfig) -> ssl.SSLContext | None:

@@ -113,6 +113,8 @@ class Caller:
     """The name in its certificate. None means unrestricted access: the node does not use TLS, or
     the certificate belongs to a node.
     """
+    node_id: NodeId | None = None
+    """The id in its certificate, if that belongs to a node."""
 
 
 class Reply(Protocol):
@@ -226,7 +228,11 @@ class MultiplexedTransport(ABC):
     async def open_client_stream(self, peer: NodeId, address: str) -> trio.abc.Stream:
         """Open a secured stream to a peer's `RpcServer`, on which this node acts as a client.
 
-        The node uses it to call groups that it does not host. Overriding it is optional.
+        The node uses it to call groups that it does not host, and to join a cluster. Overriding it
+        is optional.
+
+        Args:
+            peer: 0 if only the address is known.
 
         Raises:
             OSError: the peer is unreachable.

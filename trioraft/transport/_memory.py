@@ -281,11 +281,15 @@ class MemoryNetwork(DeprecatedNetworkMembers):
             ConnectionRefusedError: as for `dial`.
         """
         await trio.lowlevel.checkpoint()
+        return self.dial(_CLIENTS, self.node_at(address))
+
+    def node_at(self, address: str) -> NodeId:
+        """Return the node at an address, or raise `ConnectionRefusedError`."""
         names = {str(_address_of(node_id)): node_id for node_id in self._nodes}
         target = self.names.get(address, names.get(address))
         if target is None:
             raise ConnectionRefusedError(f"no node is at {address} on this in-memory network")
-        return self.dial(_CLIENTS, target)
+        return target
 
     def dial(self, source: MemoryTransport | NodeId, target: NodeId) -> MemoryStream:
         """Open a connection, and hand its other end to the target.
@@ -410,6 +414,9 @@ class MemoryTransport(TcpTransport, DeprecatedTransportMembers):
         super().set_address(peer, str(_address_of(peer)))
 
     async def open_client_stream(self, peer: NodeId, address: str) -> trio.abc.Stream:
+        if not peer:
+            await trio.lowlevel.checkpoint()
+            return self._network.dial(self, self._network.node_at(address))
         return await self._dial(_address_of(peer))
 
     async def _dial(self, address: Address) -> trio.abc.Stream:

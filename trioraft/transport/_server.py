@@ -152,6 +152,8 @@ class _Caller:
     hello: Hello | None = None
     client: str | None = None
     """See `Caller.name`."""
+    node_id: NodeId | None = None
+    """See `Caller.node_id`."""
     role: ClientRole = ClientRole.APPLICATION
     is_extra: bool = False
     """Whether it is a client beyond `clients_max`."""
@@ -532,6 +534,7 @@ class RpcServer(Acceptor):
                 is_near = _is_local(caller.remote)
                 refusal = check_client_hello(hello, me, who, is_near=is_near)
                 caller.client = who.name if who is not None and who.kind == "client" else None
+                caller.node_id = int(who.name) if who is not None and who.kind == "node" else None
         if refusal is None and self._node.service is None:
             refusal = "unknown-lane", "this node does not accept clients"
         elif refusal is None:
@@ -590,7 +593,7 @@ class RpcServer(Acceptor):
         )
         calls = InboundCalls(
             link,
-            Caller(caller.remote, caller.client),
+            Caller(caller.remote, caller.client, caller.node_id),
             service,
             node_id=self._node.identity.node_id,
             config=config,

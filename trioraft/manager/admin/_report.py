@@ -234,6 +234,8 @@ def why_not_ready(manager: MultiRaftManager) -> str | None:
         return "the node is stopping"
     if (disk := _disk_state(parts)) != "works":
         return f"disk state: {disk}"
+    if (reason := parts.joiner.why_not_admitted()) is not None:
+        return reason
     if _is_isolated(parts, parts.peer_status()):
         return "no peer is reachable"
     return parts.hosting.startup.why_not_ready()
@@ -277,6 +279,10 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
     me, disk = parts.node_id, _disk_state(parts)
     if disk != "works":
         yield _problem(f"disk-{disk}", *_describe_disk(me, disk), is_failure=True)
+    if (reason := parts.joiner.why_not_admitted()) is not None:
+        # Its peers and groups are unreachable only for this reason.
+        yield _problem("not-admitted", f"Node {me} is not admitted", reason, is_failure=True)
+        return
     is_alone = len(peers) > 1 and _is_isolated(parts, peers)
     if is_alone:
         title = f"Node {me} cannot reach any peer"
@@ -308,6 +314,9 @@ def _node_warnings(parts: NodeParts) -> Iterator[Report]:
         yield _problem("memory", f"Node {parts.node_id} is running out of memory", shortage)
     for difference in parts.peers.differences():
         yield _problem("settings", "Nodes have different settings", str(difference))
+    for node_id, address in parts.join_requests.waiting().items():
+        text = f"it is at {address}. If you expect it, run `trioraft admit {node_id}`"
+        yield _problem("node-waiting", f"Node {node_id} is waiting to join", text)
     yield from _software_differences(parts)
 
 

@@ -400,6 +400,9 @@ METHODS: Final[dict[str, Method]] = {
     "change-members": Method(_change_members, "operate", of_group=True),
     "snapshot": Method(_snapshot, "operate", of_group=True),
     "mark-ready": Method(lambda manager: manager.mark_ready(), "operate"),
+    "admit": Method(lambda manager, node: manager.admit(node), "operate"),
+    "cancel-admission": Method(lambda manager, node: manager.cancel_admission(node), "operate"),
+    "waiting-nodes": Method(lambda manager: dict(manager.waiting_nodes), "read"),
     "forget-node": Method(_forget_node, "operate"),
     "forget-store": Method(_forget_store, "operate"),
     "create-group": Method(_create_group, "operate"),
@@ -454,6 +457,11 @@ class NodeService:
         self, caller: Caller, method: str, arguments: Sequence[Any], send: SendPiece | None
     ) -> Any:
         """See `Service.call`."""
+        requests = parts_of(self._manager).join_requests
+        if method == "join":  # the only method for nodes that are not admitted
+            return await requests.handle(caller, arguments[0] if arguments else None)
+        if caller.node_id is not None:
+            requests.check_member(caller.node_id)
         match method, arguments:
             case "relay", [int(node_id), str(method), *rest]:
                 return await self._call_other(caller, node_id, method, rest)
@@ -551,6 +559,8 @@ class NodeService:
     def _check_ask(self, caller: Caller, request: Ask) -> None:
         """Check that the client may send a request of this kind to its group."""
         key, kind = request.group, request.kind
+        if caller.node_id is not None:
+            parts_of(self._manager).join_requests.check_member(caller.node_id)
         right = _REQUEST_RIGHTS.get(kind)
         if right is None:
             raise ConfigError(f"a client cannot send a group a {kind.name} request")
