@@ -200,10 +200,10 @@ class ClientPool(ConnectionPool):
                 await self._changed.wait()
         return contact.connection
 
-    async def direct(self, address: str) -> Link | None:
+    async def direct(self, address: str, *, is_patient: bool = True) -> Link | None:
         if not self.is_connected(address):
             dial = self._dial_soon(address, is_needed=False)
-            while not dial.is_over and trio.current_time() < dial.relay_at:
+            while is_patient and not dial.is_over and trio.current_time() < dial.relay_at:
                 with trio.move_on_at(dial.relay_at):
                     await self._changed.wait()
         contact = self._contact_at(address)

@@ -514,7 +514,7 @@ class RemoteGroup:
         if route.is_local or not addresses:
             return route.connection
         address = addresses[next(self._round_robin) % len(addresses)]
-        return await self._pool.direct(address) or route.connection
+        return await self._pool.direct(address, is_patient=False) or route.connection
 
 
 class _SessionSender:

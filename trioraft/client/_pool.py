@@ -102,8 +102,12 @@ class ConnectionPool(abc.ABC):
         """
 
     @abc.abstractmethod
-    async def direct(self, address: str) -> Link | None:
-        """Return a link that leads straight to a node, or None if there is none for now."""
+    async def direct(self, address: str, *, is_patient: bool = True) -> Link | None:
+        """Return a link that leads straight to a node, or None if there is none for now.
+
+        Args:
+            is_patient: whether to wait briefly for a connection that is being opened.
+        """
 
     @abc.abstractmethod
     def is_connected(self, address: str) -> bool:

@@ -211,7 +211,7 @@ class _NodePool(ConnectionPool):
             task_status.started(connection)
             await connection.ended.wait()
 
-    async def direct(self, address: str) -> Link | None:
+    async def direct(self, address: str, *, is_patient: bool = True) -> Link | None:
         with trio.move_on_after(self.reach_timeout), suppress(TransportError, ConfigError):
             return await self.connection(address)
         return None

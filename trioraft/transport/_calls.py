@@ -357,11 +357,14 @@ class InboundCalls:
         config: RpcServerConfig,
         total: Load,
         repeats: Repeats,
+        share: int = SHARE,
     ) -> None:
         """
         Args:
             total: the combined load of all clients.
+            share: this client may use 1/share of the limits.
         """
+        self._share = share
         self._link, self._caller, self._service = link, caller, service
         self._node_id, self._config, self._repeats = node_id, config, repeats
         self._total, self._own = total, Load()
@@ -425,7 +428,7 @@ class InboundCalls:
         try:
             frame = encode_call(Answer(number, result))
             self._check_size(frame, "the result")
-            if self._link.waiting_bytes > self._config.client_bytes_max // SHARE:
+            if self._link.waiting_bytes > self._config.client_bytes_max // self._share:
                 raise OutcomeUnknownError(
                     "the client reads responses too slowly, so this result was dropped"
                 )
@@ -465,7 +468,7 @@ class InboundCalls:
 
     def _why_busy(self, size: int) -> str | None:
         config, whose, where = self._config, "this client has", "in flight at node"
-        for load, share in ((self._own, SHARE), (self._total, 1)):
+        for load, share in ((self._own, self._share), (self._total, 1)):
             if load.requests >= config.client_requests_max // share:
                 text = f"{whose} {load.requests} requests {where}"
                 return f"{text} {self._node_id}: retry later"

@@ -40,7 +40,7 @@ from ..wire import (
     Settings,
     decode_hello,
 )
-from ._calls import Buffers, CallLink, ClientRole, InboundCalls, Load
+from ._calls import SHARE, Buffers, CallLink, ClientRole, InboundCalls, Load
 from ._config import AnyAddress, RpcServerConfig, UnixAddress, check_protected, parse_address
 from ._contract import (
     Acceptor,
@@ -598,6 +598,7 @@ class RpcServer(Acceptor):
             node_id=self._node.identity.node_id,
             config=config,
             total=self._loads[caller.role],
+            share=1 if caller.role is ClientRole.NODE else SHARE,  # a node relays for many
             repeats=self._repeats,
         )
         end = await calls.run()

@@ -1,0 +1,50 @@
+"""The buffers of all client connections share one budget."""
+
+from __future__ import annotations
+
+import trio
+from trio.testing import lockstep_stream_pair, wait_all_tasks_blocked
+
+from trioraft.transport._calls import Buffers, CallLink
+from trioraft.wire import encode_frame
+
+MIB = 1 << 20
+
+
+def linked(buffers):
+    ours, theirs = lockstep_stream_pair()
+    limits = {"frame_bytes_max": 16 * MIB, "read_timeout": 30, "write_timeout": 30}
+    return CallLink(ours, buffers=buffers, **limits), theirs
+
+
+async def test_large_requests_take_turns(autojump_clock, nursery):
+    buffers, frame = Buffers(MIB), encode_frame([bytes(2 * MIB)])
+    received, finish = [], trio.Event()
+
+    async def send(stream):
+        await stream.send_all(frame[:-1])
+        await finish.wait()
+        await stream.send_all(frame[-1:])
+
+    async def receive(link):
+        received.append(len(await link.receive()))
+
+    links = [linked(buffers) for _ in range(20)]
+    for link, stream in links:
+        nursery.start_soon(send, stream)
+        nursery.start_soon(receive, link)
+    await wait_all_tasks_blocked()
+    assert sum(link._frames.buffered for link, _ in links) < 10 * MIB
+    finish.set()
+    await wait_all_tasks_blocked()
+    assert (received, buffers.incoming) == ([2 * MIB] * 20, 0)
+
+
+async def test_a_client_that_does_not_read_holds_the_budget_until_it_is_closed(autojump_clock):
+    buffers = Buffers(MIB)
+    (stalled, _), (other, _) = linked(buffers), linked(buffers)
+    assert stalled.can_buffer(2 * MIB)
+    stalled.put(bytes(2 * MIB))
+    assert (other.can_buffer(MIB), other.can_buffer(1000)) == (False, True)
+    assert (await stalled.run()).kind == "write-timeout"
+    assert (buffers.outgoing, other.can_buffer(MIB)) == (0, True)
