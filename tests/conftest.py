@@ -41,6 +41,9 @@ settings.register_profile(
 )
 settings.load_profile("trioraft")
 
+# Temporary directories may be on tmpfs, which nodes would warn about.
+os.environ["TRIORAFT_ALLOW_TMPFS"] = "1"
+
 
 class TestTookTooLongError(Exception):
     """The test exceeded its wall-clock limit."""

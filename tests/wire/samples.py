@@ -53,6 +53,7 @@ from trioraft.wire import (
     Pulse,
     PulseKind,
     PulseLine,
+    ReplicaFaults,
     Request,
     RequestKind,
     Settings,
@@ -146,10 +147,13 @@ messages = st.one_of(
 )
 addresses = st.text(max_size=128).filter(str.isprintable)
 node_addresses = st.builds(NodeAddress, node_ids, positions, addresses)
+faults = st.lists(st.tuples(numbers, st.integers(0, 255)), max_size=3).map(tuple)
 envelopes = st.builds(Envelope, groups, messages) | st.builds(
     Envelope,
     st.just(NO_GROUP),
-    node_addresses | st.builds(ClassVersion, numbers, numbers, addresses),
+    node_addresses
+    | st.builds(ClassVersion, numbers, numbers, addresses)
+    | st.builds(ReplicaFaults, numbers, numbers, numbers, faults),
 )
 
 lines = st.builds(
@@ -278,6 +282,7 @@ MESSAGES = {
         ME, REPLACED, EntryId(3, 9), HASH, SnapshotAnswer.REFUSED, text="rotten"
     ),
     "ClassVersion": ClassVersion(2, 3, "Shop"),
+    "ReplicaFaults": ReplicaFaults(2, 9, 1, ((7, 2),)),
     "NodeAddress": NodeAddress(3, 2, "n3:1"),
     "Comparison": Comparison(ME, YOU, ComparisonStep.ASK, EntryId(3, 9), 5),
     "Comparison, with digests": Comparison(

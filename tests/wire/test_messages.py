@@ -55,6 +55,7 @@ from trioraft.wire import (
     ForwardOutcome,
     ForwardReply,
     NodeAddress,
+    ReplicaFaults,
     RequestKind,
     SnapshotAnswer,
     SnapshotReply,
@@ -73,6 +74,7 @@ NOT_OF_THE_CORE = {
     Comparison,
     NodeAddress,
     ClassVersion,
+    ReplicaFaults,
 }
 NEVER_MESSAGES = {InstallSnapshot}
 """Core messages that are never encoded as wire messages."""
@@ -124,7 +126,7 @@ def test_round_trip(sent: list[Envelope]) -> None:
             assert type(message.at) is EntryId
         elif isinstance(message, Forward):
             assert type(message.kind) is RequestKind
-        elif not isinstance(message, NodeAddress | TraceParent | ClassVersion):
+        elif not isinstance(message, NodeAddress | TraceParent | ClassVersion | ReplicaFaults):
             assert type(message.source) is Member
             assert type(message.target.replica) is EntryId
     # The encoding is canonical: decoded messages encode to the same bytes, without resealing their
@@ -157,6 +159,8 @@ def value_of(field: attrs.Attribute[Any], kind: Any, numbers: count[int]) -> Any
         return {str(next(numbers)): next(numbers).to_bytes(16, "little")}
     if kind == tuple[int, ...]:
         return (next(numbers), next(numbers))
+    if kind == tuple[tuple[int, int], ...]:
+        return ((next(numbers), next(numbers)),)
     assert kind == tuple[Entry, ...], f"say here what a field of type {kind} may be"
     return (noop(next(numbers)), command(next(numbers)))
 
@@ -213,6 +217,7 @@ GOLDEN = {
         18 + 128, numbers(3, 9, 0) + b"\x03" + REPLACED + HASH + b"rotten"
     ),
     "ClassVersion": message(22, numbers(2, 3) + b"Shop"),
+    "ReplicaFaults": message(23, numbers(2, 9, 1, 7) + b"\x02"),
     "NodeAddress": message(19, numbers(3, 2) + b"n3:1"),
     "Comparison": message(20, COMPARISON + b"\x00"),
     "Comparison, with digests": message(

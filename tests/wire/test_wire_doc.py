@@ -39,6 +39,7 @@ from trioraft.wire import (
     ForwardReply,
     NodeAddress,
     PulseKind,
+    ReplicaFaults,
     Request,
     RequestKind,
     SnapshotAnswer,
@@ -284,6 +285,7 @@ def test_the_table_of_messages_is_complete() -> None:
         TraceParent: "send_append_entries",
         SnapshotReply: "send_vote",
         ClassVersion: "send_vote",
+        ReplicaFaults: "send_vote",
         NodeAddress: "send_vote",
         Comparison: "send_vote",
     }

@@ -19,6 +19,7 @@ FILE_VARIABLE: Final = "TRIORAFT_CONFIG"
 
 _NOT_OURS: Final = re.compile(
     "TRIORAFT_("
+    "ALLOW_TMPFS|"
     "CONFIG|NODE|CLUSTER|CERTIFICATES|FENCING_TOKEN|RECORD|REPLAY|DEV(_.*)?"  # of clients and tests
     # Kubernetes adds these for every Service whose name starts with "trioraft".
     r"|(.+_)?(SERVICE_HOST|SERVICE_PORT(_.+)?|PORT_\d+_(TCP|UDP|SCTP)(_.+)?)"

@@ -81,6 +81,7 @@ from ._tls import (
     TlsConfig as TlsConfig,
     TlsError as TlsError,
     TlsStream as TlsStream,
+    Validity as Validity,
     distrust as distrust,
     peer_name as peer_name,
 )

@@ -101,6 +101,7 @@ from ._handshake import (
 from ._message import (
     ADDRESS_BYTES_MAX as ADDRESS_BYTES_MAX,
     BATCH_BYTES_MAX as BATCH_BYTES_MAX,
+    FAULTS_MAX as FAULTS_MAX,
     FRAME_OVERHEAD_MAX as FRAME_OVERHEAD_MAX,
     MESSAGES_START as MESSAGES_START,
     NO_GROUP as NO_GROUP,
@@ -114,6 +115,7 @@ from ._message import (
     ForwardReply as ForwardReply,
     GroupMessage as GroupMessage,
     NodeAddress as NodeAddress,
+    ReplicaFaults as ReplicaFaults,
     RequestKind as RequestKind,
     SnapshotAnswer as SnapshotAnswer,
     SnapshotPiece as SnapshotPiece,

@@ -223,6 +223,26 @@ class ClassVersion:
     name: str
 
 
+FAULTS_MAX: Final = 400
+"""The maximum number of replicas in a `ReplicaFaults`."""
+
+
+@attrs.define
+class ReplicaFaults:
+    """The replicas of named groups that the sender should have, but that cannot vote. This message
+    belongs to no group and may be lost.
+    """
+
+    incarnation: int
+    """The process incarnation of the sender."""
+    through: int
+    """`faults` is complete up to this group id."""
+    lost: int
+    """The number of named groups that have no majority, as far as the sender knows."""
+    faults: tuple[tuple[int, int], ...]
+    """Pairs of a group id and the kind of its fault."""
+
+
 class SnapshotAnswer(IntEnum):
     """The status in a `SnapshotReply`. The values are part of the wire format."""
 
@@ -301,11 +321,12 @@ GroupMessage: TypeAlias = (
     | Comparison
     | NodeAddress
     | ClassVersion
+    | ReplicaFaults
 )
 
 
 NO_GROUP: Final = GroupKey(0)
-"""The placeholder group in the envelope of a `NodeAddress` or `ClassVersion`."""
+"""The placeholder group in the envelope of a message that belongs to no group."""
 
 
 class Envelope(NamedTuple):
@@ -373,6 +394,22 @@ def _decode_founders(
     if rest or count > _FOUNDERS_MAX:
         raise WireError(f"invalid list of initial voters ({end - start} bytes)")
     return struct.unpack_from(f"<{count}I", body, start)
+
+
+_FAULT: Final = struct.Struct("<qB")
+
+
+def _encode_faults(group: GroupKey, message: ReplicaFaults) -> bytes:
+    return b"".join(_FAULT.pack(*each) for each in message.faults)
+
+
+def _decode_faults(
+    body: bytes, start: int, end: int, group: GroupKey, bytes_max: int
+) -> tuple[tuple[int, int], ...]:
+    count, rest = divmod(end - start, _FAULT.size)
+    if rest or count > FAULTS_MAX:
+        raise WireError(f"invalid list of faulty replicas ({end - start} bytes)")
+    return tuple(_FAULT.iter_unpack(body[start:end]))
 
 
 def _encode_digests(group: GroupKey, message: Comparison) -> bytes:
@@ -631,6 +668,14 @@ _KINDS: Final[dict[type[GroupMessage], _Kind]] = {
         attrgetter("incarnation", "version"),
         ClassVersion,
         tail=_Tail(lambda group, m: m.name.encode(), _decode_name),
+        is_between_members=False,
+    ),
+    ReplicaFaults: _Kind(
+        23,
+        3,
+        attrgetter("incarnation", "through", "lost"),
+        ReplicaFaults,
+        tail=_Tail(_encode_faults, _decode_faults),
         is_between_members=False,
     ),
 }

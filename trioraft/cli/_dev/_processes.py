@@ -129,4 +129,4 @@ def _environment() -> dict[str, str]:
         name: value
         for name, value in os.environ.items()
         if not name.startswith("TRIORAFT_") and name != "NOTIFY_SOCKET"
-    }
+    } | {"TRIORAFT_ALLOW_TMPFS": "1"}  # the data is disposable, and often in /tmp

@@ -4,6 +4,11 @@
 - `_backup`: streams a group's snapshot to a client.
 - `_report`: the JSON status reports and the health checks.
 - `_monitor`: the health monitor, which tracks problems and recent events for those reports.
+- `_census`: finds the named groups that have no majority, on any node.
+- `_cluster_problems`: words the problems that concern named groups and their placement.
+- `_zones`: tracks the groups that the loss of one zone or host would stop.
+- `_usage`: finds the largest and the busiest groups.
+- `_volatile`: detects a data directory on tmpfs.
 - `_startup`: keeps a node unready until its groups have replayed their logs.
 - `_checker`: schedules background checks of the state machines.
 - `_inquiry`: asks the other members of a stuck group whether they have stopped.
