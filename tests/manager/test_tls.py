@@ -363,7 +363,7 @@ async def test_changed_certificate_files_are_reloaded_automatically(
             with pytest.raises(ConfigError):
                 await manager.reload_certificates()
             tls.certificate.write_bytes(good)
-            mint.make(1, end=5, into=tls)
+            mint.make(1, begin=-85, end=5, into=tls)
             while not events.of(CertificateExpires):
                 await trio.sleep(0.01)
             assert events.of(CertificateExpires)[0].days == 7
@@ -387,7 +387,7 @@ async def test_rejected_certificate_files_are_retried(
     with trio.fail_after(10):
         async with opened(tls, instruments=[events]):
             monkeypatch.setattr("trioraft.transport._tls._check_files", check)
-            mint.make(1, end=5, into=tls)
+            mint.make(1, begin=-85, end=5, into=tls)
             while not events.of(CertificateExpires):
                 await trio.sleep(0.01)
             assert [event.reason for event in events.of(CertificatesRefused)] == ["not valid yet"]
@@ -396,7 +396,7 @@ async def test_rejected_certificate_files_are_retried(
 def test_certificate_expiry_is_announced(tmp_path: Path) -> None:
     days = 86400.0
     clock = {"now": time.time()}
-    credentials = Credentials(Mint(tmp_path, days=400).make(1, end=90))
+    credentials = Credentials(Mint(tmp_path, days=400).make(1, begin=-275, end=90))
     events = Events()
     certificates = _certificates.Certificates(
         credentials, Announcer(Counters(), [events]), lambda: clock["now"]

@@ -562,11 +562,15 @@ async def test_a_certificate_that_expires_while_its_node_runs(
     assert set(noted) == {"bad-certificate"}
 
 
-def _let_pass(tls: TlsConfig, client: ssl.SSLContext, server: ssl.SSLContext) -> dict[str, Any]:
-    return {
+def _let_pass(
+    tls: TlsConfig, client: ssl.SSLContext, server: ssl.SSLContext
+) -> list[dict[str, Any]]:
+    own = {
         "subjectAltName": (("URI", "trioraft://test/node/1"),),
+        "notBefore": "Jan  1 00:00:00 2020 GMT",
         "notAfter": "Jan  1 00:00:00 2030 GMT",
     }
+    return [own]
 
 
 async def test_a_caller_without_a_certificate(mint: Mint) -> None:

@@ -13,7 +13,7 @@ from .._errors import ConfigError
 from .._fairness import yielding_gil
 from .._types import NodeId
 from ..observe import Announcer, CertificateExpires, CertificatesRefused
-from ..transport import Credentials, PeerName, TlsConfig
+from ..transport import Credentials, PeerName, TlsConfig, Validity
 
 _log = logging.getLogger("trioraft.node")
 
@@ -21,9 +21,21 @@ POLL_SECONDS: Final = 10.0
 """The polling interval. A change counts once two consecutive polls see the same files."""
 
 NOTICE_DAYS: Final = (30, 7, 1, 0)
-"""Days before expiry at which to warn. 0 means expired."""
+"""Days before expiry at which to repeat the warning, within `warning_period`. 0 means expired."""
 
 _DAY: Final = 86400
+_REACTION_SECONDS: Final = 7200
+"""The least time that an operator should get to react."""
+
+
+def warning_period(validity: Validity) -> float:
+    """Return how many seconds before its expiry a certificate is overdue for renewal.
+
+    Automatic renewal usually happens when a third of the lifetime is left, so the period is a
+    quarter. For the shortest certificates it grows to a half, to leave time to react.
+    """
+    lifetime = validity.expires_at - validity.begins_at
+    return min(NOTICE_DAYS[0] * _DAY, max(lifetime / 4, min(lifetime / 2, _REACTION_SECONDS)))
 
 
 async def read_certificates(tls: TlsConfig, cluster_id: str, node_id: NodeId) -> Credentials:
@@ -56,7 +68,7 @@ class Certificates:
     ) -> None:
         self._credentials, self._announcer, self._wall_clock = credentials, announcer, wall_clock
         self._reading = trio.Lock()
-        self._announced: dict[object, int] = {}
+        self._announced: list[CertificateExpires] = []
 
     async def reload(self) -> None:
         """Reload the files and use them for new connections.
@@ -94,16 +106,26 @@ class Certificates:
                     if rejection != previous:
                         self._announcer.announce(CertificatesRefused(rejection))
 
-    def announce_expiry(self) -> None:
-        """Emit one event per certificate for each `NOTICE_DAYS` threshold that it crosses."""
-        previous, self._announced = self._announced, {}
-        for each in self._credentials.validities:
+    @property
+    def chain(self) -> tuple[Validity, ...]:
+        """The node's certificate, followed by the authorities that it depends on."""
+        return self._credentials.validities
+
+    def expiring(self) -> list[CertificateExpires]:
+        """Return the certificates of the chain that are overdue, the first to expire first."""
+        found = []
+        for each in sorted(self.chain, key=lambda each: each.expires_at):
             left = each.expires_at - self._wall_clock()
-            reached = [days for days in NOTICE_DAYS if left <= days * _DAY]
-            if not reached:
-                continue
-            self._announced[each] = reached[-1]
-            if previous.get(each) != reached[-1]:
-                self._announcer.announce(
-                    CertificateExpires(str(each.path), each.subject, each.expires_at, reached[-1])
+            if left <= warning_period(each):
+                days = min(days for days in NOTICE_DAYS if left <= days * _DAY)
+                found.append(
+                    CertificateExpires(str(each.path), each.subject, each.expires_at, days)
                 )
+        return found
+
+    def announce_expiry(self) -> None:
+        """Emit an event when a certificate becomes overdue, and at each of `NOTICE_DAYS` after."""
+        previous, self._announced = self._announced, self.expiring()
+        for event in self._announced:
+            if event not in previous:
+                self._announcer.announce(event)

@@ -349,7 +349,8 @@ class DigestFailed:
 class CertificateExpires:
     """A certificate that this node uses is about to expire or has expired.
 
-    Emitted 30, 7 and 1 days before expiry, at expiry, and at startup within that period.
+    Emitted when a quarter of its lifetime is left (at most 30 days), again 7 days and 1 day before
+    expiry, at expiry, and at startup within that period.
     """
 
     path: str

@@ -327,6 +327,7 @@ class Validity:
     subject: str
     expires_at: float
     """Seconds since 1970."""
+    begins_at: float
 
 
 @attrs.frozen
@@ -365,7 +366,7 @@ class Credentials:
 
     @property
     def validities(self) -> tuple[Validity, ...]:
-        """The expiry of this process's certificate and of each CA certificate."""
+        """The expiry of this process's certificate, then of the authorities in its chain."""
         return self._loaded.validities
 
     def reload(self) -> None:
@@ -436,18 +437,21 @@ def _load(tls: TlsConfig) -> _Loaded:
     client, server = (
         _context(tls, protocol) for protocol in (ssl.PROTOCOL_TLS_CLIENT, ssl.PROTOCOL_TLS_SERVER)
     )
-    own = _self_handshake(tls, client, server)
+    own, *issuers = _self_handshake(tls, client, server)
     name = name_in(own)
     if name is None:
         raise ConfigError(f"the certificate in {tls.certificate} {_NO_IDENTITY}")
-    validities = [
-        Validity(tls.certificate, str(name), ssl.cert_time_to_seconds(own["notAfter"])),
-        *(
-            Validity(tls.authorities, _subject(each), ssl.cert_time_to_seconds(each["notAfter"]))
-            for each in cast("list[dict[str, Any]]", client.get_ca_certs())
-        ),
-    ]
+    trusted = client.get_ca_certs()
+    validities = [_validity(tls.certificate, str(name), own)]
+    for each in issuers:
+        path = tls.authorities if each in trusted else tls.certificate
+        validities.append(_validity(path, _subject(each), each))
     return _Loaded(client, server, name, tuple(validities))
+
+
+def _validity(path: Path, subject: str, certificate: dict[str, Any]) -> Validity:
+    end, begin = (ssl.cert_time_to_seconds(certificate[key]) for key in ("notAfter", "notBefore"))
+    return Validity(path, subject, end, begin)
 
 
 def _check_files(tls: TlsConfig) -> None:
@@ -503,8 +507,9 @@ def _context(tls: TlsConfig, protocol: int) -> ssl.SSLContext:
 
 def _self_handshake(
     tls: TlsConfig, client: ssl.SSLContext, server: ssl.SSLContext
-) -> dict[str, Any]:
-    """Handshake with ourselves in both roles, and return the certificate as a peer sees it.
+) -> list[dict[str, Any]]:
+    """Handshake with ourselves in both roles, and return the chain that a peer would verify, from
+    our certificate to the trusted authority.
 
     Raises:
         ConfigError: a peer would reject the certificate.
@@ -521,7 +526,9 @@ def _self_handshake(
             raise ConfigError(
                 f"the certificate in {tls.certificate} would be rejected: {_fault(error)}"
             ) from error
-    return cast("dict[str, Any]", accepting.getpeercert())
+    # NB: the public `get_verified_chain` needs Python 3.13, and returns undecoded certificates.
+    # Names alone cannot tell the chain, since a renewed authority may keep its name.
+    return [each.get_info() for each in cast(Any, accepting)._sslobj.get_verified_chain()]
 
 
 def _subject(certificate: dict[str, Any]) -> str:

@@ -42,7 +42,11 @@ from ...observe import (
     SnapshotSaved,
     level_of,
 )
+from ...storage import MultiRaftStorage
 from .._hosting import Hosting
+from ._volatile import find_volatility
+
+_log = logging.getLogger("trioraft.node")
 
 REPORT_AGE_MAX: Final = 3.0
 """Seconds within which reports reflect that a group has a problem or has recovered."""
@@ -259,10 +263,21 @@ class HealthMonitor(Instrument):
         self._batch_size = 0
         self._watched_until = -math.inf
         self._called, self._is_asked = trio.Event(), trio.Event()
+        self.on_doubt: Callable[[GroupId], None] = lambda group_id: None
+        """Called when a group becomes suspect, stops or is removed."""
+        self.volatility: str | None = None
+        """The warning about a data directory that is in memory."""
+
+    def check_storage(self, storage: MultiRaftStorage) -> None:
+        """Warn if the storage, which has just been opened, would not survive a reboot."""
+        self.volatility = find_volatility(storage)
+        if self.volatility is not None:
+            _log.warning("%s", self.volatility)
 
     def doubt(self, group_id: GroupId) -> None:
         """Mark a group as suspect, so that it is polled until it is healthy."""
         self._suspects.add(group_id)
+        self.on_doubt(group_id)
         self._called.set()
 
     def watch(self) -> None:
@@ -297,6 +312,7 @@ class HealthMonitor(Instrument):
 
     def group_stopped(self, group_id: GroupId) -> None:
         self._set_leader(group_id, None)
+        self.on_doubt(group_id)
         if group_id in self._warned:
             self.doubt(group_id)
 
@@ -317,7 +333,7 @@ class HealthMonitor(Instrument):
             if not (self._suspects or self.chronicle.has_rest):
                 await self._called.wait()
             await trio.sleep(_INTERVAL)
-            with self._logging_errors():
+            with self.logging_errors():
                 self.chronicle.flush()
                 self._poll_batch()
 
@@ -334,7 +350,7 @@ class HealthMonitor(Instrument):
             first = count % (len(self._busy) or 1)
             # If no group is busy right now, reuse the previous sample.
             busy = list(islice(self._busy, first, first + _BUSY)) or busy
-            with self._logging_errors():
+            with self.logging_errors():
                 running = self._hosting.running
                 groups = [group for group_id in busy if (group := running.get(group_id))]
                 self.behind = {}
@@ -346,7 +362,7 @@ class HealthMonitor(Instrument):
                     await self.stages.follow(proposal, groups[0].progress)
 
     @contextmanager
-    def _logging_errors(self) -> Iterator[None]:
+    def logging_errors(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:  # noqa: BLE001  # a monitoring bug must not stop the node

@@ -95,6 +95,7 @@ class Startup(Instrument):
     def removed(self, group_id: GroupId) -> None:
         self._targets.pop(group_id, None)
         self.stopped.discard(group_id)
+        self._host.doubt(group_id)  # the directory may still count on this replica
 
     def on_event(self, event: Event) -> None:
         if isinstance(event, PeerLiveness) and event.live:
