@@ -62,7 +62,9 @@ from ._peers import Peers
 from ._router import Router
 from ._ticker import Alarm, DeadlineQueue, DiskWatch, Elections, LoopWatch, run_ticker
 from ._versions import CodeVersions
+from .admin._census import Census
 from .admin._monitor import HealthMonitor
+from .admin._usage import GroupUsage
 from .placement._directory import DIRECTORY
 from .placement._placement import Placement
 
@@ -114,6 +116,8 @@ class NodeRuntime:
         self.joiner = Joiner(given, join, self._book, stores, self._has_leader)
         due_at_pulse = set[GroupId]()
         self._monitor = HealthMonitor(self._hosting, due_at_pulse, given.announcer)
+        self._census = Census(given, self._hosting, self._peers, self._monitor)
+        self._usage = GroupUsage(given, self._hosting, self._monitor)
         self._node = Node(
             given,
             self._running,
@@ -139,6 +143,7 @@ class NodeRuntime:
             engine=self._node.engine,
             snapshot_traffic=self._node.snapshot_traffic,
             versions=versions,
+            census=self._census,
             load=self._node.load,
             ring=self._alarm.ring,
         )
@@ -183,6 +188,8 @@ class NodeRuntime:
             joiner=self.joiner,
             join_requests=join_requests,
             monitor=self._monitor,
+            census=self._census,
+            usage=self._usage,
             certificates=self._certificates,
         )
         placement = None if given.placement is None else Placement(parts, given.placement)
@@ -211,6 +218,10 @@ class NodeRuntime:
         self._providers.start_soon(self._given.announcer.log_latest)
         self._providers.start_soon(self._monitor.run)
         self._providers.start_soon(self._monitor.sample_busy_groups)
+        self._providers.start_soon(self._census.run)
+        self._providers.start_soon(self._usage.sample)
+        self._providers.start_soon(self._usage.measure)
+        self._monitor.check_storage(self._given.storage)
         if server is not None:
             listener = RpcServer(server, manager, self._given.credentials)
             manager.bound_addresses = tuple(await start(listener.serve))

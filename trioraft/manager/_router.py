@@ -5,7 +5,7 @@
   inbox.
 - A message never creates a group. If that incarnation of the group is not on disk, the message is
   counted and dropped. A stored group that is not running yet is started.
-- Until a peer's store id is durable, only its addresses and class versions are accepted.
+- Until a peer's store id is durable, only its messages that belong to no group are accepted.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ from ..wire import (
     NodeAddress,
     Pulse,
     PulseLine,
+    ReplicaFaults,
     RequestKind,
     SnapshotAnswer,
     SnapshotReply,
@@ -59,6 +60,7 @@ from ._load import LoadGauge
 from ._peers import Peers, line_as_message
 from ._snapshot_traffic import NodeSnapshotTraffic
 from ._versions import CodeVersions
+from .admin._census import Census
 
 REFUSALS: Final = frozenset(
     {
@@ -104,6 +106,7 @@ class Router:
         engine: GroupScheduler,
         snapshot_traffic: NodeSnapshotTraffic,
         versions: CodeVersions,
+        census: Census,
         ring: Callable[[], None],
         load: LoadGauge,
     ) -> None:
@@ -122,7 +125,7 @@ class Router:
         self._snapshot_traffic, self._versions = snapshot_traffic, versions
         self._seen: dict[NodeId, SeenRequests] = {}
         self._tracing = given.tracing
-        self._load = load
+        self._load, self._census = load, census
         self._parents: dict[NodeId, TraceParent] = {}  # for each peer's next request
 
     # Connections.
@@ -237,6 +240,8 @@ class Router:
             self._book.hear(peer, message)
         elif isinstance(message, ClassVersion):
             self._versions.hear(peer, message)
+        elif isinstance(message, ReplicaFaults):
+            self._census.hear(peer, message)
         elif isinstance(message, Forward):
             self._submit_forward(peer, key, self._find(key), message)
         elif isinstance(message, TraceParent):
@@ -266,14 +271,16 @@ class Router:
         self._announcer.announce_rarely(ReplicaMismatch(key.group_id, peer, text))
 
     def _route_unverified(self, peer: NodeId, envelopes: Sequence[Envelope]) -> None:
-        """Accept only addresses and class versions from a peer whose store id is not durable yet.
-        Neither depends on the peer's disk, and both are sent on first contact.
+        """Accept only addresses, class versions and replica faults from a peer whose store id is
+        not durable yet. No group depends on them, and they are sent on first contact.
         """
         for _, message in envelopes:
             if isinstance(message, NodeAddress):
                 self._book.hear(peer, message)
             elif isinstance(message, ClassVersion):
                 self._versions.hear(peer, message)
+            elif isinstance(message, ReplicaFaults):
+                self._census.hear(peer, message)
 
     def pulse(self, peer: NodeId, pulse: Pulse) -> None:
         if peer not in self._stores.known:

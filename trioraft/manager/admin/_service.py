@@ -59,7 +59,7 @@ from .._parts import parts_of
 from ..placement._directory import DIRECTORY, Directory
 from ._access import Access, covers
 from ._backup import send_backup
-from ._report import ROWS_MAX, group_report, group_rows, node_report
+from ._report import ROWS_MAX, group_rankings, group_report, group_rows, node_report
 
 if TYPE_CHECKING:
     from .._manager import MultiRaftManager
@@ -395,6 +395,7 @@ class Method:
 METHODS: Final[dict[str, Method]] = {
     "status": Method(node_report, "read"),
     "groups": Method(_groups, "read"),
+    "group-rankings": Method(group_rankings, "read"),
     "group": Method(group_report, "read", of_group=True),
     "transfer": Method(_transfer, "operate", of_group=True),
     "change-members": Method(_change_members, "operate", of_group=True),
