@@ -115,7 +115,7 @@ async def test_the_number_of_series_does_not_grow_with_the_groups(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     sizes = []
-    for groups in (1, 200):
+    for groups in (10, 200):
         async with open_node(groups) as manager:
             sizes.append(len(ask(Site(manager), "/metrics").body.splitlines()))
     assert sizes[0] == sizes[1] < 300

@@ -357,8 +357,9 @@ class EventStream:
 
 # --- metrics --------------------------------------------------------------------------------------
 
-# The number of series depends on the number of nodes, not on the number of groups. Names and units
-# follow Prometheus conventions. `docs/monitoring.md` describes the metrics and suggests alerts.
+# The number of series depends on the number of nodes, not on the number of groups: a ranking has a
+# fixed length. Names and units follow Prometheus conventions. `docs/monitoring.md` describes the
+# metrics and suggests alerts.
 
 COUNTERS: Final = {
     "proposals": ("proposals", "Commands proposed to groups that this node leads"),
@@ -400,6 +401,8 @@ GAUGES: Final = {
     "groups_troubled": ("trouble", "Groups with a problem, by kind"),
     "groups_open": ("", "Groups that are open on this node"),
     "groups_without_leader": ("", "Groups running on this node with no known leader"),
+    "groups_without_majority": ("", "Named groups of the whole cluster that have no majority"),
+    "groups_exposed": ("", "Groups that the loss of one zone or host would stop"),
     "groups_led": ("leader", "Groups on this node, by leader"),
     "peer_up": ("peer", "1 if heartbeats flow in both directions and the peer's disk works"),
     "peer_round_trip_seconds": (
@@ -421,8 +424,26 @@ GAUGES: Final = {
         "Median sampled write latency, by stage: local disk, majority, state machine",
     ),
     "snapshots_moving": ("", "Snapshot transfers in progress"),
+    "group_size_bytes": ("group name", "Snapshot and log size of the largest groups on this node"),
+    "group_writes_per_second": ("group name", "Write rate of the busiest groups on this node"),
+    "certificate_expiry_timestamp_seconds": (
+        "depth subject",
+        "When each certificate of this node's chain expires; its own has depth 0",
+    ),
+    "certificate_warning_timestamp_seconds": (
+        "depth subject",
+        "When each certificate of this node's chain is overdue for renewal",
+    ),
 }
-"""Maps each gauge's name to its label (or "") and help text."""
+"""Maps each gauge's name to its labels, separated by spaces, and its help text."""
+
+
+def _by_group(rows: list[dict[str, Any]], key: str) -> dict[tuple[int, str], float]:
+    return {(row["group"], row["name"] or ""): row[key] for row in rows}
+
+
+def _by_depth(chain: list[dict[str, Any]], key: str) -> dict[tuple[int, str], float]:
+    return {(depth, each["subject"]): each[key] for depth, each in enumerate(chain)}
 
 
 @attrs.frozen(eq=False)
@@ -460,6 +481,12 @@ class _Metrics:
                 stage: latency[stage]["median"] for stage in latency if stage != "samples"
             },
             "snapshots_moving": len(report["snapshots"]),
+            "groups_without_majority": groups["without_majority"],
+            "groups_exposed": groups["exposed"],
+            "group_size_bytes": _by_group(report["largest"], "size"),
+            "group_writes_per_second": _by_group(report["busiest"], "rate"),
+            "certificate_expiry_timestamp_seconds": _by_depth(report["certificates"], "expires_at"),
+            "certificate_warning_timestamp_seconds": _by_depth(report["certificates"], "warns_at"),
         }
         yield core.InfoMetricFamily(
             "trioraft_node",
@@ -467,11 +494,11 @@ class _Metrics:
             {"node": str(node["id"]), "cluster": node["cluster"], "store": node["store"]},
         )
         for name, (label, text) in GAUGES.items():
-            value, labels = values[name], [label] if label else []
+            value, labels = values[name], label.split()
             family = core.GaugeMetricFamily(f"trioraft_{name}", text, labels=labels)
-            for key, each in value.items() if label else [("", value)]:
+            for key, each in value.items() if label else [((), value)]:
                 if each is not None:
-                    family.add_metric([str(key)] if label else [], each)
+                    family.add_metric([*map(str, key if type(key) is tuple else [key])], each)
             yield family
         yield core.CounterMetricFamily("trioraft_disk_syncs", "Syncs of the log", disk["syncs"])
         for field, value in report["counters"].items():

@@ -16,7 +16,7 @@ import heapq
 import math
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -25,10 +25,20 @@ import trio
 
 from ..._errors import GroupNotFoundError, explain, name_nodes
 from ..._types import GroupId, NodeId
+from ...client import PLACED_IDS
 from ...group import Driver, Trouble
 from ...replicated import Replicated
+from .._certificates import warning_period
 from .._parts import NodeParts, parts_of
 from .._peers import PeerStatus
+from ._cluster_problems import (
+    Problem,
+    describe_loss,
+    find_exposure,
+    find_lost_groups,
+    find_missing_directory,
+    find_notes,
+)
 from ._memory import find_shortage
 from ._monitor import EventHistory
 
@@ -55,9 +65,13 @@ def node_report(manager: MultiRaftManager) -> Report:
     monitor, hosting, storage = parts.monitor, parts.hosting, parts.storage
     hosting.checker.look()
     monitor.watch()
+    parts.census.update()
+    parts.usage.update()
     peers = parts.peer_status()
-    problems = list(_problems(parts, peers))
+    problems = sorted(_problems(parts, peers), key=lambda each: each["severity"] != "failure")
     kinds = Counter(found.trouble.value for found in monitor.troubled.values())
+    lost = {each: group for each, group in parts.census.lost.items() if group.is_certain}
+    exposed = parts.census.exposures.find()
     identity, age = manager.identity, storage.sync_age()
     return {
         "version": REPORT_VERSION,
@@ -72,13 +86,34 @@ def node_report(manager: MultiRaftManager) -> Report:
         "is_well": not problems,
         "headline": problems[0] if problems else _healthy_headline(parts, peers),
         "problems": problems,
+        "notes": [each | {"severity": "note"} for each in _worded(find_notes(parts))],
         "nodes": _nodes(parts, peers),
         "groups": {
             "open": len(hosting.opened),
             "led_here": monitor.leading[identity.node_id],
             "without_leader": len(hosting.running) - monitor.leading.total(),
             "troubled": dict(sorted(kinds.items())),
+            "without_majority": len(lost)
+            if parts.census.has_directory
+            else max(parts.census.lost_elsewhere().values(), default=0),
+            "exposed": len({each.group for each in exposed}),
         },
+        "without_majority": [
+            {
+                "group": group_id,
+                "name": lost[group_id].name,
+                "nodes": list(lost[group_id].nodes),
+                "text": describe_loss(lost[group_id]),
+            }
+            for group_id in heapq.nsmallest(_SHOWN, lost)
+        ],
+        "exposed": [each._asdict() | {"name": each.name or None} for each in exposed[:_SHOWN]],
+        **_rankings(manager),
+        "certificates": [
+            {"subject": each.subject, "path": str(each.path), "expires_at": each.expires_at}
+            | {"warns_at": each.expires_at - warning_period(each)}
+            for each in (() if parts.certificates is None else parts.certificates.chain)
+        ],
         "troubled": group_rows(manager, troubled=True, count=_SHOWN),
         "disk": {
             "state": _disk_state(parts),
@@ -103,6 +138,26 @@ def node_report(manager: MultiRaftManager) -> Report:
         ],
         "counters": attrs.asdict(manager.counters),
         "last_event": monitor.chronicle.last,
+    }
+
+
+async def group_rankings(manager: MultiRaftManager) -> Report:
+    """Return the node's largest and busiest groups, after measuring all that have changed."""
+    await parts_of(manager).usage.complete()
+    return _rankings(manager)
+
+
+def _rankings(manager: MultiRaftManager) -> Report:
+    usage = parts_of(manager).usage
+    return {
+        "largest": [
+            {"group": group_id, "name": manager.name_of(group_id), "size": size}
+            for group_id, size in usage.largest
+        ],
+        "busiest": [
+            {"group": group_id, "name": manager.name_of(group_id), "rate": round(rate, 2)}
+            for group_id, rate in usage.busiest
+        ],
     }
 
 
@@ -265,6 +320,10 @@ def _problem(kind: str, title: str, text: str, *, is_failure: bool = False) -> R
     }
 
 
+def _worded(problems: Iterable[Problem]) -> Iterator[Report]:
+    return (_problem(*each[:3], is_failure=each.is_failure) for each in problems)
+
+
 def _healthy_headline(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Report:
     groups, nodes = len(parts.hosting.running), len(peers) + 1
     text = (
@@ -291,6 +350,7 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
             " forced recovery in docs/backup.md"
         )
         yield _problem("alone", title, text, is_failure=True)
+    yield from _worded(find_lost_groups(parts))
     yield from _group_problems(parts, "groups-stuck")
     if stopped := parts.hosting.startup.stopped:
         text = (
@@ -302,14 +362,22 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
     for node_id, peer in sorted(peers.items()):
         if not peer.live and not is_alone:
             yield _problem("node", *_describe_unreachable(parts, node_id, peer))
+    yield from _worded(find_missing_directory(parts))
     yield from _group_problems(parts, "groups-impaired")
     yield from _node_warnings(parts)
+    yield from _worded(find_exposure(parts))
     for kind in _WARNING_KINDS.values():
         yield from _group_problems(parts, kind)
 
 
 def _node_warnings(parts: NodeParts) -> Iterator[Report]:
-    """Yield the warnings that concern the node as a whole."""
+    """Yield the problems that concern the node as a whole."""
+    for event in () if parts.certificates is None else parts.certificates.expiring():
+        state = "is about to expire" if event.days else "has expired"
+        title = f"A certificate of node {parts.node_id} {state}"
+        yield _problem("certificate", title, str(event), is_failure=not event.days)
+    if (volatility := parts.monitor.volatility) is not None:
+        yield _problem("tmpfs", f"Node {parts.node_id} keeps its data in memory", volatility)
     if (shortage := find_shortage()) is not None:
         yield _problem("memory", f"Node {parts.node_id} is running out of memory", shortage)
     for difference in parts.peers.differences():
@@ -344,10 +412,15 @@ def _kind_of(trouble: Trouble) -> str:
 def _group_problems(parts: NodeParts, kind: str) -> Iterator[Report]:
     """Summarize all groups with one kind of problem, quoting the longest-affected group."""
     troubles = [trouble for trouble in Trouble if _kind_of(trouble) == kind]
+    # A named group whose new member is receiving a snapshot makes progress, however long it takes.
+    moving = {each.group_id for each in parts.node.snapshot_traffic.moves()}
+    moving = {each for each in moving if each in PLACED_IDS}
     found = {
         group_id: found.since
         for group_id, found in parts.monitor.troubled.items()
         if found.trouble in troubles
+        and not parts.census.is_excused(group_id, found)
+        and not (found.trouble is Trouble.CHANGE_WAITS and group_id in moving)
     }
     # Skip groups that have recovered since the monitor last polled them.
     for group_id in heapq.nsmallest(
@@ -439,10 +512,24 @@ def _nodes(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> list[Report]:
             "leads": leading[node_id],
             "behind": parts.monitor.behind.get(node_id, 0),
             "address": addresses.get(node_id),
+            **_placement(parts, node_id),
             **_software(parts, node_id),
         }
         for node_id, row in sorted(rows.items())
     ]
+
+
+def _placement(parts: NodeParts, node_id: NodeId) -> Report:
+    """Return what the group directory says about a node."""
+    directory = parts.census.directory
+    at = None if directory is None else directory.locations.get(node_id)
+    row = None if directory is None else directory.nodes.get(node_id)
+    return {
+        "zone": (at and at["zone"]) or None,
+        "host": (at and at["host"]) or None,
+        "named_groups": row and row["load"],
+        "is_decommissioned": directory is not None and node_id in directory.decommissioned,
+    }
 
 
 def _software(parts: NodeParts, node_id: NodeId) -> Report:
