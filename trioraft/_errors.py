@@ -309,9 +309,7 @@ class GroupExistsError(RaftError):
 
 
 class PlacementError(RaftError):
-    """Too few nodes can host the group, so nothing was changed. The message gives the reason for
-    each node.
-    """
+    """Too few nodes can host a group, or a group cannot move. The message gives the reasons."""
 
 
 class EntryTooLargeError(RaftError):

@@ -21,6 +21,7 @@ Modules:
 - `_proxies`: opens proxies by name or id. Nodes use it too, for groups that they do not host.
 - `_locate`: looks up named groups. `_placed` has their value types.
 - `_sharded`: sharded maps over named groups.
+- `_moves`: follows a decommission or a rebalance.
 - `_group`: leader discovery and retries for one group.
 - `_pool`: the interface of the connections that all groups share.
 - `_client_pool`, `_contacts`: how a client finds the nodes, and reaches them through each other.
@@ -38,6 +39,13 @@ from ._connection import (
     connect_peer as connect_peer,
 )
 from ._locate import CONFIRM_TIMEOUT as CONFIRM_TIMEOUT
+from ._moves import (
+    STALL_SECONDS as STALL_SECONDS,
+    Progress as Progress,
+    describe_blocked as describe_blocked,
+    follow_moves as follow_moves,
+    read_move as read_move,
+)
 from ._placed import (
     PlacedGroup as PlacedGroup,
     PlannedMove as PlannedMove,
