@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from types import MappingProxyType
 from typing import Any, TypeVar, cast
 
@@ -17,12 +18,13 @@ import trio
 from .._errors import (
     ConfigError,
     RaftError,
+    check_flag,
     class_of,
     repr_of,
 )
 from .._machine import StateMachine
 from .._types import EntryId, GroupId, NodeId
-from ..client import PlacedGroup, PlannedMove, check_target
+from ..client import PlacedGroup, PlannedMove, check_target, follow_moves, is_named
 from ..core import GroupConfig
 from ..group import RaftGroup
 from ..objects import Map, ShardedMap, view_as
@@ -34,6 +36,7 @@ from ._config import Rights
 from ._parts import ManagerBase, NodeParts
 from ._peers import PeerStatus
 from .admin._service import NodeService
+from .placement._decommission import groups_with, survey_groups
 from .placement._placement import Placement
 
 V = TypeVar("V")
@@ -434,7 +437,8 @@ class MultiRaftManager(ManagerBase):
         Args:
             without: nodes to drain of all groups.
 
-        Returns: at most the first 1000 moves.
+        Returns: at most 1000 items. First come the replicas that should move but cannot
+            (`PlannedMove.is_blocked`), then the moves in progress, then the planned ones.
 
         Raises:
             ConfigError: a node in `without` does not have placement enabled, or as for
@@ -446,23 +450,33 @@ class MultiRaftManager(ManagerBase):
         self._guard.check()
         return await self.placement.plan(without)
 
-    async def rebalance(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
+    async def rebalance(
+        self, *, without: Iterable[NodeId] = (), wait: bool = False
+    ) -> list[PlannedMove]:
         """Spread named groups evenly over the nodes, and bring each to its target replica count.
 
-        Returns the plan immediately. The moves run one after another in the background.
+        Returns the plan, as `plan` does. The moves run one after another in the background.
 
         Args:
-            without: nodes to drain, for example because they are being retired or lost their disks.
-                They get no groups until the next call. If no other node can replace one of them,
-                the group continues with fewer members.
+            without: nodes to drain for a while, for example because they lost their disks. They get
+                no groups until the next call. If no other node can replace one of them, the group
+                continues with fewer members, but at least a majority of its `replicas`. To retire a
+                node, use `decommission`.
+            wait: return only when the moves are done.
 
         Raises:
+            PlacementError: with `wait`, the remaining groups could not move for 15 seconds. The
+                message gives the reasons.
             ConfigError, GroupStoppedError: as for `plan`.
 
         *Cancellation:* the moves may still be made.
         """
         self._guard.check()
-        return await self.placement.rebalance(without)
+        check_flag("wait", wait)
+        moves = await self.placement.rebalance(without)
+        if wait:
+            await follow_moves(self.placement.decommissioner.rebalance_progress)
+        return moves
 
     # --- nodes ------------------------------------------------------------------------------------
 
@@ -502,6 +516,45 @@ class MultiRaftManager(ManagerBase):
         """The addresses of up to 64 nodes that have asked to join, and wait for `admit`."""
         return self._parts.join_requests.waiting()
 
+    async def decommission(self, node_id: NodeId, *, force: bool = False) -> list[PlannedMove]:
+        """Move all named groups off a node for good, and wait until it may be stopped.
+
+        The node may be up or down. It gets no groups and no vote in the group directory until
+        `cancel_decommission`. Once you have stopped it, call `forget_node`.
+
+        Args:
+            force: let groups lose a replica or zone safety where no better node exists, and leave
+                behind those that still cannot move. No group is deleted.
+
+        Returns: the replicas that were left behind, which is none without `force`.
+
+        Raises:
+            PlacementError: some groups cannot move, and the message gives each one's reason. If
+                that is clear from the start, nothing was changed. Otherwise they could not move for
+                15 seconds, and the decommission resumes when they can. Also raised if it is
+                cancelled meanwhile.
+            NotLeaderError: the group directory had no quorum for 15 seconds.
+            VersionError: a node runs a release without this method. Nothing was changed.
+            ConfigError, GroupStoppedError: as for `plan`.
+
+        *Cancellation:* the decommission may continue. Call again to wait for it.
+        """
+        self._guard.check()
+        decommissioner = self.placement.decommissioner
+        await decommissioner.begin(node_id, force)
+        return await follow_moves(partial(decommissioner.progress, node_id))
+
+    async def cancel_decommission(self, node_id: NodeId) -> None:
+        """Let a decommissioned node have groups again. They return at the next `rebalance`.
+
+        Raises:
+            NotLeaderError, ConfigError, GroupStoppedError: as for `decommission`.
+
+        *Cancellation:* the call may still take effect.
+        """
+        self._guard.check()
+        await self.placement.decommissioner.cancel(node_id)
+
     async def set_address(self, node_id: NodeId, address: str) -> None:
         """Set a node's address throughout the cluster. Call it on any one node.
 
@@ -533,52 +586,63 @@ class MultiRaftManager(ManagerBase):
                 and addresses[other] == addresses.get(node_id)
                 and not self._parts.peers.is_live(other)
                 and not self._parts.hosting.has_group_with(other)
+                and not groups_with(self._parts, other)
             ):
                 await self._parts.book.forget(other)
 
-    async def forget_node(self, node_id: NodeId) -> None:
+    async def forget_node(self, node_id: NodeId, *, force: bool = False) -> None:
         """Forget a permanently removed node, so that peers stop connecting to it.
 
-        Call it on any one node; the change propagates. First remove the node from its groups with
-        `RaftGroup.change_membership`, stop it, and delete it from `addresses`. If it returns and
-        lists itself in its own `addresses`, it becomes known again; otherwise call `set_address`.
+        Call it on any one node; the change propagates. First `decommission` the node, take it out
+        of numbered groups with `RaftGroup.change_membership`, stop it, and delete it from
+        `addresses`. To bring it back, call `set_address`.
+
+        Args:
+            force: forget a node that is down although it has replicas, even a group's last one.
+                Such a group stays listed, and unavailable, until `delete_group`.
 
         Raises:
-            ConfigError: there is no such peer, or it is still a member of groups on this node,
-                which the message lists.
+            ConfigError: there is no such peer, or it is a member of the group directory, of a named
+                group or of a numbered group on this node. The message lists the groups.
             StorageError: the change could not be written. Call again.
             RaftError: this node is stopping.
 
         *Cancellation:* the node may have been forgotten. Call again.
         """
         self._guard.check()
-        self._check_forgettable(node_id, "they still need to reach it")
+        await self._check_released(node_id, force)
+        if not force or self._parts.peers.is_live(node_id):
+            self._check_no_groups(node_id, "they still need to reach it", named=True)
         await self._parts.book.forget(node_id)
 
-    async def forget_store(self, node_id: NodeId) -> None:
+    async def forget_store(self, node_id: NodeId, *, force: bool = False) -> None:
         """Forget a peer's store id after its disk was replaced, and accept the next one it
         presents.
 
         A node that lost its disk has lost its votes and acknowledged entries, so follow this order:
 
-        1. Make sure that its old process is gone, and remove it from its groups with
-           `RaftGroup.change_membership`, so that it counts towards no majority.
+        1. Make sure that its old process is gone, and remove it from its groups, so that it counts
+           towards no majority: from named ones with `rebalance`, and from numbered ones with
+           `RaftGroup.change_membership`.
         2. Call `forget_store` on every other node.
-        3. Start the node with the new disk, call `add_group` with ``join=True`` for its groups, and
-           add it to them again.
+        3. Start the node with the new disk, and call `rebalance`. For its numbered groups, call
+           `add_group` with ``join=True``, and add it to them again.
+
+        Args:
+            force: give up its replicas of named groups, even a group's last one.
 
         Raises:
-            ConfigError: there is no such peer, or it is still a member of groups on this node,
-                which the message lists.
+            ConfigError: as for `forget_node`.
             StorageError: the change could not be written. Call again.
             RaftError: this node is stopping.
 
         *Cancellation:* the store id may have been forgotten. Call again.
         """
         self._guard.check()
-        self._check_forgettable(
-            node_id, "with an empty disk it would have forgotten its votes and acknowledgements"
-        )
+        await self._check_released(node_id, force)
+        reason = "with an empty disk it would have forgotten its votes and acknowledgements"
+        # A named group's replica joins under a new number, so it cannot repeat a vote.
+        self._check_no_groups(node_id, reason, named=not force)
         await self._parts.router.forget_store(node_id)
 
     async def reload_certificates(self) -> None:
@@ -600,17 +664,30 @@ class MultiRaftManager(ManagerBase):
             )
         await self._parts.certificates.reload()
 
-    def _check_forgettable(self, node_id: NodeId, reason: str) -> None:
-        """Raise unless `node_id` is a known peer that is not a member of any local group."""
+    async def _check_released(self, node_id: NodeId, force: bool) -> None:
+        """Raise unless `node_id` is a known peer that placement does not need."""
         self._check_runs()
+        check_flag("force", force)
         if node_id not in self._parts.peers and not self._parts.book.has_forgotten(node_id):
             raise ConfigError(f"node {repr_of(node_id)} is not a peer of node {self.node_id}")
-        having = self._parts.hosting.groups_with(node_id)
+        if self._placement is not None:
+            await self._placement.decommissioner.check_released(node_id, force=force)
+        elif not force and any(map(is_named, await survey_groups(self._parts, node_id))):
+            raise ConfigError(
+                f"node {node_id} has replicas of named groups: run `trioraft decommission"
+                f" {node_id}` on a node with placement first"
+            )
+
+    def _check_no_groups(self, node_id: NodeId, reason: str, *, named: bool) -> None:
+        """Raise if `node_id` is a member of a local numbered group, or with `named`, of any."""
+        groups = self._parts.hosting.groups_with(node_id)
+        having = [each for each in groups if named or not is_named(each)]
         if having:
             shown = ", ".join(map(str, having[:10])) + (", ..." if having[10:] else "")
+            step = "Let them move away" if all(map(is_named, having)) else "Change their members"
             raise ConfigError(
                 f"node {node_id} is a member of {len(having)} groups on node {self.node_id}:"
-                f" {shown}. Change their members first: {reason}"
+                f" {shown}. {step} first: {reason}"
             )
 
     def _check_runs(self) -> None:

@@ -28,7 +28,6 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Collection, Iterable
-from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
 import trio
@@ -58,6 +57,7 @@ from ...replicated import Call, Replicated, library_method, upgrade_to
 from ...sessions import Waiter
 from ...wire import RequestKind
 from .._config import PlacementConfig
+from ._decommission import Decommissioner
 from ._directory import (
     DIRECTORY,
     DIRECTORY_CLASS,
@@ -69,6 +69,7 @@ from ._directory import (
 from ._labels import Labels
 from ._moves import first_moves, start_moves
 from ._plan import Planner
+from ._progress import remaining_moves
 from ._voters import choose_voters
 
 if TYPE_CHECKING:
@@ -107,6 +108,7 @@ class Placement:
         self._election_timeout = parts.node.timing.election_timeout / 1000
         self._repeats = Repeats(trio.lowlevel.current_clock().current_time)
         self._labels = Labels(parts, config)
+        self.decommissioner: Final = Decommissioner(parts, config, self._caught_up, self._live)
         self._group: RaftGroup | None = None
         self._nursery: trio.Nursery | None = None
         self._in_flight = set[GroupId]()
@@ -170,11 +172,11 @@ class Placement:
     async def plan(self, without: Iterable[NodeId]) -> list[PlannedMove]:
         """See `MultiRaftManager.plan`."""
         directory, leaving = await self._caught_up(), {*without}
-        if unknown := sorted(leaving - directory.nodes.keys(), key=repr_of):
+        drained = {*directory.leaving, *directory.decommissioned}  # they may have been dropped
+        if unknown := sorted(leaving - directory.nodes.keys() - drained, key=repr_of):
             known = ", ".join(map(str, sorted(directory.nodes)))
             raise ConfigError(f"placement is not enabled on nodes {unknown}, only on: {known}")
-        planner = Planner(directory, self._live(), leaving=leaving)
-        return list(islice(planner.moves(is_balancing=True), MOVES_MAX))
+        return remaining_moves(directory, self._live(), leaving, is_balancing=True)[:MOVES_MAX]
 
     async def rebalance(self, without: Iterable[NodeId]) -> list[PlannedMove]:
         """See `MultiRaftManager.rebalance`."""
@@ -215,8 +217,17 @@ class Placement:
     async def _caught_up(self) -> Directory:
         """Return the local directory replica after a linearizable read barrier."""
         directory, group = await self._wait_directory()
-        await driver_of(group).retries.read(group.read_barrier)
-        return directory
+        deadline = trio.current_time() + self._node.forward_timeout + 4 * self._election_timeout
+        while True:
+            try:
+                await driver_of(group).retries.read(group.read_barrier)
+            except (NotLeaderError, OutcomeUnknownError):
+                # This node was dropped from the directory, and the task is registering it again.
+                if trio.current_time() >= deadline:
+                    raise
+                await trio.sleep(self._election_timeout / 2)
+            else:
+                return directory
 
     @property
     def _directory(self) -> Directory:
@@ -270,15 +281,19 @@ class Placement:
             _log.error("placement has stopped on node %d: %s", self._me, reason)
 
     async def _work(self, group: RaftGroup) -> None:
+        """Work until this node has to register again, because it was dropped while silent."""
         pause = _PAUSE_MIN
-        while True:
+        while self._me in self._directory.nodes:
             applied = _applied(group)
             is_busy = await self._labels.publish(self._directory, is_leader=group.is_leader)
             is_busy |= await self._reconcile()
             if group.is_leader:
                 is_busy |= await self._lead(group)
-            with trio.move_on_after(pause if is_busy else math.inf) as waiting:
+            with trio.move_on_after(pause if is_busy else self._election_timeout) as waiting:
                 await group.wait_applied(applied + 1)
+            # A replica that was removed unawares gets no more entries, so it has to ask.
+            if waiting.cancelled_caught and group.leader is None:
+                driver_of(group).requests.seek_leader()
             pause = min(2 * pause, _PAUSE_MAX) if waiting.cancelled_caught else _PAUSE_MIN
 
     def _log_failure(self, subject: object, error: Exception) -> None:
@@ -542,7 +557,7 @@ class Placement:
         """Plan and start moves. Return whether to check again soon."""
         directory, live = self._directory, self._live()
         gone = self._find_gone(live)
-        unfit = gone | {*directory.leaving}
+        unfit = gone | directory.draining()
         is_in_order = self._choose_members(group, live, unfit)
         if 2 * len(live) > len(directory.nodes):
             await self._move(group, live, gone)
@@ -555,7 +570,7 @@ class Placement:
             or self._config.replace_after is not None
             or directory.is_balancing
             or directory.has_labels()  # a zone that comes back writes no entry
-            or bool(directory.leaving)
+            or not directory.draining().isdisjoint(directory.nodes)
         )
 
     def _find_gone(self, live: Collection[NodeId]) -> frozenset[NodeId]:
@@ -625,7 +640,8 @@ class Placement:
     ) -> None:
         """Start the moves that can run now."""
         directory = self._directory
-        purpose = live, gone, directory.leaving, directory.is_balancing, {**directory.locations}
+        marks = directory.leaving, {**directory.decommissioned}, {**directory.locations}
+        purpose = live, gone, directory.is_balancing, marks
         if purpose != self._purpose:
             self._purpose, self._moves, self._planned = purpose, [], (-1, -math.inf)
         applied, now, (planned, planned_at) = _applied(group), trio.current_time(), self._planned
