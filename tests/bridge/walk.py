@@ -159,6 +159,9 @@ async def named_groups_of_node(node):
     assert [await node.find_group("a")] == await node.list_groups() == [placed]
     assert await node.open("a", Map).count() == await node.open(placed.id, Map).count() == 0
     assert await node.plan() == await node.rebalance() == []
+    with pytest.raises(trioraft.PlacementError, match="no node would be left"):
+        await node.decommission(node.node_id)
+    await node.cancel_decommission(node.node_id)
     await node.resize_group("a", replicas=2)
     await node.delete_group("a")
     await named_sharded_map(node)
@@ -183,6 +186,9 @@ async def client(mode, cluster):
         break
     assert [placed.name for placed in await cluster.list_groups()] == ["b"]
     assert await cluster.plan() == await cluster.rebalance() == []
+    with pytest.raises(trioraft.ConfigError, match="not enabled on node 9"):
+        await cluster.decommission(9)
+    await cluster.cancel_decommission(1)
     await cluster.resize_group("b", replicas=2)
     await cluster.delete_group("b")
 

@@ -198,6 +198,9 @@ async def embed() -> None:
         assert_type(await manager.plan(without=[3]), list[trioraft.PlannedMove])
         assert_type(await manager.resize_group("jobs", replicas=5), None)
         assert_type(await manager.rebalance(), list[trioraft.PlannedMove])
+        assert_type((await manager.rebalance(wait=True))[0].is_blocked, bool)
+        assert_type(await manager.decommission(3, force=True), list[trioraft.PlannedMove])
+        assert_type(await manager.cancel_decommission(3), None)
         await manager.delete_group("jobs")
 
 
@@ -437,6 +440,8 @@ async def use_on_any_loop(manager: trioraft.MultiRaftManager) -> None:
         assert_type(await cluster.list_groups(), list[trioraft.PlacedGroup])
         assert_type(await cluster.plan(without=[3]), list[trioraft.PlannedMove])
         assert_type(await cluster.rebalance(), list[trioraft.PlannedMove])
+        assert_type(await cluster.decommission(3), list[trioraft.PlannedMove])
+        assert_type(await cluster.cancel_decommission(3), None)
         await cluster.resize_group("books", replicas=5)
         await cluster.delete_group("books")
 

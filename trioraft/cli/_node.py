@@ -546,53 +546,6 @@ async def delete_group(options: Namespace) -> int:
     return finish(options, {"name": options.name}, [f"group {options.name} is deleted"])
 
 
-async def show_moves(options: Namespace) -> int:
-    """Run ``plan`` or ``rebalance``, and list the moves."""
-    async with connect(options) as connection:
-        moves = await connection.call(options.command, options.without)
-    rows = [
-        (move["name"], move["group"], _node(move["out"]), _node(move["into"]), move["reason"])
-        for move in moves
-    ]
-    lines = table(("name", "group", "from", "to", "reason"), rows, indent="")
-    return finish(options, {"moves": moves}, lines if moves else ["nothing to move"])
-
-
-# --- lost nodes and disks -------------------------------------------------------------------------
-
-
-async def forget_node(options: Namespace) -> int:
-    async with connect(options) as connection:
-        await connection.call("forget-node", options.forgotten)
-    text = f"node {options.forgotten} is forgotten; the other nodes will be notified"
-    return finish(options, {"node": options.forgotten}, [text])
-
-
-async def forget_store(options: Namespace) -> int:
-    """Make all other nodes forget a node's store id, so that it can rejoin with an empty disk."""
-    missed = list[NodeId]()
-    async with connect(options) as connection:
-        await connection.call("forget-store", options.forgotten)
-        asked = [connection.node_id]
-        for node in (await connection.call("status"))["nodes"]:
-            if node["node"] in (connection.node_id, options.forgotten):
-                continue
-            try:
-                async with connect(options, node["address"], node_id=node["node"]) as other:
-                    await other.call("forget-store", options.forgotten)
-                asked.append(node["node"])
-            except TransportError as error:
-                print_error(str(error), error)
-                missed.append(node["node"])
-    asked.sort()
-    text = f"node {options.forgotten} may rejoin with an empty disk (notified: {listed(asked)})"
-    lines = [text]
-    if missed:
-        lines.append(f"no response from: {listed(missed)}. Run this again when all nodes are up")
-    document = {"node": options.forgotten, "asked": asked, "missed": missed}
-    return finish(options, document, lines, EXIT_PROBLEM if missed else EXIT_OK)
-
-
 # --- arguments ------------------------------------------------------------------------------------
 
 
@@ -609,9 +562,7 @@ def add_commands(commands: Commands) -> None:
     _add_create_group(commands)
     _add_resize_group(commands)
     _add_delete_group(commands)
-    _add_plan_and_rebalance(commands)
     _add_mark_ready(commands)
-    _add_forget(commands)
 
 
 def _add_status(commands: Commands) -> None:
@@ -747,24 +698,6 @@ def _add_delete_group(commands: Commands) -> None:
     delete.add_argument("--yes", action="store_true", help="confirm that its data will be lost")
 
 
-def _add_plan_and_rebalance(commands: Commands) -> None:
-    text = "show which replicas `rebalance` would move, and why"
-    for moving in (
-        add_online(commands, "plan", show_moves, text),
-        add_online(
-            commands, "rebalance", show_moves, "move replicas of named groups between nodes"
-        ),
-    ):
-        moving.add_argument(
-            "--without",
-            type=node_ids,
-            action=PerNode,
-            default=[],
-            metavar="3",
-            help="move all replicas off these nodes",
-        )
-
-
 def _add_mark_ready(commands: Commands) -> None:
     add_online(
         commands,
@@ -772,11 +705,3 @@ def _add_mark_ready(commands: Commands) -> None:
         mark_ready,
         "let /health/ready pass although a group has not replayed its log",
     )
-
-
-def _add_forget(commands: Commands) -> None:
-    for forget in (
-        add_online(commands, "forget-node", forget_node, "forget a node that is permanently gone"),
-        add_online(commands, "forget-store", forget_store, "let a node rejoin with an empty disk"),
-    ):
-        forget.add_argument("forgotten", type=int, metavar="NODE", help="the id of that node")

@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, Final, TypeVar
 
-import attrs
 import trio
 
 from .._discovery import FILES, Target, discover
@@ -35,6 +34,7 @@ from ._connection import DEFAULT_CONFIG, connect_node
 from ._deprecated import DeprecatedClusterMembers
 from ._group import RemoteGroup, RemoteTail
 from ._locate import read_group
+from ._moves import follow_moves, read_move
 from ._placed import PlacedGroup, PlannedMove, check_name
 from ._proxies import Proxies, check_class, check_target
 from ._sharded import ShardedMaps
@@ -367,9 +367,11 @@ class Cluster(DeprecatedClusterMembers):
 
         *Cancellation:* has no side effects.
         """
-        return [*map(_read_move, await self._call("plan", list(without)))]
+        return [*map(read_move, await self._call("plan", list(without)))]
 
-    async def rebalance(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
+    async def rebalance(
+        self, *, without: Iterable[NodeId] = (), wait: bool = False
+    ) -> list[PlannedMove]:
         """See `MultiRaftManager.rebalance`. It requires the ``operate`` right.
 
         Raises:
@@ -377,7 +379,32 @@ class Cluster(DeprecatedClusterMembers):
 
         *Cancellation:* the moves may still be made.
         """
-        return [*map(_read_move, await self._call("rebalance", list(without)))]
+        moves = [*map(read_move, await self._call("rebalance", list(without)))]
+        if wait:
+            await follow_moves(partial(self._call, "rebalance-progress"))
+        return moves
+
+    async def decommission(self, node_id: NodeId, *, force: bool = False) -> list[PlannedMove]:
+        """See `MultiRaftManager.decommission`. It requires the ``operate`` right.
+
+        Raises:
+            PlacementError: a group cannot move, or the decommission was cancelled.
+            NotAllowedError, ConfigError, NotLeaderError, TransportError: see `create_group`.
+
+        *Cancellation:* the decommission may continue. Call again to wait for it.
+        """
+        await self._call("decommission", node_id, force)
+        return await follow_moves(partial(self._call, "decommission-progress", node_id))
+
+    async def cancel_decommission(self, node_id: NodeId) -> None:
+        """See `MultiRaftManager.cancel_decommission`. It requires the ``operate`` right.
+
+        Raises:
+            NotAllowedError, ConfigError, NotLeaderError, TransportError: see `create_group`.
+
+        *Cancellation:* the call may still take effect.
+        """
+        await self._call("cancel-decommission", node_id)
 
     async def _call(self, method: str, *arguments: Any, is_idempotent: bool = True) -> Any:
         """Call a method of the group directory, and retry while the cluster is starting."""
@@ -406,7 +433,3 @@ class Cluster(DeprecatedClusterMembers):
 
     async def _end_sessions(self) -> None:
         await self._proxies.end_sessions()
-
-
-def _read_move(row: dict[str, Any]) -> PlannedMove:
-    return PlannedMove(**{field.name: row[field.name] for field in attrs.fields(PlannedMove)})

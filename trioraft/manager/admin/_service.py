@@ -38,7 +38,7 @@ from ..._errors import (
     repr_of,
 )
 from ..._types import GroupId, GroupKey, Index, NodeId
-from ...client import CONFIRM_TIMEOUT, PlacedGroup, check_target
+from ...client import CONFIRM_TIMEOUT, PlacedGroup, Progress, check_target
 from ...group import AppliedEntry, RaftGroup, ReadLevel, driver_of
 from ...replicated import Replicated, calls_of, check_call, library_method
 from ...sessions import (
@@ -56,6 +56,7 @@ from ...wire import Ask, RequestKind
 from .._calling import Relay
 from .._config import Right, Rights
 from .._parts import parts_of
+from ..placement._decommission import groups_with
 from ..placement._directory import DIRECTORY, Directory
 from ._access import Access, covers
 from ._backup import send_backup
@@ -130,14 +131,14 @@ async def _snapshot(manager: MultiRaftManager, group_id: GroupId) -> list[int]:
     return [at.index, at.term]
 
 
-async def _forget_node(manager: MultiRaftManager, node_id: NodeId) -> None:
+async def _forget_node(manager: MultiRaftManager, node_id: NodeId, force: bool = False) -> None:
     _check_node_id(node_id)
-    await manager.forget_node(node_id)
+    await manager.forget_node(node_id, force=force)
 
 
-async def _forget_store(manager: MultiRaftManager, node_id: NodeId) -> None:
+async def _forget_store(manager: MultiRaftManager, node_id: NodeId, force: bool = False) -> None:
     _check_node_id(node_id)
-    await manager.forget_store(node_id)
+    await manager.forget_store(node_id, force=force)
 
 
 async def _create_group(
@@ -198,6 +199,27 @@ async def _plan(manager: MultiRaftManager, without: list[NodeId]) -> list[dict[s
 
 async def _rebalance(manager: MultiRaftManager, without: list[NodeId]) -> list[dict[str, Any]]:
     return [attrs.asdict(move) for move in await manager.rebalance(without=_nodes(without))]
+
+
+async def _decommission(manager: MultiRaftManager, node_id: NodeId, force: bool = False) -> None:
+    await manager.placement.decommissioner.begin(node_id, force)
+
+
+async def _decommission_progress(manager: MultiRaftManager, node_id: NodeId) -> Progress:
+    return await manager.placement.decommissioner.progress(node_id)
+
+
+async def _cancel_decommission(manager: MultiRaftManager, node_id: NodeId) -> None:
+    await manager.cancel_decommission(node_id)
+
+
+async def _rebalance_progress(manager: MultiRaftManager) -> Progress:
+    return await manager.placement.decommissioner.rebalance_progress()
+
+
+def _groups_with(manager: MultiRaftManager, node_id: NodeId) -> list[GroupId]:
+    _check_node_id(node_id)
+    return groups_with(parts_of(manager), node_id)
 
 
 def _nodes(nodes: Any) -> list[NodeId]:
@@ -414,6 +436,11 @@ METHODS: Final[dict[str, Method]] = {
     "delete-group": Method(_delete_group, "operate"),
     "plan": Method(_plan, "read"),
     "rebalance": Method(_rebalance, "operate"),
+    "rebalance-progress": Method(_rebalance_progress, "read"),
+    "decommission": Method(_decommission, "operate"),
+    "decommission-progress": Method(_decommission_progress, "read"),
+    "cancel-decommission": Method(_cancel_decommission, "operate"),
+    "groups-with": Method(_groups_with, "read"),
     "backup": Method(send_backup, "operate", of_group=True, is_stream=True),
     "nodes": Method(lambda manager: dict(manager.addresses), None),
     "topology": Method(_topology, None),
