@@ -42,6 +42,7 @@ async def test_relayed_calls_keep_the_rights_and_sessions_of_their_client(mint, 
     both = {
         "shop": Rights({"command", "query"}),
         "other": Rights({"command"}),
+        "ops": Rights({"operate"}),
         "reader": Rights({"query"}),
     }
     with trio.fail_after(60):
@@ -68,6 +69,12 @@ async def test_relayed_calls_keep_the_rights_and_sessions_of_their_client(mint, 
                 async with trioraft.connect([addresses[1]], tls=mint.make(name)) as client:
                     with pytest.raises(NotAllowedError, match=f"right to command on node {denier}"):
                         await client.open(8, Note).write("no")
+
+            async with (
+                connect_node(addresses[1], tls=mint.make("ops")) as ops,
+                ops.stream("relay", 2, "backup", 8) as parts,
+            ):
+                assert [part async for part in parts]
 
             ask = "relay", 2, "ask", 8, far.get_group(8).key.incarnation, RequestKind.SESSION.value
             write = trioraft.objects.CallCodec().encode(

@@ -36,7 +36,7 @@ from ..client import (
 )
 from ..replicated import Replicated
 from ..sessions import Waiter
-from ..transport import Caller, Reply, Service
+from ..transport import Caller, Reply, SendPiece, Service
 from ..wire import Ask, RequestKind
 from ._parts import NodeParts
 
@@ -98,35 +98,57 @@ class Relay:
 
     def __init__(self, parts: NodeParts, service: Service) -> None:
         self._parts, self._pool = parts, _NodePool(parts, service)
-        parts.nursery.start_soon(self._pool.run)
+        self._is_started = False
 
     async def call(
-        self, client: str | None, node_id: NodeId, method: str, arguments: Sequence[Any]
+        self,
+        client: str | None,
+        node_id: NodeId,
+        method: str,
+        arguments: Sequence[Any],
+        send: SendPiece | None,
     ) -> Any:
         """Call a method on another node, with the rights and the sessions of `client`.
+
+        Args:
+            send: receives the parts of a stream, if the client has asked for one.
 
         Raises:
             TransportError: that node is unreachable or too old. Nothing was executed.
             RaftError: see `Connection.call`.
         """
-        parts = self._parts
-        address = parts.book.addresses().get(node_id)
-        if address is None or not parts.peers.is_live(node_id):
-            text = f"node {node_id} is reachable neither directly nor from node {parts.node_id}"
-            raise TransportError("away", node_id, text)
-        link = await self._pool.connection(address)
+        link = await self._connection_to(node_id)
         request = (
             (method, *arguments) if client is None else ("relayed", client, method, *arguments)
         )
         try:
             if client is None and method == "ask":
                 return await _ask(link, *arguments)
-            return await link.call(*request)
+            if send is None:
+                return await link.call(*request)
+            async with link.stream(*request) as stream:
+                async for part in stream:
+                    await send(part)
+            return None
         except ConfigError as error:
             if "knows no method 'relayed'" not in str(error):
                 raise
         text = f"node {node_id} runs a release that accepts no relayed calls: upgrade it"
         raise TransportError("version", node_id, text)
+
+    async def _connection_to(self, node_id: NodeId) -> Connection:
+        parts = self._parts
+        address = parts.book.addresses().get(node_id)
+        text = f"node {node_id} is reachable neither directly nor from node {parts.node_id}"
+        if address is None or parts.hosting.is_stopping or not parts.peers.is_live(node_id):
+            raise TransportError("away", node_id, text)
+        if not self._is_started:
+            self._is_started = True
+            parts.nursery.start_soon(self._pool.run)
+        try:
+            return await self._pool.peer_connection(address)
+        except ConfigError as error:  # to the client, this is one more path that does not work
+            raise TransportError("away", node_id, f"{text}: {error}") from error
 
 
 async def _ask(link: Link, group_id: GroupId, incarnation: int, kind: int, payload: bytes) -> Any:
@@ -197,6 +219,10 @@ class _NodePool(ConnectionPool):
         if address in (_HERE, self._parts.book.addresses().get(self._own.node_id)):
             await trio.lowlevel.checkpoint()
             return self._own
+        return await self.peer_connection(address)
+
+    async def peer_connection(self, address: str) -> Connection:
+        """Return the connection to another node, opening it if necessary."""
         if not self.is_connected(address):
             await self._is_running.wait()
             async with self._dialling.setdefault(address, trio.Lock()):

@@ -454,6 +454,9 @@ METHODS: Final[dict[str, Method]] = {
     "tail": Method(_tail, "query", of_group=True),
 }
 
+_REPORTS: Final = frozenset({"status", "groups", "nodes"})
+"""The methods that can be relayed although they are not about one group."""
+
 _REQUEST_RIGHTS: Final[dict[RequestKind, Right]] = {
     RequestKind.SESSION: "command",
     RequestKind.QUERY: "query",
@@ -492,7 +495,7 @@ class NodeService:
             requests.check_member(caller.node_id)
         match method, arguments:
             case "relay", [int(node_id), str(method), *rest]:
-                return await self._call_other(caller, node_id, method, rest)
+                return await self._call_other(caller, node_id, method, rest, send)
             case "relayed", [str(name), str(method), *rest] if not method.startswith("relay"):
                 if caller.name is not None:
                     raise NotAllowedError("only a node may call in the name of a client")
@@ -532,17 +535,22 @@ class NodeService:
         return found
 
     async def _call_other(
-        self, caller: Caller, node_id: NodeId, method: str, arguments: Sequence[Any]
+        self,
+        caller: Caller,
+        node_id: NodeId,
+        method: str,
+        arguments: Sequence[Any],
+        send: SendPiece | None,
     ) -> Any:
         """Check a request as if it were for this node, and pass it on to another."""
         if self._relay is None:
             self._relay = Relay(parts_of(self._manager), self)
-        run = partial(self._relay.call, caller.name, node_id, method, arguments)
+        run = partial(self._relay.call, caller.name, node_id, method, arguments, send)
         if method == "ask":
             self._check_ask(caller, _read_ask(arguments))
             return await run()
         found = self._permitted(caller, method, arguments)
-        if found.is_stream or not (arguments and (found.of_group or found.is_lookup)):
+        if not (method in _REPORTS or (arguments and (found.of_group or found.is_lookup))):
             raise ConfigError(f"{method!r} cannot be relayed: connect to node {node_id}")
         if found.is_lookup and caller.name is not None:
             return await self._look_up(caller.name, run, arguments[0])
