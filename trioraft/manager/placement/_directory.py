@@ -18,9 +18,9 @@ newer item.
 **Ids.** Named groups get ids from `PLACED_IDS`. An id is never reused, even if the directory is
 lost and re-created, because each node registers with the highest id that it has ever stored.
 
-**Versions.** Version 2 adds `resize`. Version 3 adds zones, hosts, decommissioning and admissions.
-It needs feature level 2, because earlier releases do not announce which versions they know. Its
-attributes stay empty until then, so older commands may read them without diverging.
+**Versions.** Version 2 adds `resize`. Version 3 adds zones, hosts, decommissioning, admissions and
+leader counts. It needs feature level 2, because earlier releases do not announce which versions
+they know. Its attributes stay empty until then, so older commands may use them without diverging.
 
 NB: attribute names, row keys, command signatures and error texts are replicated, so changing them
 breaks compatibility with older nodes.
@@ -45,7 +45,7 @@ DIRECTORY_CLASS: Final = "trioraft.Directory"
 """The directory's class name on disk. The dot keeps it distinct from any user class."""
 
 ZONES_VERSION: Final = 3
-"""The version of the directory that has zones, hosts, decommissioning and admissions."""
+"""The version of the directory that adds zones; the module docstring lists the rest."""
 
 ZONES_LEVEL: Final = 2
 """The feature level that `ZONES_VERSION` needs."""
@@ -186,6 +186,8 @@ class Directory(Replicated, is_base=True):
         """The labels of the registered nodes that have reported them."""
         self.decommissioned: dict[NodeId, bool] = {}
         """The decommissioned ids, and whether each was forced. It outlasts the node's row."""
+        self.leaders: dict[NodeId, int] = {}
+        """How many groups each node leads, if it takes part in leader balancing; see `_leaders`."""
         self.admitted: dict[NodeId, str] = {}
         """Per admitted id, the store id that has used the admission, or "" while it is unused."""
         self.initial_voters: list[NodeId] = []
@@ -220,6 +222,18 @@ class Directory(Replicated, is_base=True):
             "returned": known["returned"] if known else 0,
         }
         self.next_id = max(self.next_id, newest_id + 1)
+        self.leaders.pop(node_id, None)
+
+    @command(version=ZONES_VERSION)
+    def count_leaders(self, counts: dict[NodeId, int], before: dict[NodeId, int | None]) -> bool:
+        """Update `leaders` if it still has the values in `before`, and return whether it had."""
+        is_current = all(
+            node_id in self.nodes and self.leaders.get(node_id) == before[node_id]
+            for node_id in counts
+        )
+        if is_current:
+            self.leaders |= counts
+        return is_current
 
     @command(version=ZONES_VERSION)
     def locate(self, node_id: NodeId, zone: str | None, host: str | None) -> None:
@@ -298,6 +312,7 @@ class Directory(Replicated, is_base=True):
             del self.nodes[node_id]
             self.todo.pop(node_id, None)
             self.locations.pop(node_id, None)
+            self.leaders.pop(node_id, None)
             if self.version_in_use < ZONES_VERSION:  # later, a drained node returns as drained
                 self.leaving = [each for each in self.leaving if each != node_id]
 
