@@ -28,13 +28,14 @@ TIMEOUT = 60
 @attrs.define
 class Node:
     arguments: list[object]
+    program: str = "orders"
     process: trio.Process = attrs.field(init=False)
     checkout: Path = attrs.field(init=False)
 
     async def start(self, checkout: Path) -> None:
         self.checkout = checkout
         self.process = await trio.lowlevel.open_process(
-            command("orders", *self.arguments),
+            command(self.program, *self.arguments),
             env=environment(checkout),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

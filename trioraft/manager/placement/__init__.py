@@ -1,7 +1,11 @@
 """Places named groups on nodes.
 
 - `_directory`: the group directory, a replicated object that holds the desired placement.
-- `_plan`: computes which replicas should move.
+- `_layout`: zones and hosts, and the skew of a set of voters. `_labels` publishes a node's own.
+- `_plan`: computes which replicas should move. `_voters` does so for the directory's own group.
+- `_moves`: starts the moves of a plan.
+- `_exposure`: finds the groups that the loss of a zone or host would stop.
+- `_leaders`: evens out leaderships.
 - `_placement`: the task on each node that reconciles its groups with the directory.
 - `_replay`, `_restore`: read a stored directory, and rebuild it for the nodes of a restore.
 """

@@ -67,6 +67,7 @@ from ._directory import (
     Mark,
 )
 from ._labels import Labels
+from ._leaders import even_leaders
 from ._moves import first_moves, start_moves
 from ._plan import Planner
 from ._progress import remaining_moves
@@ -107,8 +108,12 @@ class Placement:
         self._hosting, self._peers = parts.hosting, parts.peers
         self._election_timeout = parts.node.timing.election_timeout / 1000
         self._repeats = Repeats(trio.lowlevel.current_clock().current_time)
+<<<<<<< Updated upstream
         self._labels = Labels(parts, config)
         self.decommissioner: Final = Decommissioner(parts, config, self._caught_up, self._live)
+=======
+        self._parts, self._labels = parts, Labels(parts, config)
+>>>>>>> Stashed changes
         self._group: RaftGroup | None = None
         self._nursery: trio.Nursery | None = None
         self._in_flight = set[GroupId]()
@@ -264,6 +269,8 @@ class Placement:
 
     async def _run(self, group: RaftGroup) -> None:
         async with trio.open_nursery() as self._nursery:
+            if self._config.even_leaders:
+                self._nursery.start_soon(even_leaders, self._parts, group)
             while group.failure is None and not self._hosting.is_stopping:
                 try:
                     await self._register(group)
