@@ -108,12 +108,8 @@ class Placement:
         self._hosting, self._peers = parts.hosting, parts.peers
         self._election_timeout = parts.node.timing.election_timeout / 1000
         self._repeats = Repeats(trio.lowlevel.current_clock().current_time)
-<<<<<<< Updated upstream
-        self._labels = Labels(parts, config)
         self.decommissioner: Final = Decommissioner(parts, config, self._caught_up, self._live)
-=======
         self._parts, self._labels = parts, Labels(parts, config)
->>>>>>> Stashed changes
         self._group: RaftGroup | None = None
         self._nursery: trio.Nursery | None = None
         self._in_flight = set[GroupId]()
