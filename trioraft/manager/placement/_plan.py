@@ -109,7 +109,7 @@ class Planner:
 
     def _round(self, *, is_balancing: bool) -> Iterator[PlannedMove]:
         groups, changing = self._directory.groups, self._directory.changing
-        for group_id, row in groups.items():
+        for group_id, row in groups.items() if is_balancing or self._gone else ():
             if group_id not in changing:
                 yield from self._repair(group_id, row, is_balancing=is_balancing)
             elif group_id not in self._members:
