@@ -133,6 +133,16 @@ async def test_calls_are_applied_once_while_groups_move_behind_a_balancer(autoju
                 await trio.sleep(0.2)
 
 
+async def test_a_balancer_may_lead_to_a_node_that_has_not_joined(autojump_clock, nursery):
+    cluster = Cluster(nursery, nodes=4, members={1, 2, 3}, machine=Till, config=CALM)
+    cluster.addresses = {each: {n: address_of(n) for n in (1, 2, 3)} for each in (1, 2, 3)}
+    cluster.addresses[4] = {4: address_of(4)}
+    await cluster.start()
+    await cluster.leader()
+    async with Balancer(cluster, 4, 4, 1).connect(patience=10) as client:
+        assert await client.open(1, Till).add(1) == 1
+
+
 async def test_nodes_that_cannot_relay_still_serve_their_own_groups(autojump_clock, monkeypatch):
     monkeypatch.delitem(METHODS, "topology")
     async with placing(3, placement=with_maps) as cluster:

@@ -186,7 +186,7 @@ async def test_applications_leave_descriptors_for_operators(monkeypatch):
         with socket.socket() as probe:
             limit = probe.fileno() + 100
         monkeypatch.setattr(_server, "_limit", lambda: limit)
-        with pytest.raises(TransportError, match="out of file descriptors"):  # noqa: PT012  # fills up
+        with pytest.raises(TransportError, match="out of file descriptors"):
             for _ in range(100):
                 await held.enter_async_context(connect_node(address))
         async with connect_node(address, operator=True) as operator:

@@ -155,8 +155,11 @@ class ClientPool(ConnectionPool):
         for contact in self._ranked():
             if trio.current_time() >= contact.polled_at + _REDIAL_MIN:
                 self._poll_soon(contact)
-        # Another connection helps only if it can lead to a node that is out of reach now.
-        informed = [each.live for each in self._ranked() if not each.is_cut_off]
+        # Another connection helps only if it can lead to a node that is out of reach now. A node
+        # that knows no others may be one that is waiting to be admitted.
+        informed = [
+            each.live for each in self._ranked() if len(each.nodes) > 1 and not each.is_cut_off
+        ]
         if not informed or self._nodes.keys() - {*self._connections}.union(*informed):
             self._dial_more(())
 
