@@ -93,8 +93,8 @@ async def test_a_client_can_read_by_default_and_needs_rights_for_more(mint: Mint
                 NotAllowedError, match="'new' has no right to operate .* `clients` of open_manager"
             ):
                 await new.call("transfer", 7)
-        # An operator and a peer pass the access check; the transfer fails for another reason.
-        for name in ("ops", 2):
+        # An operator and a member pass the access check; the transfer fails for another reason.
+        for name in ("ops", 1):
             async with connect_node(address, tls=mint.make(name)) as operator:
                 with pytest.raises(TransferRefusedError):
                     await operator.call("transfer", 7)

@@ -135,6 +135,22 @@ async def test_a_node_is_admitted_through_any_member(is_admitted_first, autojump
         await until(lambda: why_not_ready(nodes[4]) is None)
 
 
+async def test_a_rebalance_can_follow_at_once(autojump_clock):
+    async with cluster() as nodes:
+        for name in "abcd":
+            await nodes[1].create_group(name, Counter)
+        await nodes.join(4)
+        await until(lambda: nodes[2].waiting_nodes)
+        await nodes[2].admit(4)
+        assert 4 in {move.into for move in await nodes[2].plan()}
+        await nodes[2].admit(5)
+        await nodes.join(5)
+        with trio.fail_after(60):
+            while why_not_ready(nodes[5]) is not None:
+                await trio.sleep(0.01)
+        assert 5 in {move.into for move in await nodes[2].plan()}
+
+
 async def test_addresses_survive_restarts_and_reach_a_node_that_was_down(autojump_clock):
     async with cluster() as nodes:
         await nodes.stop(3)
@@ -270,6 +286,43 @@ async def test_a_forgotten_node_needs_another_admission(autojump_clock):
         assert nodes[2].waiting_nodes == {4: at(4)}
         await nodes[2].admit(4)
         await until(lambda: live_peers(nodes[4]) == {1, 2, 3})
+        with pytest.raises(ConfigError, match="no unused admission"):
+            await nodes[1].cancel_admission(4)
+
+
+async def test_a_decommissioned_node_does_not_return_by_itself(autojump_clock):
+    async with cluster() as nodes:
+        await nodes[1].admit(4)
+        await nodes.join(4)
+        await nodes.meet()
+        await nodes[1].decommission(3)
+        await nodes.stop(3)
+        await until(
+            lambda: all(
+                3 not in nodes[each].get_group(DIRECTORY).status().replicas for each in nodes.up
+            )
+        )
+        await trio.sleep(5)
+        await nodes[1].forget_node(3)
+        await until(lambda: all(3 not in node.addresses for node in nodes.up.values()))
+        await nodes.start(3)
+        await trio.sleep(20)
+        assert "`trioraft admit 3`" in why_not_ready(nodes[3])
+        assert 3 not in nodes[1].addresses
+
+
+async def test_a_node_that_members_cannot_dial_says_so(autojump_clock, caplog):
+    async with cluster() as nodes:
+        for member in (1, 2, 3):
+            nodes.network.cut_one_way(member, 4)
+        await nodes[1].admit(4)
+        await nodes.join(4)
+        await trio.sleep(10)
+        assert [each["kind"] for each in node_report(nodes[4])["problems"]] == ["not-reached"]
+        assert f"none has connected to it at {at(4)}" in why_not_ready(nodes[4])
+        assert "--advertise" in caplog.text
+        nodes.network.heal_all()
+        await until(lambda: node_report(nodes[4])["is_well"])
 
 
 async def test_a_cancelled_admission_is_not_used(autojump_clock):

@@ -197,6 +197,8 @@ async def embed() -> None:
         assert_type(await manager.find_group("jobs"), trioraft.PlacedGroup)
         assert_type(await manager.plan(without=[3]), list[trioraft.PlannedMove])
         assert_type(await manager.resize_group("jobs", replicas=5), None)
+        assert_type(await manager.admit(4), bool)
+        assert_type(manager.waiting_nodes[4], str)
         assert_type(await manager.rebalance(), list[trioraft.PlannedMove])
         assert_type((await manager.rebalance(wait=True))[0].is_blocked, bool)
         assert_type(await manager.decommission(3, force=True), list[trioraft.PlannedMove])

@@ -5,9 +5,10 @@ from __future__ import annotations
 from argparse import Namespace
 
 from .._errors import ConfigError
+from ._client import add_client_command, bounded
 from ._connect import connect
 from ._output import finish
-from ._parsing import Commands, add_online
+from ._parsing import Commands
 
 
 async def admit(options: Namespace) -> int:
@@ -16,15 +17,18 @@ async def admit(options: Namespace) -> int:
         raise ConfigError("--cancel needs the id of a node")
     async with connect(options) as connection:
         if options.cancel:
-            await connection.call("cancel-admission", node_id)
+            with bounded(options.timeout, is_write=True):
+                await connection.call("cancel-admission", node_id)
             text = f"node {node_id} is no longer admitted"
             return finish(options, {"node": node_id, "is_admitted": False}, [text])
-        waiting = await connection.call("waiting-nodes")
+        with bounded(options.timeout):
+            waiting = await connection.call("waiting-nodes")
         if node_id is None:
             rows = [{"node": each, "address": address} for each, address in waiting.items()]
             lines = [f"node {each} waits at {at}" for each, at in waiting.items()]
             return finish(options, {"waiting": rows}, lines or ["no node waits to be admitted"])
-        is_new = await connection.call("admit", node_id)
+        with bounded(options.timeout, is_write=True):
+            is_new = await connection.call("admit", node_id)
     if not is_new:
         text = f"node {node_id} is a member already; a new node needs an id of its own"
     elif node_id in waiting:
@@ -35,6 +39,7 @@ async def admit(options: Namespace) -> int:
 
 
 def add_commands(commands: Commands) -> None:
-    parser = add_online(commands, "admit", admit, "let a new node join, or list those that wait")
+    text = "let a new node join, or list those that wait"
+    parser = add_client_command(commands, "admit", admit, text)
     parser.add_argument("admitted", type=int, nargs="?", metavar="NODE", help="the new node's id")
     parser.add_argument("--cancel", action="store_true", help="withdraw an unused admission")

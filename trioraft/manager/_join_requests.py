@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import logging
 import re
-from typing import TYPE_CHECKING, Any, Final, cast
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import trio
 
@@ -20,6 +21,7 @@ from .._errors import (
     ConfigError,
     GroupNotFoundError,
     NotAllowedError,
+    RaftError,
     VersionError,
     checked_node,
     name_nodes,
@@ -42,9 +44,20 @@ WAITING_MAX: Final = 64
 WAITING_SECONDS: Final = 10.0
 """How long a node is listed after its last request."""
 
+_JOIN_SECONDS: Final = 10.0
+"""How long `admit` waits for a waiting node to join."""
+
+_POLL_SECONDS: Final = 0.1
+
 _STORE_ID: Final = re.compile("[0-9a-f]{32}")
 
 _log = logging.getLogger("trioraft.node")
+
+
+class _Waiting(NamedTuple):
+    address: str
+    has_placement: bool
+    asked: float
 
 
 class JoinRequests:
@@ -63,17 +76,17 @@ class JoinRequests:
         self._given, self._me = given, given.node_id
         self._book, self._peers, self._admission, self._joiner = book, peers, admission, joiner
         self._by_certificate = by_certificate
-        self._waiting = dict[NodeId, tuple[str, float]]()
+        self._waiting = dict[NodeId, _Waiting]()
 
     def waiting(self) -> dict[NodeId, str]:
         """Return the addresses of the nodes that wait to be admitted."""
         oldest = trio.current_time() - WAITING_SECONDS
         self._waiting = {
-            node_id: (address, asked)
-            for node_id, (address, asked) in sorted(self._waiting.items())
-            if asked > oldest and node_id not in self._peers
+            node_id: each
+            for node_id, each in sorted(self._waiting.items())
+            if each.asked > oldest and node_id not in self._peers
         }
-        return {node_id: address for node_id, (address, _) in self._waiting.items()}
+        return {node_id: each.address for node_id, each in self._waiting.items()}
 
     def check_member(self, node_id: NodeId) -> None:
         """Raise `NotAllowedError` unless the node that a client's certificate names is known."""
@@ -84,15 +97,24 @@ class JoinRequests:
             )
 
     def needs_admission(self, node_id: NodeId) -> bool:
-        """Return whether a forgotten node may not simply return: it has used up its admission, or
+        """Return whether a forgotten node may not simply return: it had joined by admission, or
         was decommissioned.
         """
         try:
             directory, _ = self._directory()
-        except (ConfigError, BusyError):
+        except RaftError:
             return False
-        claimed = directory.admitted.get(node_id)
-        return node_id in directory.decommissioned if claimed is None else bool(claimed)
+        # NB: also with an unused admission. The node must claim it, or it would stay open.
+        return node_id in directory.admitted or node_id in directory.decommissioned
+
+    def why_not_registered(self) -> str | None:
+        """Return a reason while this node has just joined, and cannot be given groups yet."""
+        if not self._joiner.has_just_joined or self._given.placement is None:
+            return None
+        with suppress(RaftError):
+            if _can_host(self._directory()[0], self._me):
+                return None
+        return f"node {self._me} is admitted, and is registering in the group directory"
 
     # --- operators --------------------------------------------------------------------------------
 
@@ -103,8 +125,15 @@ class JoinRequests:
         await driver_of(group).retries.read(group.read_barrier)
         if node_id == self._me or node_id in self._peers:
             return False
+        waiting = self._waiting[node_id] if node_id in self.waiting() else None
         await self._upgrade(directory)
         await directory.admit(node_id, self._initial_voters(directory))
+        if waiting is not None:  # so that a rebalance right after this call includes the node
+            with trio.move_on_after(_JOIN_SECONDS):
+                while not self._peers.is_live(node_id) or (  # noqa: ASYNC110  # has no event
+                    waiting.has_placement and not _can_host(directory, node_id)
+                ):
+                    await trio.sleep(_POLL_SECONDS)
         return True
 
     async def cancel(self, node_id: NodeId) -> None:
@@ -145,7 +174,11 @@ class JoinRequests:
             self._check_directory(directory, node_id, request.get("bootstraps"))
             if store_id is not None:
                 is_admitted = await self._claim(directory, caller, node_id, store_id)
-                await (self._enrol if is_admitted else self._note_waiting)(node_id, address)
+                if is_admitted:
+                    await self._book.set(node_id, address)
+                    _log.info("node %d at %s has joined the cluster", node_id, address)
+                else:
+                    self._note_waiting(node_id, address, request.get("has_placement") is True)
         members = [[each.node_id, each.version, each.address] for each in self._book.members()]
         return {"is_admitted": is_admitted and store_id is not None, "members": members}
 
@@ -208,15 +241,10 @@ class JoinRequests:
         voters = self._initial_voters(directory)
         return await directory.claim(node_id, store_id, is_certified, voters)
 
-    async def _enrol(self, node_id: NodeId, address: str) -> None:
-        await self._book.set(node_id, address)
-        _log.info("node %d at %s has joined the cluster", node_id, address)
-
-    async def _note_waiting(self, node_id: NodeId, address: str) -> None:
-        await trio.lowlevel.checkpoint()
+    def _note_waiting(self, node_id: NodeId, address: str, has_placement: bool) -> None:
         listed = self.waiting()
         if node_id in listed or len(listed) < WAITING_MAX:
-            self._waiting[node_id] = address, trio.current_time()
+            self._waiting[node_id] = _Waiting(address, has_placement, trio.current_time())
         # NB: one subject for all nodes, or made-up ids could flood the log.
         text = "node %d at %s is waiting to join: to accept it, run `trioraft admit %d`"
         self._given.announcer.warn("waiting", text, node_id, address, node_id)
@@ -250,3 +278,7 @@ class JoinRequests:
             raise ConfigError(
                 f"nodes can be admitted only once all members run this release: {error}"
             ) from None
+
+
+def _can_host(directory: Directory, node_id: NodeId) -> bool:
+    return node_id in directory.nodes and node_id not in directory.unlocated()

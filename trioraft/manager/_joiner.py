@@ -38,11 +38,15 @@ from ..transport import MemoryTransport, MultiplexedTransport, RpcServerConfig
 from ..wire import NodeAddress
 from ._address_book import AddressBook, KnownStores, checked_address
 from ._config import NodeContext
+from ._peers import Peers
 
 ASK_SECONDS: Final = 1.0
 """The pause between two rounds of requests."""
 
 _ANSWER_SECONDS: Final = 5.0
+
+_UNREACHED_ROUNDS: Final = 5
+"""The rounds that members get to dial a new node before it logs a warning."""
 
 _ASKED_MAX: Final = 64
 """The most members that one round asks."""
@@ -204,6 +208,7 @@ class Joiner:
         join: Sequence[str],
         book: AddressBook,
         stores: KnownStores,
+        peers: Peers,
         has_leader: Callable[[], bool],
     ) -> None:
         """
@@ -212,7 +217,7 @@ class Joiner:
             has_leader: returns whether any local group has a leader.
         """
         self._given, self._join, self._book = given, join, book
-        self._stores, self._has_leader = stores, has_leader
+        self._stores, self._peers, self._has_leader = stores, peers, has_leader
         self._is_admitted = False
         """Whether a member said so in the last round that got a response."""
         self._members = dict[NodeId, str]()
@@ -221,7 +226,13 @@ class Joiner:
         """Why no member accepted the last round of requests."""
 
     @property
-    def _is_new(self) -> bool:
+    def has_just_joined(self) -> bool:
+        """Whether this node was admitted since it started."""
+        return self._is_admitted
+
+    @property
+    def is_new(self) -> bool:
+        """Whether this node was started with `join`, and has never connected to a member."""
         return bool(self._join) and not self._stores.known
 
     def _rejecting(self) -> list[NodeId]:
@@ -237,7 +248,7 @@ class Joiner:
     def why_not_admitted(self) -> str | None:
         """Return the cause and the next step if the cluster does not accept this node."""
         rejecting, me = self._rejecting(), self._given.node_id
-        if self._is_admitted or not (self._is_new or rejecting):
+        if self._is_admitted or not (self.is_new or rejecting):
             return None
         text = f"node {me} is not admitted to the cluster"
         if rejecting:
@@ -246,24 +257,44 @@ class Joiner:
             return f"{text}: run `trioraft admit {me}` on any member"
         return f"{text}: {self._obstacle}. Once that is resolved, run `trioraft admit {me}`"
 
+    def why_not_reached(self) -> str | None:
+        """Return the cause and the next step if this node has joined, but no member has reached it
+        since it started, although they are up.
+        """
+        if not self._join or any(map(self._peers.newest_incarnation, self._peers)):
+            return None
+        links = self._given.transport.statistics().peers.values()
+        if not (self._is_admitted or any(link.connected_lanes for link in links)):
+            return None
+        me = self._given.node_id
+        return (
+            f"node {me} reaches the members, but none has connected to it at"
+            f" {self._given.addresses[me]}: if this lasts, check the firewall, or restart it with"
+            " the address that they can dial (--advertise)"
+        )
+
     async def start(self, nursery: trio.Nursery) -> None:
         """Ask once if this node is new, and keep asking in `nursery` whenever that is needed.
 
         Raises:
             ConfigError: the members will not admit this node as it is configured.
         """
-        if self._is_new:
+        if self.is_new:
             await self._ask_members()
             if isinstance(self._obstacle, ConfigError):
                 raise self._obstacle
         nursery.start_soon(self._run)
 
     async def _run(self) -> None:
+        warn, unreached = self._given.announcer.warn, 0
         while True:
+            unreached = 0 if (why := self.why_not_reached()) is None else unreached + 1
             if (reason := self.why_not_admitted()) is not None:
-                self._given.announcer.warn(f"not admitted {type(self._obstacle)}", "%s", reason)
+                warn(f"not admitted {type(self._obstacle)}", "%s", reason)
+            elif unreached > _UNREACHED_ROUNDS:
+                warn("not reached", "%s", why)
             await trio.sleep(ASK_SECONDS)
-            if self._is_new or self._rejecting():
+            if self.is_new or self._rejecting():
                 await self._ask_members()
 
     async def _ask_members(self) -> None:
@@ -272,12 +303,13 @@ class Joiner:
         targets = dict.fromkeys(self._join, 0) | {at: node_id for node_id, at in known.items()}
         transport, record = self._given.transport, self._given.record
         placement = self._given.placement
-        voters = [] if placement is None else [*placement.directory]
+        voters = [] if placement is None else sorted(placement.directory)
         request = {
             "node": record.node_id,
             "address": self._book.addresses().get(record.node_id)
             or self._given.addresses.get(record.node_id),
             "store": record.store_id,
+            "has_placement": placement is not None,
             "bootstraps": voters if record.node_id in voters else [],
         }
         try:

@@ -484,8 +484,9 @@ class MultiRaftManager(ManagerBase):
         """Let a new node join the cluster. Call it on any member, before or after the node starts
         with `join`.
 
-        The admission is durable when the call returns, and is good for one node. That node gets new
-        groups once it has joined, and existing ones at the next `rebalance`.
+        The admission is durable when the call returns, and is good for one node. If that node is
+        among `waiting_nodes`, the call also waits up to 10 seconds for it to join. It then gets new
+        groups, and existing ones at the next `rebalance`.
 
         Returns: False if the node is a member already, in which case nothing was changed.
 

@@ -113,7 +113,7 @@ class NodeRuntime:
             self._certificates = Certificates(given.credentials, given.announcer)
         self._book = AddressBook(given, peer_records, peers=self._peers, nursery=providers)
         stores = KnownStores(peer_records, providers, given.announcer)
-        self.joiner = Joiner(given, join, self._book, stores, self._has_leader)
+        self.joiner = Joiner(given, join, self._book, stores, self._peers, self._has_leader)
         due_at_pulse = set[GroupId]()
         self._monitor = HealthMonitor(self._hosting, due_at_pulse, given.announcer)
         self._census = Census(given, self._hosting, self._peers, self._monitor)
@@ -138,6 +138,7 @@ class NodeRuntime:
             peers=self._peers,
             forwards=self._forwards,
             stores=stores,
+            joiner=self.joiner,
             book=self._book,
             clock=self._clock,
             engine=self._node.engine,

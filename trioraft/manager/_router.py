@@ -56,6 +56,7 @@ from ._config import NodeContext
 from ._dispatcher import LANES
 from ._forwards import Forwards, RemoteToken, SeenRequests, unknown_reply
 from ._hosting import Hosting, PendingHeartbeatLines
+from ._joiner import Joiner
 from ._load import LoadGauge
 from ._peers import Peers, line_as_message
 from ._snapshot_traffic import NodeSnapshotTraffic
@@ -102,6 +103,7 @@ class Router:
         forwards: Forwards,
         stores: KnownStores,
         book: AddressBook,
+        joiner: Joiner,
         clock: NodeClock,
         engine: GroupScheduler,
         snapshot_traffic: NodeSnapshotTraffic,
@@ -119,7 +121,7 @@ class Router:
         self._has_group_with, self._key_of = hosting.has_group_with, hosting.key_of
         self.waking: Final = PendingHeartbeatLines(self._put_line, ring)
         self._peers, self._forwards, self._stores, self._book = peers, forwards, stores, book
-        self._transport = given.transport
+        self._transport, self._joiner = given.transport, joiner
         self._announcer, self._counters = given.announcer, given.announcer.counters
         self._now, self._engine = clock.now, engine
         self._snapshot_traffic, self._versions = snapshot_traffic, versions
@@ -147,9 +149,11 @@ class Router:
             and not self._peers.is_watched(peer.node_id)
             and not self._book.may_return(peer.node_id)
         ):
+            if self._joiner.is_new:  # it has yet to learn the members
+                return f"busy: node {self._node_id} is still joining the cluster"
             return (
-                f"unknown-node: node {peer.node_id} is not in the address book: run"
-                f" `trioraft admit {peer.node_id}`, add it to `addresses`, or call set_address"
+                f"unknown-node: node {peer.node_id} is not in the address book yet: unless it has"
+                f" just joined, run `trioraft admit {peer.node_id}`, or call set_address"
             )
         # NB: check the store first, because an empty disk restarts its incarnations from 1.
         if (reason := self._stores.check(peer.node_id, peer.store_id)) is not None:

@@ -289,7 +289,9 @@ def why_not_ready(manager: MultiRaftManager) -> str | None:
         return "the node is stopping"
     if (disk := _disk_state(parts)) != "works":
         return f"disk state: {disk}"
-    if (reason := parts.joiner.why_not_admitted()) is not None:
+    if reason := parts.joiner.why_not_admitted() or parts.joiner.why_not_reached():
+        return reason
+    if reason := parts.join_requests.why_not_registered():
         return reason
     if _is_isolated(parts, parts.peer_status()):
         return "no peer is reachable"
@@ -341,6 +343,9 @@ def _problems(parts: NodeParts, peers: dict[NodeId, PeerStatus]) -> Iterator[Rep
     if (reason := parts.joiner.why_not_admitted()) is not None:
         # Its peers and groups are unreachable only for this reason.
         yield _problem("not-admitted", f"Node {me} is not admitted", reason, is_failure=True)
+        return
+    if (reason := parts.joiner.why_not_reached()) is not None:
+        yield _problem("not-reached", f"No member has reached node {me}", reason, is_failure=True)
         return
     is_alone = len(peers) > 1 and _is_isolated(parts, peers)
     if is_alone:
