@@ -5,10 +5,9 @@ from __future__ import annotations
 import shlex
 from argparse import ArgumentTypeError, Namespace
 from collections.abc import Mapping
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, suppress
 from copy import copy as shallow_copy
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 from ..._errors import ConfigError, NotAllowedError
@@ -16,8 +15,9 @@ from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS, Connection
 from ...storage import FileStorage, WalStorage
 from ...wire import GroupCopy
-from .._arguments import PerNode, new_directories, node_ids, path, path_text, timeout
+from .._arguments import PerNode, new_directories, node_ids, path_text, timeout
 from .._connect import connect
+from .._floor import add_floor_option, choose_floor, floor_lines
 from .._output import (
     EXIT_OK,
     EXIT_PROBLEM,
@@ -30,6 +30,7 @@ from .._output import (
 )
 from .._parsing import INSECURE_HELP, Commands, add_command, connection_options, group_filter
 from .._recover import directories_of
+from .._s3 import local_sources, local_target
 from ._back_up import TIMEOUT, back_up
 from ._contents import BackupFile, Contents, read_contents
 from ._restore import labels, lacks, make_cluster
@@ -42,8 +43,9 @@ async def back_up_groups(options: Namespace) -> int:
         return await verify_files(options)
     if options.file is None:
         raise ConfigError("give a node and a file: trioraft backup ADDRESS FILE")
-    target: Path = options.file
-    async with connect(options, options.address) as first:
+    async with AsyncExitStack() as stack:
+        target = await stack.enter_async_context(local_target(options.file))
+        first = await stack.enter_async_context(connect(options, options.address))
         # A node of another cluster must not pass for one of ours that once had its address.
         pinned = shallow_copy(options)
         if not options.cluster and not options.local:
@@ -61,7 +63,7 @@ async def back_up_groups(options: Namespace) -> int:
             stale=options.stale,
             patience=options.timeout,
         )
-    names, total = outcome.names, target.stat().st_size
+        names, total = outcome.names, target.stat().st_size
     for group_id, error in outcome.missing.items():
         print_error(f"group {_label(group_id, names)} is not in the backup: {error}")
     for node_id, error in outcome.unreachable.items():
@@ -70,14 +72,14 @@ async def back_up_groups(options: Namespace) -> int:
     lines = [
         *(_line(copy, names) for copy in outcome.copies),
         *_deleted(outcome.deleted, names),
-        f"{target}: {counted(len(outcome.copies), 'group')}, {size(total)}",
+        f"{options.file}: {counted(len(outcome.copies), 'group')}, {size(total)}",
     ]
     if not outcome.is_complete:
         lines.append(
             f"INCOMPLETE: it lacks {lacks([*outcome.missing], outcome.unreachable, names)}"
         )
     document = {
-        "file": str(target),
+        "file": options.file,
         "bytes": total,
         "complete": outcome.is_complete,
         "groups": [_row(copy, names) for copy in outcome.copies],
@@ -94,12 +96,13 @@ async def back_up_groups(options: Namespace) -> int:
 
 
 async def verify_files(options: Namespace) -> int:
-    contents = await read_contents(options.verify)
+    async with local_sources(options.verify) as paths:
+        contents = await read_contents(paths)
     names = contents.names
     lines = [
         *(_line(copy, names) for copy in contents.copies),
         *_deleted(contents.deleted, names),
-        *map(_summary, contents.files),
+        *map(_summary, options.verify, contents.files),
         *_unnamed(contents),
         "All checksums match, and no group is missing."
         if contents.is_complete
@@ -107,8 +110,8 @@ async def verify_files(options: Namespace) -> int:
     ]
     document = {
         "files": [
-            {"file": file.path, "bytes": file.size, "time": file.head.time / 1000}
-            for file in contents.files
+            {"file": name, "bytes": file.size, "time": file.head.time / 1000}
+            for name, file in zip(options.verify, contents.files, strict=True)
         ],
         "cluster_id": contents.cluster_id,
         "complete": contents.is_complete,
@@ -122,18 +125,20 @@ async def verify_files(options: Namespace) -> int:
 
 async def restore(options: Namespace) -> int:
     targets = directories_of(options.into)
-    contents = await read_contents(options.file)
-    restored = await make_cluster(
-        contents,
-        targets,
-        cluster_id=options.cluster,
-        groups=options.group,
-        members=dict(options.members),
-        incomplete=options.incomplete,
-        kind=FileStorage if options.file_storage else WalStorage,
-    )
+    async with local_sources(options.file) as paths:
+        contents = await read_contents(paths)
+        restored = await make_cluster(
+            contents,
+            targets,
+            cluster_id=options.cluster,
+            groups=options.group,
+            members=dict(options.members),
+            incomplete=options.incomplete,
+            floor=choose_floor(options, max(file.head.time for file in contents.files)),
+            kind=FileStorage if options.file_storage else WalStorage,
+        )
     cluster_id, names = restored.cluster_id, contents.names
-    lines = [*map(_summary, contents.files), *_unnamed(contents)]
+    lines = [*map(_summary, options.file, contents.files), *_unnamed(contents)]
     if not contents.is_complete and not options.group:
         lines.append(f"Restored without {lacks(contents.missing, contents.unreachable, names)}.")
     lines += [
@@ -144,15 +149,18 @@ async def restore(options: Namespace) -> int:
     for node_id, directory in targets.items():
         count = counted(sum(node_id in each for each in restored.members.values()), "group")
         lines.append(f"{directory}: node {node_id} of cluster {cluster_id!r}, with {count}")
+    copies = [copy for copy in contents.copies if copy.key.group_id in restored.members]
     lines += [
+        *floor_lines(restored.floor, (copy.last.index for copy in copies)),
         f"Start each node in its directory, with cluster_id={cluster_id!r}.",
         "With TLS, the old cluster's certificates are rejected: create a new authority first.",
         f"  trioraft certificates init DIR --cluster {shlex.quote(cluster_id)}",
         *(f"  trioraft certificates add-node DIR --node {node_id}" for node_id in targets),
     ]
     document = {
-        "backup": contents.files[0].path,
-        "backups": [file.path for file in contents.files],
+        "backup": options.file[0],
+        "backups": options.file,
+        "token_floor": restored.floor,
         "missing": contents.missing,
         "unreachable": contents.unreachable,
         "old_cluster_id": contents.cluster_id,
@@ -201,9 +209,9 @@ def _unnamed(contents: Contents) -> list[str]:
     return [f"{text}: {labels(found, {})}"] if found else []
 
 
-def _summary(file: BackupFile) -> str:
+def _summary(name: str, file: BackupFile) -> str:
     count = counted(len(file.copies.keys() - {*file.gaps.deleted}), "group")
-    text = f"{file.path}: {count} of cluster {file.head.cluster_id!r}, {size(file.size)}"
+    text = f"{name}: {count} of cluster {file.head.cluster_id!r}, {size(file.size)}"
     with suppress(ValueError, OverflowError, OSError):  # the node's clock may have been wrong
         text += f", from {datetime.fromtimestamp(file.head.time // 1000, UTC):%Y-%m-%d %H:%M} UTC"
     return text
@@ -229,7 +237,9 @@ def _add_backup(commands: Commands) -> None:
     # NB: with nargs="?", no option could stand between the two.
     for positional in (
         parser.add_argument("address", metavar="ADDRESS", help="HOST:PORT or unix:/PATH of a node"),
-        parser.add_argument("file", metavar="FILE", type=path, help="the backup file to create"),
+        parser.add_argument(
+            "file", metavar="FILE", type=path_text, help="a new file, or s3://BUCKET/NAME"
+        ),
     ):
         positional.required = False
     parser.add_argument(
@@ -273,7 +283,11 @@ def _add_restore(commands: Commands) -> None:
         group_filter(),
     )
     parser.add_argument(
-        "file", metavar="FILE", nargs="+", type=path_text, help="files from `trioraft backup`"
+        "file",
+        metavar="FILE",
+        nargs="+",
+        type=path_text,
+        help="backups: files, or s3://BUCKET/NAME",
     )
     parser.add_argument(
         "--into",
@@ -300,6 +314,7 @@ def _add_restore(commands: Commands) -> None:
         default=[],
         help="the voters of a numbered group, as in 7=1,2,3; may be repeated",
     )
+    add_floor_option(parser)
     parser.add_argument(
         "--file-storage",
         action="store_true",

@@ -17,7 +17,7 @@ from typing import Final
 import attrs
 import trio
 
-from ..._types import GroupId, GroupKey, Member, NodeId
+from ..._types import GroupId, GroupKey, Index, Member, NodeId
 from ...core import Configuration
 from ...manager import DIRECTORY
 from ...storage import (
@@ -53,6 +53,8 @@ class Restored:
     cluster_id: str
     members: dict[GroupId, list[NodeId]]
     """The nodes that hold each group."""
+    floor: Index = 0
+    """The token floor."""
 
 
 def labels(group_ids: Sequence[GroupId], names: Mapping[GroupId, str]) -> str:
@@ -69,6 +71,7 @@ async def make_cluster(
     groups: Sequence[GroupId | str] = (),
     members: Mapping[GroupId, Collection[NodeId]] | None = None,
     incomplete: bool = False,
+    floor: Index = 0,
     kind: type[WalStorage | FileStorage] = WalStorage,
     disk: Disk | None = None,
     run_sync: RunSync = trio.to_thread.run_sync,
@@ -82,6 +85,7 @@ async def make_cluster(
         groups: the ids or names of the groups to restore. Empty means all.
         members: the voters of numbered groups.
         incomplete: accept backups that lack groups.
+        floor: the token floor; see `fill_group`.
         disk: holds all directories. By default it is the real one.
 
     Raises:
@@ -115,9 +119,12 @@ async def make_cluster(
         group_id = copy.key.group_id
         configuration = configurations[group_id]
         record = GroupRecord(keys[group_id], Member(me), configuration, class_name=copy.class_name)
-        await fill_group(storage, record, copy, parts)
+        await fill_group(storage, record, copy, parts, floor)
+
+    filled = list[str]()
 
     async def fill(base_dir: str) -> None:
+        filled.append(base_dir)
         me, storage = node_ids[base_dir], kind(StorageConfig(base_dir=base_dir), disk)
         mine = {each for each, found in configurations.items() if me in found.members_by_id}
 
@@ -142,10 +149,14 @@ async def make_cluster(
     where = " ".join(f"{node_id}={path}" for node_id, path in targets.items())
     purpose = f"restore of {digests} groups {chosen}{given} cluster {cluster_id}: {where}"
     await make_directories(disk or RealDisk(), purpose, list(node_ids), fill)
-    if cluster_id is None and disk is None:
-        # NB: an interrupted run may have filled the directories, with an id that it generated.
-        new_id = node_of(await inspect_directory(next(iter(node_ids)))).cluster_id
-    return Restored(new_id, {each: sorted(configurations[each].members_by_id) for each in keys})
+    if not filled and disk is None:
+        # NB: an interrupted run has filled the directories, with its own id and floor.
+        report = await inspect_directory(next(iter(node_ids)))
+        new_id = node_of(report).cluster_id
+        starts = [group.found.durable.snapshot.index for group in report.groups.values()]
+        floor = min([floor, *(start - 1 for start in starts)])
+    holders = {each: sorted(configurations[each].members_by_id) for each in keys}
+    return Restored(new_id, holders, floor)
 
 
 async def _parts_of(copy: GroupCopy, snapshot: bytes) -> AsyncGenerator[BackupPart]:  # noqa: ASYNC900  # the caller closes it

@@ -258,8 +258,8 @@ async def fill_group(
     await storage.create_group(record)
     writes = _GroupWriter(storage, record.key.group_id)
     # Start in a new term, because the votes of earlier terms are unknown.
-    state, install = HardState(max(copy.term, copy.last.term) + 1), None
-    at = copy.snapshot
+    at, term = copy.snapshot, max(copy.last.term, 1 if floor else 0)
+    state, install = HardState(max(copy.term, term) + 1), None
     if floor:
         at = EntryId(max(at.term, 1), start_above(floor, copy.last.index))
     if copy.snapshot != NOTHING:
@@ -277,7 +277,7 @@ async def fill_group(
     if floor:
         payloads = RAISE_LEVEL, Boundary(copy.last.index, at.index).encode()
         ending = tuple(
-            Entry(index, state.term, EntryKind.SESSION, payload, time)
+            Entry(index, term, EntryKind.SESSION, payload, time)
             for index, payload in enumerate(payloads, copy.last.index + shift + 1)
         )
         for entry in ending:
