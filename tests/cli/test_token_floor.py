@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -275,6 +276,46 @@ def test_a_floor_below_the_log_lowers_nothing(tmp_path: Path) -> None:
     assert alone(tmp_path / "low", after) > old + 2**32
     assert "will be issued again" in recover(tmp_path / "off", "--token-floor", "0").out
     assert old < alone(tmp_path / "off", after) < old + 10
+
+
+def test_tokens_rise_with_each_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The same backup twice, a backup of a restored cluster, and that with the clock in 1970."""
+    address = f"unix:{tmp_path}/s"
+
+    async def use(name: str, seen: list[int]) -> list[int]:
+        with trio.fail_after(60):
+            async with trioraft.open_manager(
+                node_id=1,
+                cluster_id=name,
+                storage=WalStorage(StorageConfig(base_dir=tmp_path / name)),
+                transport=trioraft.TcpTransport(),
+                server=trioraft.RpcServerConfig(bind_addr=address),
+                addresses={1: address},
+            ) as manager:
+                for group_id, kind in enumerate(KINDS, 1):
+                    await manager.add_group(group_id, kind(), members={1})
+                tokens = await take_tokens(manager)
+                if seen:
+                    assert max(seen) < min(tokens) <= max(tokens) < 2**53
+                    with pytest.raises(ChangesLostError):
+                        await anext(machine(manager, 5).watch(after=seen[4]))
+                    async with trioraft.connect(address) as cluster:
+                        reset = await anext(cluster.tail(6, after=seen[5]))
+                    assert isinstance(reset, trioraft.Reset)
+                ran = await trio.to_thread.run_sync(run, "backup", address, tmp_path / f"{name}.b")
+                assert ran.code == 0
+                return await take_tokens(manager)
+
+    seen = trio.run(use, "a", [])
+    for source, name in ("ab", "ac", "cd", "de"):
+        with monkeypatch.context() as patch:
+            if name == "e":
+                patch.setattr("trioraft.cli._floor.time", SimpleNamespace(time_ns=lambda: 10**12))
+            into = "--into", f"1={tmp_path / name}"
+            ran = run("restore", tmp_path / f"{source}.b", "--cluster", name, *into)
+        assert (ran.code, "New fencing tokens and versions are above" in ran.out) == (0, True)
+        assert ("behind the time of the backup" in ran.err) == (name == "e")
+        seen = trio.run(use, name, seen)
 
 
 @pytest.mark.parametrize("text", ["-1", "1e9", str(2**60 + 1)])

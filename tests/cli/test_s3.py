@@ -1,0 +1,209 @@
+"""Backups to and from ``s3://``, against a real server on loopback."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+import trioraft
+from tests.cli.kit import Ran, run
+from trioraft import ConfigError, StorageError
+from trioraft.cli import _s3
+from trioraft.objects import Map
+
+KEY, SECRET, TOKEN = "test-key", "test-secret", "test-token"
+HEALTH = b"GET /minio/health/cluster HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"
+
+
+def free_ports(wanted: int) -> list[int]:
+    with ExitStack() as stack:
+        bound = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(wanted)]
+        return [each.getsockname()[1] for each in bound]
+
+
+@pytest.fixture(autouse=True)
+def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[None]:
+    """Dummy keys, and an endpoint on loopback that refuses connections."""
+    for name in list(os.environ):
+        if name.startswith("AWS_") or name.lower().endswith("_proxy"):
+            monkeypatch.delenv(name)
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{closed.getsockname()[1]}")
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", KEY)
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET)
+        monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        (tmp_path / "tmp").mkdir()
+        monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
+        monkeypatch.setattr(_s3, "_RETRIES", 0)
+        yield
+
+
+async def wait_until_ready(port: int, process: subprocess.Popen[bytes]) -> None:
+    with trio.fail_after(30):
+        while process.poll() is None:
+            try:
+                async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
+                    await stream.send_all(HEALTH)
+                    if b" 200 " in await stream.receive_some():
+                        return
+            except (OSError, trio.BrokenResourceError):
+                pass
+            await trio.sleep(0.05)
+    pytest.fail("MinIO has exited")
+
+
+@pytest.fixture
+def server(environment: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Any]:
+    """MinIO, with the bucket ``backups``."""
+    if (program := shutil.which("minio")) is None:
+        pytest.skip("needs an S3 server: put `minio` on PATH (conda-forge: minio-server)")
+    (tmp_path / "minio" / "backups").mkdir(parents=True)
+    [port] = free_ports(1)
+    settings = {
+        "HOME": str(tmp_path),
+        "MINIO_ROOT_USER": KEY,
+        "MINIO_ROOT_PASSWORD": SECRET,
+        "MINIO_UPDATE": "off",
+        "MINIO_BROWSER": "off",
+    }
+    words = [program, "server", "--quiet", "--address", f"127.0.0.1:{port}", tmp_path / "minio"]
+    with subprocess.Popen(words, env=settings, stdout=subprocess.DEVNULL) as process:
+        try:
+            trio.run(wait_until_ready, port, process)
+            monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{port}")
+            yield process
+        finally:
+            process.kill()
+
+
+def node(cluster_id: str, home: Path, address: str) -> Any:
+    return trioraft.open_manager(
+        node_id=1,
+        cluster_id=cluster_id,
+        storage=trioraft.WalStorage(trioraft.StorageConfig(base_dir=home)),
+        transport=trioraft.TcpTransport(),
+        server=trioraft.RpcServerConfig(bind_addr=address),
+        addresses={1: address},
+    )
+
+
+def upload(url: str, data: bytes, meanwhile: Any = lambda: None) -> None:
+    async def work() -> None:
+        async with _s3.local_target(url) as path:
+            await trio.Path(path).write_bytes(data)
+            await trio.to_thread.run_sync(meanwhile)
+
+    trio.run(work)
+
+
+def download(url: str) -> bytes:
+    async def work() -> bytes:
+        async with _s3.local_sources([url]) as [path]:
+            return await trio.Path(path).read_bytes()
+
+    return trio.run(work)
+
+
+def test_a_cluster_is_backed_up_verified_and_restored(server: Any, tmp_path: Path) -> None:
+    url, address = "s3://backups/daily/ä b+c.backup", f"127.0.0.1:{free_ports(1)[0]}"
+
+    async def back_up() -> list[Ran]:
+        with trio.fail_after(60):
+            async with node("old", tmp_path / "old", address) as manager:
+                await manager.add_group(1, store := Map(), members={1})
+                await store.put("key", "value")
+                return [await trio.to_thread.run_sync(run, "backup", address, url) for _ in "12"]
+
+    async def read() -> Any:
+        with trio.fail_after(60):
+            async with node("new", tmp_path / "new", address) as manager:
+                await manager.add_group(1, store := Map(), members={1})
+                return await store.get("key")
+
+    first, second = trio.run(back_up)
+    assert (first.code, first.err, f"{url}: 1 group" in first.out) == (0, "", True)
+    assert (second.code, f"{url}: the object already exists" in second.err) == (1, True)
+    assert (tmp_path / "minio/backups/daily/ä b+c.backup/xl.meta").exists()
+    assert run("backup", "--verify", url, "--json").document["files"][0]["file"] == url
+    into = "--into", f"1={tmp_path / 'new'}"
+    ran = run("restore", url, "--cluster", "new", *into)
+    assert (ran.code, ran.out.startswith(f"{url}: 1 group")) == (0, True)
+    assert trio.run(read) == "value"
+    upload("s3://backups/other", b"not a backup" * 10)
+    assert "s3://backups/other: this is not a" in run("restore", "s3://backups/other", *into).err
+    assert not [*(tmp_path / "tmp").iterdir()]
+
+
+def test_errors_name_the_cause_and_no_secret(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    for url, changed, expected in [
+        ("s3://nothing/a", {}, "the bucket does not exist"),
+        ("s3://backups/a", {}, "the bucket has no such object"),
+        ("s3://backups/a", {"AWS_ACCESS_KEY_ID": f"{KEY}-2"}, "check AWS_ACCESS_KEY_ID"),
+        ("s3://backups/a", {"AWS_SECRET_ACCESS_KEY": f"{SECRET}-2"}, "the secret key is wrong"),
+        ("s3://backups/a", {"AWS_SESSION_TOKEN": TOKEN}, "AWS_SESSION_TOKEN"),
+    ]:
+        with monkeypatch.context() as patch:
+            for name, value in changed.items():
+                patch.setenv(name, value)
+            ran = run("backup", "--verify", url)
+        assert (ran.code, expected in ran.err) == (1, True), ran.err
+        assert "test-" not in ran.out + ran.err
+
+
+def test_large_objects_races_and_failed_uploads(server: Any, tmp_path: Path) -> None:
+    data = random.Random(1).randbytes(2 * _s3.PART_BYTES + 1)
+    upload("s3://backups/large", data)
+    assert download("s3://backups/large") == data
+
+    with pytest.raises(StorageError, match="already exists") as lost:
+        upload("s3://backups/race", data, lambda: upload("s3://backups/race", b"first"))
+    assert download("s3://backups/race") == b"first"
+
+    with pytest.raises(StorageError, match="cannot be reached") as failed:
+        upload("s3://backups/failed", data, lambda: (server.kill(), server.wait()))
+    assert not (tmp_path / "minio/backups/failed").exists()
+    for error in (lost, failed):
+        assert Path(str(error.value).partition("The backup is kept in ")[2]).read_bytes() == data
+
+
+def test_an_unreachable_server_is_named() -> None:
+    ran = run("backup", "--verify", "s3://backups/a")
+    assert (ran.code, f"{os.environ['AWS_ENDPOINT_URL']} cannot be reached" in ran.err) == (1, True)
+
+
+@pytest.mark.parametrize(
+    "url", ["s3://backups", "s3://backups/", "s3:/backups/a", "s3://b/a//c", f"s3://a:{SECRET}@b/c"]
+)
+def test_a_malformed_url_is_rejected(url: str) -> None:
+    ran = run("backup", "--verify", url)
+    assert (ran.code, "s3://BUCKET/NAME" in ran.err, SECRET in ran.err) == (2, True, False)
+
+
+def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "obstore.store", None)
+    assert "pip install 'trioraft[s3]'" in run("backup", "--verify", "s3://backups/a").err
+
+
+def test_the_environment_is_checked() -> None:
+    with pytest.raises(ConfigError, match="set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"):
+        _s3.check_credentials({"AWS_EC2_METADATA_DISABLED": "true"})
+    with pytest.raises(ConfigError, match="set AWS_SECRET_ACCESS_KEY"):
+        _s3.check_credentials({"AWS_ACCESS_KEY_ID": KEY})
+    with pytest.raises(ConfigError, match="AWS_ACCESS_KEY_ID contains a line break"):
+        _s3.check_credentials({"AWS_ACCESS_KEY_ID": f"{KEY}\n", "AWS_SECRET_ACCESS_KEY": SECRET})
+    with pytest.raises(ConfigError, match="without a user or password") as error:
+        _s3.find_endpoint({"AWS_ENDPOINT_URL": f"http://a:{SECRET}@127.0.0.1"})
+    assert SECRET not in str(error.value)
