@@ -335,9 +335,10 @@ class MultiRaftManager(ManagerBase):
         Call it on any node with placement enabled. It returns once the group has a leader and
         serves requests.
 
-        The cluster chooses the live nodes that have the class and the fewest groups. If there are
-        too few, the call waits up to `forward_timeout` for more. The group starts at the newest
-        version of its class that all nodes with that class support.
+        Among the live nodes that have the class, the cluster chooses those that spread the group
+        best over zones and hosts, then those with the fewest groups. If there are too few, the
+        call waits up to `forward_timeout` for more. The group starts at the newest version of its
+        class that all nodes with that class support.
 
         Args:
             name: 1 to 200 characters.
