@@ -54,7 +54,7 @@ def test_groups_are_created_found_moved_and_deleted(
             process.kill()
             process.wait()
         for node_id in processes:
-            start(stack, node_id, tmp_path)
+            processes[node_id] = start(stack, node_id, tmp_path)
         while run("groups").code and time.monotonic() < deadline:
             time.sleep(0.2)
         assert trio.run(finish) == 2, "all nodes were killed, and have opened the group again"
@@ -65,6 +65,22 @@ def test_groups_are_created_found_moved_and_deleted(
         moves = run("plan", "--without", "3", "--json").document["moves"]
         assert [(move["name"], move["out"], move["into"]) for move in moves] == [("jobs", 3, None)]
         assert run("rebalance").out == "nothing to move\n"
+        ran = run("plan", "--without", "2,3")
+        assert (ran.code, ran.out.splitlines()[-1]) == (1, "1 replica cannot move")
+        assert "continue in the background" in run("rebalance", "--without", "3").out
+        assert run("rebalance", "--without", "3", "--wait").code == 0
+        assert run("list-groups", "--json").document["groups"][0]["nodes"] == [1, 2]
+        assert run("rebalance", "--wait").out.endswith("all moves are done\n")
+        assert run("plan").out == "nothing to move\n"
+        ran = run("decommission", "3")
+        assert ran.code == 1
+        assert "group 'jobs' cannot leave node 3: every node has one of its replicas" in ran.err
+        assert "`trioraft decommission 3`" in run("forget-node", "3").err
+        assert run("decommission", "3", "--force").out.startswith("node 3 may be stopped")
+        assert run("decommission", "3", "--cancel", "--json").document["is_decommissioned"] is False
+        assert run("decommission", "3", "--force", "--json").document["left"] == []
+        processes[3].kill()
+        assert run("forget-node", "3").code == 0
         assert "can only get more" in run("resize-group", "jobs", "--replicas", "1").err
         text = "group jobs will have 4 replicas after `trioraft rebalance`\n"
         assert run("resize-group", "jobs", "--replicas", "4").out == text

@@ -35,7 +35,7 @@ from ...client import (
     describe_blocked,
 )
 from ._directory import DIRECTORY, Directory
-from ._progress import blocked_move, remaining_moves, why_nothing_moves, why_voter_stays
+from ._progress import MOVES_MAX, blocked_move, remaining_moves, why_nothing_moves, why_voter_stays
 
 if TYPE_CHECKING:
     from .._config import PlacementConfig
@@ -64,7 +64,7 @@ class Decommissioner:
         """Per decommissioned node, how many replicas it has yet to delete, and since when."""
 
     async def begin(self, node_id: NodeId, force: bool) -> None:
-        """Mark a node, unless some group could not leave it; see `MultiRaftManager.decommission`."""
+        """Mark a node as decommissioned, unless some group could not leave it."""
         check_flag("force", force)
         deadline = trio.current_time() + STALL_SECONDS
         while True:
@@ -131,7 +131,10 @@ class Decommissioner:
         )
         blocked = [move for move in moves if move.is_blocked]
         obstacle = why_nothing_moves(directory, live) if moves or directory.is_balancing else ""
-        return _progress(_describe_pending(moves), obstacle, blocked, False)
+        pending = _describe_pending(moves)
+        if pending and len(moves) >= MOVES_MAX:
+            pending = f"at least {pending}"
+        return _progress(pending, obstacle, blocked, False)
 
     async def check_released(self, node_id: NodeId, *, force: bool) -> None:
         """Raise `ConfigError` unless placement no longer needs a node.
@@ -174,10 +177,12 @@ class Decommissioner:
             is_balancing=False,
         )
         moves = [move for move in moves if move.out == node_id]
-        for group_id in sorted(found - {move.group for move in moves}):
+        held = {*_held_by(directory, node_id)}
+        for group_id in sorted((found | held) - {move.group for move in moves}):
             if group_id not in PLACED_IDS:
                 moves.append(blocked_move(group_id, "", node_id, _NUMBERED))
-            elif group_id in directory.changing:  # a later change has hidden its move
+            elif group_id in held or group_id in directory.changing:
+                # Its move is beyond the end of the plan, or a later change has hidden it.
                 name = directory.groups[group_id]["name"]
                 moves.append(
                     PlannedMove(group=group_id, name=name, out=node_id, into=None, reason="")

@@ -70,16 +70,13 @@ from ._labels import Labels
 from ._leaders import even_leaders
 from ._moves import first_moves, start_moves
 from ._plan import Planner
-from ._progress import remaining_moves
+from ._progress import MOVES_MAX, remaining_moves
 from ._voters import choose_voters
 
 if TYPE_CHECKING:
     from .._parts import NodeParts
 
 _log = logging.getLogger("trioraft.node")
-
-MOVES_MAX: Final = 1000
-"""The maximum number of moves in one plan."""
 
 _AT_ONCE: Final = 256
 """The maximum number of replicas that a node opens or removes concurrently."""

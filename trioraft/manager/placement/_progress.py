@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from copy import copy
+from itertools import islice
 from typing import Final
 
 from ..._errors import name_nodes
@@ -16,6 +17,9 @@ from ...client import PlannedMove
 from ._directory import Directory, joiners
 from ._plan import Planner
 from ._voters import choose_voters
+
+MOVES_MAX: Final = 1000
+"""The maximum number of moves in one plan. Planning blocks the event loop."""
 
 _IN_PROGRESS: Final = "in progress"
 
@@ -30,6 +34,8 @@ def remaining_moves(
 ) -> list[PlannedMove]:
     """Return the blocked replicas, the moves in flight and the planned moves, in this order.
 
+    Which replicas are blocked is known only once fewer than `MOVES_MAX` moves remain.
+
     Args:
         leaving: the nodes to drain, besides those that are decommissioned.
         decommissioning: plan as if this node were decommissioned too.
@@ -41,8 +47,9 @@ def remaining_moves(
     view = copy(directory)
     view.changing = {}
     planner = Planner(view, live, leaving=leaving, decommissioned=marks)
-    moves = [*_in_flight(directory, live), *planner.moves(is_balancing=is_balancing)]
-    for group_id, node_id, reason in planner.stuck():
+    planned = [*islice(planner.moves(is_balancing=is_balancing), MOVES_MAX)]
+    moves = [*_in_flight(directory, live), *planned]
+    for group_id, node_id, reason in planner.stuck() if len(planned) < MOVES_MAX else ():
         row = directory.groups[group_id]
         if len(row["nodes"]) == 1:
             reason = f"that is its only replica, and {reason}"
