@@ -33,6 +33,21 @@ groups:
         annotations:
           summary: There is a warning on {{ $labels.instance }}. Its status page has the next step.
 
+      # The node computes the start of the warning from the certificate's lifetime, so this fits both
+      # 24-hour and one-year certificates.
+      - alert: RaftCertificateExpiring
+        expr: trioraft_certificate_warning_timestamp_seconds < time()
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of {{ $labels.subject }} on {{ $labels.instance }} is about to expire. Renew it.
+
+      - alert: RaftCertificateExpired
+        expr: trioraft_certificate_expiry_timestamp_seconds < time()
+        labels: {severity: critical}
+        annotations:
+          summary: The certificate of {{ $labels.subject }} on {{ $labels.instance }} has expired, so new connections fail.
+
       - alert: RaftDiskSlow
         expr: trioraft_write_median_seconds{stage="disk"} > 0.1
         for: 5m

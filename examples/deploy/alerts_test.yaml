@@ -62,3 +62,26 @@ tests:
           - exp_labels: {instance: a, stage: disk, severity: warning}
             exp_annotations:
               summary: The disk of a is slow. Leaders change when a sync takes an election timeout.
+
+  - name: of two 24-hour certificates, one is renewed after 16 hours
+    interval: 1m
+    input_series:
+      - {series: 'trioraft_certificate_warning_timestamp_seconds{instance="a", subject="node 1"}', values: 64800x1500}
+      - {series: 'trioraft_certificate_expiry_timestamp_seconds{instance="a", subject="node 1"}', values: 86400x1500}
+      - {series: 'trioraft_certificate_warning_timestamp_seconds{instance="b", subject="node 2"}', values: 64800x960 122400x540}
+      - {series: 'trioraft_certificate_expiry_timestamp_seconds{instance="b", subject="node 2"}', values: 86400x960 144000x540}
+    alert_rule_test:
+      - {alertname: RaftCertificateExpiring, eval_time: 17h, exp_alerts: []}
+      - alertname: RaftCertificateExpiring
+        eval_time: 19h
+        exp_alerts:
+          - exp_labels: {instance: a, subject: node 1, severity: warning}
+            exp_annotations:
+              summary: The certificate of node 1 on a is about to expire. Renew it.
+      - {alertname: RaftCertificateExpired, eval_time: 23h, exp_alerts: []}
+      - alertname: RaftCertificateExpired
+        eval_time: 24h1m
+        exp_alerts:
+          - exp_labels: {instance: a, subject: node 1, severity: critical}
+            exp_annotations:
+              summary: The certificate of node 1 on a has expired, so new connections fail.

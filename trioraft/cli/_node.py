@@ -144,14 +144,21 @@ def status_lines(report: Report) -> Iterator[str]:
     yield f"node {node['id']} of cluster {node['cluster']!r}"
     if report["is_well"]:
         yield _problem_text(report["headline"])
-    for problem in report["problems"]:
+    for problem in (*report["problems"], *report.get("notes", ())):
         yield f"{problem['severity'].upper()}: {_problem_text(problem)}"
     yield ""
+    labels = [key for key in ("zone", "host") if any(each.get(key) for each in report["nodes"])]
     rows = [
-        (each["node"], _state(each), each["leads"], each["address"] or NONE)
+        (
+            each["node"],
+            _state(each) + ", decommissioning" * each.get("is_decommissioned", False),
+            *(each[key] or NONE for key in labels),
+            each["leads"],
+            each["address"] or NONE,
+        )
         for each in report["nodes"]
     ]
-    yield from table(("node", "state", "leads", "address"), rows)
+    yield from table(("node", "state", *labels, "leads", "address"), rows)
     yield ""
     groups, disk, latency = report["groups"], report["disk"], report["latency"]
     leaderless = groups["without_leader"]
@@ -166,6 +173,11 @@ def status_lines(report: Report) -> Iterator[str]:
             for key, label in (("disk", "disk"), ("majority", "majority"), ("machine", "apply"))
         )
         yield f"latency    {stages}"
+    if chain := report.get("certificates"):
+        first = min(chain, key=lambda each: each["expires_at"])
+        left = first["expires_at"] - report["time"]
+        when = f"expires in {duration(left)}" if left > 0 else "has expired"
+        yield f"tls        the certificate of {first['subject']} {when}"
     yield from _software_lines(report["nodes"])
     for move in report["snapshots"]:
         direction = "to" if move["is_sent"] else "from"
@@ -282,9 +294,29 @@ async def show_groups(options: Namespace) -> int:
             known = {row["group"] for row in rows}
             others = await read_groups(connection, count=count + 1)
             rows += [row for row in others if row["group"] not in known]
+        rankings: Report = {}
+        if not options.troubled:
+            with suppress(ConfigError):  # an older node has no such method
+                rankings = await connection.call("group-rankings")
     more = f"showing the first {count:,} groups: --count 0 shows all"
     lines = [*group_lines(rows[:count]), *(["", more] if len(rows) > count else [])]
-    return finish(options, {"groups": rows[:count]}, lines)
+    return finish(options, {"groups": rows[:count], **rankings}, [*lines, *ranking_lines(rankings)])
+
+
+def ranking_lines(rankings: Report) -> Iterator[str]:
+    """Format a node's largest and busiest groups."""
+    if largest := rankings.get("largest"):
+        yield ""
+        sizes = [(_label(row), size(row["size"])) for row in largest]
+        yield from table(("largest", "snapshot and log"), sizes, indent="")
+    if busiest := rankings.get("busiest"):
+        yield ""
+        rates = [(_label(row), f"{row['rate']:,.1f}") for row in busiest]
+        yield from table(("busiest", "writes per second"), rates, indent="")
+
+
+def _label(row: Report) -> str:
+    return str(row["name"] or f"group {row['group']}")
 
 
 def group_lines(rows: Sequence[Report]) -> Iterator[str]:

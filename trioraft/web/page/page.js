@@ -79,7 +79,13 @@ function showReport(report) {
     row.dataset.severity = problem.severity;
     fill(row, { name: `${problem.title}.`, text: ` ${problem.text}` });
   });
+  get("notes").hidden = !report.notes.length;
+  showRows(get("note-rows"), report.notes, (note) => note.title + note.text, (row, note) => {
+    row.dataset.severity = "info";
+    fill(row, { name: `${note.title}.`, text: ` ${note.text}` });
+  });
   showNodes(report.nodes);
+  showRankings(report);
   showGroups(report);
   showWrites(report);
   showDisk(report);
@@ -109,24 +115,30 @@ function showNodes(nodes) {
     const [, leads, how, share] = row.children;
     setText(leads, `leads ${count(node.leads, "group")}`);
     const lag = node.behind >= BEHIND_SHOWN ? `, ${number.format(node.behind)} entries behind` : "";
-    setText(how, `${state}${trip}${lag}`);
+    const leaving = node.is_decommissioned ? ", decommissioning" : "";
+    const place = ["zone", "host"].map((level) => (node[level] ? `, ${level} ${node[level]}` : "")).join("");
+    setText(how, `${state}${leaving}${place}${trip}${lag}`);
     share.firstChild.style.setProperty("--share", `${led ? (100 * node.leads) / led : 0}%`);
   });
 }
 
-function showGroups({ groups, troubled }) {
+function showGroups({ groups, troubled, without_majority: lost }) {
   const sum = Object.values(groups.troubled).reduce((one, other) => one + other, 0);
   const open = `${count(groups.open, "group")} ${groups.open === 1 ? "is" : "are"} open on this node.`;
   const rest = sum > troubled.length ? ` Showing ${troubled.length}.` : "";
-  setText(get("groups-text"), sum ? `Problems in ${number.format(sum)} of ${count(groups.open, "group")}.${rest}` : open);
+  const local = sum ? `Problems in ${number.format(sum)} of ${count(groups.open, "group")}.${rest}` : open;
+  const without = groups.without_majority ? ` No majority in ${count(groups.without_majority, "group")} of the cluster.` : "";
+  setText(get("groups-text"), local + without);
   const causes = new Map(); // one cause often affects many groups
-  for (const { group, trouble } of troubled) {
-    if (trouble) causes.set(trouble.text, [...(causes.get(trouble.text) ?? []), { group, trouble }]);
+  const stopped = lost.map(({ group, name, text }) => ({ group, name, trouble: { text, answers: false } }));
+  const others = troubled.filter(({ group, trouble }) => trouble?.kind !== "no-leader" || !lost.some((each) => each.group === group));
+  for (const each of [...stopped, ...others]) {
+    if (each.trouble) causes.set(each.trouble.text, [...(causes.get(each.trouble.text) ?? []), each]);
   }
-  showRows(get("group-rows"), [...causes.values()], ([first]) => first.group, (row, rows) => {
+  showRows(get("group-rows"), [...causes.values()], ([first]) => `${first.group} ${first.trouble.kind}`, (row, rows) => {
     const [{ trouble }] = rows;
     row.dataset.severity = trouble.answers ? "warning" : "failure";
-    fill(row, { name: `${nameGroups(rows.map(({ group }) => group))}.`, text: ` ${sentence(trouble.text)}` });
+    fill(row, { name: `${nameGroups(rows.map(({ group, name }) => name ?? group))}.`, text: ` ${sentence(trouble.text)}` });
   });
 }
 
@@ -134,6 +146,14 @@ function nameGroups(ids) {
   if (ids.length === 1) return `Group ${ids[0]}`;
   const others = ids.length > 4 ? ` and ${ids.length - 3} others` : "";
   return `Groups ${ids.slice(0, others ? 3 : 4).join(", ")}${others}`;
+}
+
+function showRankings({ largest, busiest }) {
+  const label = ({ group, name }) => name ?? `Group ${group}`;
+  setText(get("largest-text"), largest.length ? "Snapshot and log on this node." : "No data yet.");
+  showPairs(get("largest-rows"), largest.map((row) => [label(row), size(row.size)]));
+  setText(get("busiest-text"), busiest.length ? "Writes per second." : "No recent writes.");
+  showPairs(get("busiest-rows"), busiest.map((row) => [label(row), row.rate < 10 ? row.rate.toFixed(1) : number.format(row.rate)]));
 }
 
 function showWrites({ counters, time, latency }) {

@@ -1,0 +1,81 @@
+"""The rankings of groups, and the zones in the status."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+import attrs
+import trio
+from trio.testing import MockClock
+
+from tests.manager.cluster import eventually
+from tests.manager.placement.test_placement import Jobs, placing, settings, settle
+from tests.web.kit import ask
+from trioraft import PlacementConfig, ReplicatedMap
+from trioraft.cli._node import ranking_lines, status_lines
+from trioraft.manager import node_report
+from trioraft.manager.admin._report import group_rankings
+from trioraft.web._site import Site
+
+
+async def test_the_largest_and_the_busiest_groups(autojump_clock: MockClock) -> None:
+    config = PlacementConfig(objects=[ReplicatedMap], directory=[1])
+    async with placing(1, placement=lambda _: config) as cluster:
+        node = cluster.nodes[1]
+        for name in ('big"<b>', "busy", *"abcdef"):
+            group = await node.up.create_group(name, ReplicatedMap, replicas=1)
+            if name.startswith("big"):
+                await node.up.open(name, ReplicatedMap).set("k", random.randbytes(100_000))
+                await node.group(group.id).snapshot()
+        await trio.sleep(31)
+        for _ in range(80):
+            await node.up.open("busy", ReplicatedMap).set("k", 1)
+            await trio.sleep(0.5)
+        report = node_report(node.up)
+        [busiest] = report["busiest"]
+        assert busiest["name"] == "busy"
+        assert 1.8 < busiest["rate"] < 2.2
+        assert [row["name"] for row in report["largest"][:2]] == ['big"<b>', "busy"]
+        assert 'big"<b>' in "".join(ranking_lines(report))
+        metrics = ask(Site(node.up), "/metrics").body.decode()
+        assert metrics.count("trioraft_group_size_bytes{") == 5
+        assert r'name="big\"<b>"' in metrics
+
+        await cluster.stop(1)
+        await cluster.start(1)
+        await settle(cluster)
+        largest = (await group_rankings(node.up))["largest"][0]
+        assert largest["size"] == report["largest"][0]["size"] > 100_000
+        assert largest["group"] not in node.up.groups
+
+        await node.up.delete_group(largest["name"])
+        await eventually(lambda: node_report(node.up)["largest"][0]["name"] == "busy")
+
+
+def zoned(zones: str) -> Callable[[int], PlacementConfig]:
+    return lambda node_id: attrs.evolve(settings()(node_id), zone=zones[node_id - 1])
+
+
+async def test_exposed_groups_and_decommissioned_nodes(autojump_clock: MockClock) -> None:
+    async with placing(4, placement=zoned("aabc"), started=[1, 2, 3]) as cluster:
+        manager = cluster.nodes[1].up
+        await settle(cluster)
+        await manager.create_group("jobs", Jobs)
+        await settle(cluster)
+        text = "\n".join(status_lines(node_report(manager)))
+        assert "NOTE: 2 groups would not survive the loss of one zone" in text
+        assert "'jobs' (zone a)" in text
+        assert "Add a node in a third zone" in text
+
+        await cluster.start(4)
+        await eventually(lambda: node_report(manager)["groups"]["exposed"] == 0, 60)
+        await settle(cluster)
+        report = node_report(manager)
+        assert (report["problems"], report["notes"]) == ([], [])
+        assert [each["zone"] for each in report["nodes"]] == list("aabc")
+
+        await manager.decommission(2)
+        report = node_report(manager)
+        assert [each["is_decommissioned"] for each in report["nodes"]] == [0, 1, 0, 0]
+        assert "up, decommissioning  a" in "\n".join(status_lines(report))
