@@ -70,14 +70,15 @@ def test_groups(here: dict[int, str]) -> None:
     deadline = time.monotonic() + 30
     while (out := run("groups", "--troubled").out) != "no groups\n":  # a busy host delays them
         assert time.monotonic() < deadline, out
-    groups, more = run("groups", "--count", "5").out.split("\n\n")
+    groups, more, largest, *_ = run("groups", "--count", "5").out.split("\n\n")
     lines = groups.splitlines()
     assert lines[0].split() == [
         "group", "leader", "term", "voters", "learners", "committed", "problem",
     ]  # fmt: skip
     assert len(lines) == 6
     assert "1, 2, 3" in lines[1]
-    assert more == "showing the first 5 groups: --count 0 shows all\n"
+    assert more == "showing the first 5 groups: --count 0 shows all"
+    assert [line.split()[0] for line in largest.splitlines()] == ["largest", *["group"] * 5]
     rows = run("groups", "--json", "--count", "0").document["groups"]
     assert [row["group"] for row in rows] == list(range(1, 31))
 

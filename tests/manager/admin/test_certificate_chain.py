@@ -41,7 +41,9 @@ def sign(name: str, issuer: Any, hours: tuple[float, float]) -> Any:
     return key, builder.sign(signer, hashes.SHA256())
 
 
-def write_chain(directory: Path, own: Any = LONG, middle: Any = LONG, root: Any = LONG) -> TlsConfig:
+def write_chain(
+    directory: Path, own: Any = LONG, middle: Any = LONG, root: Any = LONG
+) -> TlsConfig:
     """Write a chain, and trust an unused authority of the same name that is about to expire."""
     authority = sign("root", None, root)
     intermediate = sign("intermediate", authority, middle)
@@ -88,9 +90,17 @@ async def test_expiry_is_a_metric(tmp_path: Path) -> None:
     async with opened(tls) as manager:
         lines = ask(Site(manager), "/metrics").body.decode().splitlines()
     expiry, warning = (
-        [float(line.split()[-1]) for line in lines if line.startswith(f"trioraft_certificate_{key}")]
+        [
+            float(line.split()[-1])
+            for line in lines
+            if line.startswith(f"trioraft_certificate_{key}")
+        ]
         for key in ("expiry", "warning")
     )
     own = x509.load_pem_x509_certificates(tls.certificate.read_bytes())[0]
     assert expiry[0] == own.not_valid_after_utc.timestamp()
-    assert [(end - begin) / 3600 for begin, end in zip(warning, expiry, strict=True)] == [6, 720, 720]
+    assert [(end - begin) / 3600 for begin, end in zip(warning, expiry, strict=True)] == [
+        6,
+        720,
+        720,
+    ]

@@ -12,25 +12,26 @@ from trio.testing import MockClock
 from tests.manager.cluster import eventually
 from tests.manager.placement.test_placement import Jobs, placing, settings, settle
 from tests.web.kit import ask
-from trioraft import PlacementConfig, ReplicatedMap
+from trioraft import PlacementConfig
 from trioraft.cli._node import ranking_lines, status_lines
 from trioraft.manager import node_report
 from trioraft.manager.admin._report import group_rankings
+from trioraft.objects import Map
 from trioraft.web._site import Site
 
 
 async def test_the_largest_and_the_busiest_groups(autojump_clock: MockClock) -> None:
-    config = PlacementConfig(objects=[ReplicatedMap], directory=[1])
+    config = PlacementConfig(objects=[Map], directory=[1])
     async with placing(1, placement=lambda _: config) as cluster:
         node = cluster.nodes[1]
         for name in ('big"<b>', "busy", *"abcdef"):
-            group = await node.up.create_group(name, ReplicatedMap, replicas=1)
+            group = await node.up.create_group(name, Map, replicas=1)
             if name.startswith("big"):
-                await node.up.open(name, ReplicatedMap).set("k", random.randbytes(100_000))
+                await node.up.open(name, Map).put("k", random.randbytes(100_000))
                 await node.group(group.id).snapshot()
         await trio.sleep(31)
         for _ in range(80):
-            await node.up.open("busy", ReplicatedMap).set("k", 1)
+            await node.up.open("busy", Map).put("k", 1)
             await trio.sleep(0.5)
         report = node_report(node.up)
         [busiest] = report["busiest"]

@@ -34,7 +34,7 @@ async def test_a_data_directory_in_memory(
     async with trioraft.open_manager(
         node_id=1,
         cluster_id="test",
-        storage=trioraft.WriteAheadLog(trioraft.StorageConfig(base_dir=str(tmp_path / "data"))),
+        storage=trioraft.WalStorage(trioraft.StorageConfig(base_dir=str(tmp_path / "data"))),
         transport=trioraft.MemoryTransport(trioraft.MemoryNetwork()),
     ) as manager:
         assert [each["kind"] for each in node_report(manager)["problems"]] == ["tmpfs"] * warns

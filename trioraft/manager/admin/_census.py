@@ -97,7 +97,7 @@ class Census:
         self.is_enabled: Final = given.placement is not None
         self.exposures: Final = Exposures(hosting.running)
         self.has_directory = False
-        """Whether the local directory replica has caught up once since the node started."""
+        """Whether the local directory replica is a member, and has caught up once."""
         self.lost: Mapping[GroupId, LostGroup] = {}
         self._applied = -1
         self._mine = set[GroupId]()
@@ -166,7 +166,9 @@ class Census:
             return
         group = self._hosting.opened[DIRECTORY]
         applied = group.applier.applied_index
-        if not self.has_directory and group.leader is not None and self._me in directory.nodes:
+        if group.core.is_out:
+            self.has_directory = False  # the replica no longer follows the directory
+        elif not self.has_directory and group.leader is not None and self._me in directory.nodes:
             self.has_directory = applied >= group.core.commit_index
         if applied != self._applied:
             self._applied, before = applied, self._mine

@@ -71,7 +71,7 @@ def describe_loss(group: LostGroup) -> str:
         nodes[fault].append(node_id)
     found = [fault for fault in _FAULTS if fault in nodes]
     causes = ", and ".join(_FAULTS[fault][0].format(name_nodes(nodes[fault])) for fault in found)
-    return f"its members are {name_nodes(group.nodes)}, but {causes}: {_FAULTS[found[0]][1]}"
+    return f"it is assigned to {name_nodes(group.nodes)}, but {causes}: {_FAULTS[found[0]][1]}"
 
 
 def find_missing_directory(parts: NodeParts) -> Iterator[Problem]:

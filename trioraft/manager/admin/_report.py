@@ -455,7 +455,8 @@ def _describe_unreachable(parts: NodeParts, node_id: NodeId, peer: PeerStatus) -
         title = f"Node {node_id} is not receiving this node's heartbeats"
         return title, "its messages do arrive here: check the network between the two nodes"
     title = f"Node {node_id} is unreachable"
-    if not parts.hosting.has_group_with(node_id):
+    named_groups = _placement(parts, node_id)["named_groups"]
+    if not named_groups and not parts.hosting.has_group_with(node_id):
         text = (
             "no group on this node needs it. If it is permanently gone, run: trioraft forget-node"
         )
@@ -466,7 +467,12 @@ def _describe_unreachable(parts: NodeParts, node_id: NodeId, peer: PeerStatus) -
         heard = "it has not been seen since this node started"
     else:
         heard = f"it was last seen {peer.silence:.0f} s ago"
-    return title, f"{heard}: start it, or check the network"
+    text = f"{heard}: start it, or check the network"
+    if named_groups:
+        text += (
+            f". If it is permanently gone, move its groups with `trioraft decommission {node_id}`"
+        )
+    return title, text
 
 
 def _disk_state(parts: NodeParts) -> str:

@@ -30,7 +30,7 @@ TOP: Final = 5
 _WINDOW: Final = 15.0
 """Seconds between samples. A rate covers one to two windows."""
 _FRESH: Final = 1.0
-"""Seconds for which a ranking is reused."""
+"""Seconds for which a ranking is reused, per thousand groups that it has to visit."""
 _BATCH: Final = 256
 """The number of groups measured without a pause."""
 
@@ -87,7 +87,8 @@ class GroupUsage(Instrument):
 
     def update(self) -> None:
         """Refresh the rankings. With many changed groups, a later call sees the rest of them."""
-        if trio.current_time() >= self._ranked_at + _FRESH:
+        fresh = _FRESH * max(1, len(self._hosting.running) / 1000)
+        if trio.current_time() >= self._ranked_at + fresh:
             self._measure_some(stale := self._find_stale())
             self._rank()
             if stale or self._unread:
