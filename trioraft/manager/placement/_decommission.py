@@ -85,7 +85,7 @@ class Decommissioner:
                 raise PlacementError(
                     f"node {node_id} was not decommissioned: {describe_blocked(blocked)}. Resolve"
                     " this, or pass --force (force=True): groups then lose replicas or zone safety,"
-                    " and those that still cannot move are left behind"
+                    " and those that still cannot move are left behind, even a last copy"
                 )
             await trio.sleep(_PAUSE)
         await directory.upgrade()
@@ -155,7 +155,7 @@ class Decommissioner:
                 f"node {node_id} has {'the only' if only else 'a'} replica of"
                 f" {_groups(len(names))}: {', '.join(names[:10])}{', ...' * (len(names) > 10)}."
                 f" Move them with `trioraft decommission {node_id}`, or pass --force (force=True)"
-                " to give these replicas up"
+                " to give these replicas up, even a last copy"
             )
         hosting = self._parts.hosting
         is_drained = node_id in directory.draining() or node_id not in directory.nodes
