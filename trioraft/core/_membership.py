@@ -407,8 +407,8 @@ def _on_distant_term(replica: Replica, source: Member, term: Term, now: Millis) 
     )
     text = (
         f"node {source.node_id} is in term {term} and this replica in term {replica.term}, a gap"
-        " that elections cannot explain. Replace the replica that differs from the majority:"
-        f" {step}"
+        " that elections cannot explain. Replace the replica that differs from the majority, and"
+        f" keep its files until that is done: {step}"
     )
     _record_mismatch(replica, source.node_id, text, now)
 
