@@ -14,8 +14,8 @@ from trioraft import ConfigError, PlacementConfig
 from trioraft._machine import ApplyContext
 from trioraft.manager.placement._directory import DIRECTORY, ZONES_VERSION, Directory
 from trioraft.manager.placement._exposure import exposed_groups, layout_warnings
-from trioraft.manager.placement._moves import first_moves
-from trioraft.manager.placement._plan import Planner
+from trioraft.manager.placement._moves import first_moves, start_moves
+from trioraft.manager.placement._plan import PlannedMove, Planner
 from trioraft.manager.placement._voters import choose_voters
 from trioraft.objects import Call
 from trioraft.replicated import calls_of
@@ -233,6 +233,17 @@ def test_a_safe_group_does_not_grow_halfway_into_an_unsafe_one() -> None:
     assert zoned.swaps([1, 2, 3, 4]) == []
     assert zoned.swaps() == [(None, 4), (None, 5)]
     assert first_moves(zoned.plan(zoned.labels), 1) == []
+
+
+async def test_a_groups_later_move_does_not_overtake_one_that_waits() -> None:
+    zoned = Zoned("a b c a b").fill(2, [1, 2, 3])
+    busy, other = zoned.directory.groups
+    zoned.do("move", group_id=busy, out=1, into=4, is_silent=False)
+    moves = [
+        PlannedMove(group=other, name="", out=out, into=into, reason="")
+        for out, into in ((1, 4), (2, 5))
+    ]
+    assert await start_moves(zoned.directory, moves, zoned.labels) == moves
 
 
 def test_any_node_that_dies_while_a_group_grows_is_replaced() -> None:
