@@ -77,6 +77,8 @@ class BackupHead:
     node_id: NodeId
     time: Millis
     """When the backup started, in Unix milliseconds."""
+    is_cluster_wide: bool = False
+    """Whether it was meant to hold all groups of the cluster, not those of one node or a choice."""
 
 
 @attrs.frozen
@@ -212,7 +214,8 @@ class BackupWriter:
         self._progress = _Progress() if progress is None else progress
 
     def begin(self, head: BackupHead) -> bytes:
-        body = _body(_Kind.HEAD, [head.cluster_id, head.node_id, head.time])
+        scope = [1] if head.is_cluster_wide else []
+        body = _body(_Kind.HEAD, [head.cluster_id, head.node_id, head.time, *scope])
         self._progress.whole.update(body)
         return self.prefix(_NO_GAPS) + encode_frame([body])
 
@@ -358,7 +361,7 @@ class BackupReader:
             progress.entries(entries)
             return entries
         if kind == _Kind.HEAD:
-            self.head = _open_head(_fields(body, 3))
+            self.head = _open_head(_fields(body, 3, 4))
             self.offset = _PREFIX.size
             progress.whole.update(body)
             return self.head
@@ -420,11 +423,14 @@ def _open_gaps(body: bytes) -> BackupGaps:
 
 
 def _open_head(fields: list[Any]) -> BackupHead:
-    cluster_id, node_id, time = fields
+    cluster_id, node_id, time, *scope = fields
     if type(cluster_id) is not str or not cluster_id.isprintable():
         raise WireError("the cluster id must be printable text")
     return BackupHead(
-        cluster_id, checked_number(node_id, "node id", 1), checked_number(time, "time")
+        cluster_id,
+        checked_number(node_id, "node id", 1),
+        checked_number(time, "time"),
+        is_cluster_wide=scope == [1],
     )
 
 

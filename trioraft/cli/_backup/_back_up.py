@@ -90,7 +90,9 @@ async def back_up(
         chosen = await _resolve(survey, groups)
         file = await PartFile.open(path, run_sync)
         try:
-            run = _Run(survey, Copier(survey, file, stale=stale), chosen, stale, dial is None)
+            is_cluster_wide = dial is not None and not chosen
+            copier = Copier(survey, file, stale=stale, is_cluster_wide=is_cluster_wide)
+            run = _Run(survey, copier, chosen, stale, dial is None)
             await run.copy_all(patience)
             outcome = await run.conclude()
             lists = outcome.missing, outcome.unreachable, outcome.deleted
@@ -129,7 +131,9 @@ async def _resolve(survey: Survey, groups: Sequence[GroupId | str]) -> set[Group
     where = f"the groups of {nodes(survey.connections)}"
     chosen = {*ids_of(groups, names, where)}
     for group_id in chosen:
-        if group_id in groups and not survey.sources(group_id) and not survey.failures:
+        if group_id in groups and not (
+            survey.replicas.get(group_id) or survey.denial or survey.failures
+        ):
             raise GroupNotFoundError(
                 f"group {group_id} is not on {nodes(survey.connections)}: run `trioraft groups` to"
                 " list the groups"
@@ -156,7 +160,7 @@ class _Run:
         """The state of the directory that goes into the file."""
         self._deleted = set[GroupId]()
         self._seen = set[GroupId]()
-        """The groups that any node has listed."""
+        """The named groups that nodes have listed. They count if the directory is unavailable."""
         self._listed = set[NodeId]()
         """The nodes that had listed their groups by the previous round."""
         self._absent = set[GroupId]()
@@ -198,9 +202,8 @@ class _Run:
             is_stray = directory is not None and directory.state.is_stray(group_id)
             # A node that responds late may hold groups that are not new.
             is_late = not rows.keys() <= self._listed
-            if (is_unlisted or is_stray) and (is_open or is_late):
-                self._found.add(group_id)
-        self._seen.update(survey.replicas)
+            if is_open or is_late:
+                (self._found if is_unlisted or is_stray else self._seen).add(group_id)
         self._listed = {*survey.listed}
         absent = self._found - survey.replicas.keys() - {DIRECTORY}
         if not survey.failures:
@@ -267,5 +270,9 @@ class _Run:
         return Outcome(copies, self._names, missing, unreachable, sorted(self._deleted))
 
     def _reason(self, group_id: GroupId) -> RaftError:
-        error = self._copier.errors.get(group_id)
-        return error or TransportError("away", None, "no reachable node has a replica of it")
+        if group_id in self._copier.errors:
+            return self._copier.errors[group_id]
+        text = "no reachable node has a replica of it"
+        if holders := self._survey.replicas.get(group_id, {}).keys() & self._survey.indirect.keys():
+            text = f"it is on {nodes(holders)}: {self._survey.indirect[min(holders)]}"
+        return TransportError("away", None, text)

@@ -87,9 +87,13 @@ class Contents:
         sound = {each for file in files for each in file.copies.keys() - {*file.gaps.missing}}
         needed = {each for file in files for each in file.gaps.missing} | listed.keys()
         self.missing: Final[list[GroupId]] = sorted(needed - sound - deleted)
+        silent = [{*file.gaps.unreachable} for file in files if file.head.is_cluster_wide]
         asked = {file.head.node_id for file in files}
-        silent = {node_id for file in files for node_id in file.gaps.unreachable}
-        self.unreachable: Final[list[NodeId]] = sorted(silent - asked)
+        self.unreachable: Final[list[NodeId]] = sorted(
+            set.intersection(*silent) - asked if silent else ()
+        )
+        self.is_cluster_wide: Final = bool(silent)
+        """If false, nothing records which numbered groups the cluster had."""
 
     @property
     def is_complete(self) -> bool:

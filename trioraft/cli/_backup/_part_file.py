@@ -104,13 +104,16 @@ class PartFile:
         await self.run_sync(self.file.seek, size)
 
     async def begin(self, head: BackupHead) -> None:
-        """Write the header, or check that the existing one is from the same cluster."""
+        """Write the header, or check that the existing one is of the same kind of backup."""
         known = self.reader.head
         if known is None:
             await self._write(self.writer.begin(head))
             self.reader.head = head
         elif known.cluster_id != head.cluster_id:
             text = f"it holds a partial backup of cluster {known.cluster_id!r}: choose another name"
+            raise StorageError("backup", str(self.path), text)
+        elif known.is_cluster_wide and not head.is_cluster_wide:
+            text = "it holds a partial backup of all groups: resume that, or choose another name"
             raise StorageError("backup", str(self.path), text)
 
     async def begin_group(self, copy: GroupCopy) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import TypeAlias
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from typing import Final, TypeAlias
 
 import trio
 
@@ -17,6 +17,8 @@ from .._node import read_groups
 
 Dial: TypeAlias = Callable[[NodeId, str], AbstractAsyncContextManager[Connection]]
 """Connects to the node with an id, at an address."""
+
+_RELAY_TIMEOUT: Final = 3.0
 
 
 @asynccontextmanager
@@ -49,6 +51,8 @@ class Survey:
         self._addresses: dict[NodeId, str] = {}
         self.failures: dict[NodeId, RaftError] = {}
         """The nodes that did not respond to the latest survey."""
+        self.indirect: dict[NodeId, RaftError] = {}
+        """The nodes that responded only through another node, and why. They cannot send copies."""
         self.listed = set[NodeId]()
         """The nodes that have listed their groups at least once."""
         self.denial: NotAllowedError | None = None
@@ -57,7 +61,7 @@ class Survey:
 
     async def refresh(self) -> None:
         """Ask every node that any node knows for its groups."""
-        self.failures, self.replicas = {}, defaultdict(dict)
+        self.failures, self.indirect, self.replicas = {}, {}, defaultdict(dict)
         asked = set[NodeId]()
         pending = {self.first.node_id, *self.connections}
         # NB: nodes that no live node names any more were forgotten, and are not asked again.
@@ -84,14 +88,34 @@ class Survey:
                 self.denial = error
                 return
         except RaftError as error:
-            self.failures[node_id] = error
             self.connections.pop(node_id, None)
-            return
+            relayed = await self._ask_through_first(node_id)
+            if relayed is None:
+                self.failures[node_id] = error
+                return
+            self.indirect[node_id], rows = error, relayed
         self.listed.add(node_id)
         for row in rows:
             self.replicas[row["group"]][node_id] = row
             if row.get("role") == "leader":  # other replicas may name members that have left
                 named.update(row["voters"], row["learners"])
+
+    async def _ask_through_first(self, node_id: NodeId) -> list[Report] | None:
+        """List the groups of a node that only its peers can reach, as behind a port forward."""
+        via = self.connections.get(self.first.node_id)
+        if via is None:
+            return None
+        rows = list[Report]()
+        # It fails if the node is down, or if the first node's release cannot relay.
+        with suppress(RaftError, trio.TooSlowError):
+            while True:
+                after = rows[-1]["group"] if rows else -1
+                with trio.fail_after(_RELAY_TIMEOUT):
+                    page = await via.call("relay", node_id, "groups", False, after)
+                if not page:
+                    return rows
+                rows += page
+        return None
 
     async def _connect(self, node_id: NodeId) -> Connection:
         is_first = node_id == self.first.node_id
@@ -110,7 +134,7 @@ class Survey:
         if self.denial is not None:
             return list(self.connections)
         return sorted(
-            rows,
+            rows.keys() & self.connections.keys(),
             key=lambda node_id: (
                 bool(rows[node_id].get("trouble")),
                 node_id != self.first.node_id,
