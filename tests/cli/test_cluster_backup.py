@@ -22,7 +22,7 @@ from trioraft.storage import SimulatedDisk
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 
-FOUR = (1, 2, 3, 4)
+FOUR, SIX = (1, 2, 3, 4), (2, 5, 6, 7, 8, 9)
 
 
 async def inline(function: Callable[..., Any], *arguments: Any) -> Any:
@@ -57,6 +57,7 @@ class Nodes:
                 transport=trioraft.MemoryTransport(self.network),
                 addresses={each: f"node-{each}:1" for each in self.ids},
                 placement=trioraft.PlacementConfig(objects=[Counter], directory=self.ids[:3]),
+                config=trioraft.MultiRaftConfig(heartbeat_interval=0.25, election_timeout=1.5),
                 machine_factory=lambda _: Counter(),
             ) as self.managers[node_id]:
                 task_status.started()
@@ -125,7 +126,9 @@ async def running(
         async with trio.open_nursery() as nursery:
             for node_id in nodes.ids:
                 await nursery.start(nodes.serve, node_id)
-            await trio.sleep(5)
+            while len(nodes.any.get_group(DIRECTORY).machine.nodes) < len(nodes.ids):
+                await trio.sleep(0.5)
+            await trio.sleep(1)
             yield nodes
             nursery.cancel_scope.cancel()
 
@@ -148,7 +151,10 @@ async def tenants(nodes: Nodes, count: int = 6) -> dict[str, int]:
     return values
 
 
-@pytest.mark.parametrize("ids", [(9,), (7, 8), FOUR, (2, 5, 6, 7, 8, 9)])
+@pytest.mark.parametrize(
+    "ids",
+    [(7, 8), *(pytest.param(each, marks=pytest.mark.slow) for each in [(9,), FOUR, SIX])],
+)
 async def test_a_restore_onto_other_nodes(
     tmp_path: Path, ids: tuple[int, ...], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -235,6 +241,7 @@ async def test_a_group_that_leaves_all_its_nodes_meanwhile(tmp_path: Path) -> No
         assert await new.any.open(7, Counter).add(0) == 70
 
 
+@pytest.mark.slow
 async def test_the_first_node_dies_in_the_middle_of_a_group(tmp_path: Path) -> None:
     async with running(FOUR) as old:
         values, pieces = await tenants(old), []
@@ -281,6 +288,7 @@ async def test_an_unreachable_node_makes_a_backup_incomplete(tmp_path: Path) -> 
         assert await new.any.open(7, Counter).add(0) == 70
 
 
+@pytest.mark.slow
 async def test_without_a_majority_only_a_stale_backup_has_the_groups(tmp_path: Path) -> None:
     async with running((1, 2, 3)) as old:
         values = await tenants(old, 12)
@@ -298,6 +306,7 @@ async def test_without_a_majority_only_a_stale_backup_has_the_groups(tmp_path: P
         assert await new.values() == values
 
 
+@pytest.mark.slow
 async def test_the_files_of_single_nodes_are_checked_against_the_directory(tmp_path: Path) -> None:
     paths = [tmp_path / "1", tmp_path / "2"]
     async with running(FOUR) as old:
@@ -348,13 +357,14 @@ async def test_separate_groups_with_one_id_are_reported(tmp_path: Path) -> None:
 async def test_nodes_that_only_their_peers_can_reach(tmp_path: Path) -> None:
     async with running((1, 2, 3)) as old:
         await tenants(old, 1)
+        await old.add(7, 70, {3})
         old.hidden = {2, 3}
         assert (await old.back_up(tmp_path / "backup")).is_complete
-        await old.add(7, 70, {3})
-        outcome = await old.back_up(tmp_path / "more", patience=1)
-    assert "it is on node 3: nowhere:1 cannot be reached" in str(outcome.missing[7])
+    async with restored([tmp_path / "backup"], (5,)) as new:
+        assert await new.any.open(7, Counter).add(0) == 70
 
 
+@pytest.mark.slow
 async def test_chosen_groups_and_members(tmp_path: Path) -> None:
     path = tmp_path / "backup"
     async with running((1, 2, 3)) as old:
@@ -369,4 +379,6 @@ async def test_chosen_groups_and_members(tmp_path: Path) -> None:
         assert [7 in each.group_ids for each in new.managers.values()] == [False, True]
     for members, text in (({7: [9]}, "no directory for node 9"), ({8: [5]}, "8 is not a numbered")):
         with pytest.raises(RefusedError, match=text):
-            await make_cluster(await read_contents([path], inline), {5: str(tmp_path / "5")}, members=members)
+            await make_cluster(
+                await read_contents([path], inline), {5: str(tmp_path / "5")}, members=members
+            )

@@ -270,9 +270,5 @@ class _Run:
         return Outcome(copies, self._names, missing, unreachable, sorted(self._deleted))
 
     def _reason(self, group_id: GroupId) -> RaftError:
-        if group_id in self._copier.errors:
-            return self._copier.errors[group_id]
-        text = "no reachable node has a replica of it"
-        if holders := self._survey.replicas.get(group_id, {}).keys() & self._survey.indirect.keys():
-            text = f"it is on {nodes(holders)}: {self._survey.indirect[min(holders)]}"
-        return TransportError("away", None, text)
+        error = self._copier.errors.get(group_id)
+        return error or TransportError("away", None, "no reachable node has a replica of it")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from typing import Final, TypeAlias
+from functools import partial
+from typing import Final, TypeAlias, cast
 
 import trio
 
@@ -37,6 +38,19 @@ async def open_tasks() -> AsyncIterator[trio.Nursery]:
         raise error from error.__cause__  # noqa: ASYNC123  # callers expect a plain error
 
 
+class _Relayed:
+    """Stands in for a connection, and calls a node through another."""
+
+    def __init__(self, via: Connection, node_id: NodeId) -> None:
+        self._via = via
+        self.call = partial(via.call, "relay", node_id)
+        self.stream = partial(via.stream, "relay", node_id)
+
+    @property
+    def has_ended(self) -> bool:
+        return self._via.has_ended
+
+
 class Survey:
     """The connections to a cluster's nodes, and their latest lists of groups.
 
@@ -51,8 +65,6 @@ class Survey:
         self._addresses: dict[NodeId, str] = {}
         self.failures: dict[NodeId, RaftError] = {}
         """The nodes that did not respond to the latest survey."""
-        self.indirect: dict[NodeId, RaftError] = {}
-        """The nodes that responded only through another node, and why. They cannot send copies."""
         self.listed = set[NodeId]()
         """The nodes that have listed their groups at least once."""
         self.denial: NotAllowedError | None = None
@@ -61,7 +73,7 @@ class Survey:
 
     async def refresh(self) -> None:
         """Ask every node that any node knows for its groups."""
-        self.failures, self.indirect, self.replicas = {}, {}, defaultdict(dict)
+        self.failures, self.replicas = {}, defaultdict(dict)
         asked = set[NodeId]()
         pending = {self.first.node_id, *self.connections}
         # NB: nodes that no live node names any more were forgotten, and are not asked again.
@@ -89,35 +101,28 @@ class Survey:
                 return
         except RaftError as error:
             self.connections.pop(node_id, None)
-            relayed = await self._ask_through_first(node_id)
-            if relayed is None:
-                self.failures[node_id] = error
-                return
-            self.indirect[node_id], rows = error, relayed
+            self.failures[node_id] = error
+            return
         self.listed.add(node_id)
         for row in rows:
             self.replicas[row["group"]][node_id] = row
             if row.get("role") == "leader":  # other replicas may name members that have left
                 named.update(row["voters"], row["learners"])
 
-    async def _ask_through_first(self, node_id: NodeId) -> list[Report] | None:
-        """List the groups of a node that only its peers can reach, as behind a port forward."""
-        via = self.connections.get(self.first.node_id)
-        if via is None:
-            return None
-        rows = list[Report]()
-        # It fails if the node is down, or if the first node's release cannot relay.
-        with suppress(RaftError, trio.TooSlowError):
-            while True:
-                after = rows[-1]["group"] if rows else -1
-                with trio.fail_after(_RELAY_TIMEOUT):
-                    page = await via.call("relay", node_id, "groups", False, after)
-                if not page:
-                    return rows
-                rows += page
-        return None
-
     async def _connect(self, node_id: NodeId) -> Connection:
+        """Connect directly or, as behind a port forward, through the first node."""
+        try:
+            return await self._connect_directly(node_id)
+        except RaftError:
+            if (via := self.connections.get(self.first.node_id)) and via.node_id != node_id:
+                relayed = cast(Connection, _Relayed(via, node_id))
+                # This fails if the node is down, or if the first node's release cannot relay.
+                with suppress(RaftError), trio.move_on_after(_RELAY_TIMEOUT):
+                    await relayed.call("nodes")
+                    return relayed
+            raise
+
+    async def _connect_directly(self, node_id: NodeId) -> Connection:
         is_first = node_id == self.first.node_id
         if is_first and not self.first.has_ended:
             return self.first
@@ -134,7 +139,7 @@ class Survey:
         if self.denial is not None:
             return list(self.connections)
         return sorted(
-            rows.keys() & self.connections.keys(),
+            rows,
             key=lambda node_id: (
                 bool(rows[node_id].get("trouble")),
                 node_id != self.first.node_id,

@@ -1,0 +1,72 @@
+"""Backups of nodes of 39edcf2, made by its command and by today's, restored onto other nodes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import trio
+
+import trioraft as tr
+from tests.cli.kit import run
+from trioraft.objects import Counter
+
+from .releases import command, environment
+
+pytestmark = pytest.mark.processes
+
+
+async def values_in(directory: Path) -> dict[str, int]:
+    with trio.fail_after(60):
+        async with tr.open_manager(
+            node_id=7,
+            cluster_id="new",
+            storage=tr.WalStorage(tr.StorageConfig(base_dir=directory)),
+            transport=tr.MemoryTransport(tr.MemoryNetwork()),
+            config=tr.MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.2),
+            placement=tr.PlacementConfig(objects=[Counter], directory=[7]),
+        ) as node:
+            names = [group.name for group in await node.list_groups()]
+            return {name: await node.open(name, Counter).add(0) for name in names}
+
+
+def test_old_nodes_and_old_files(release: Callable[[str], Path], tmp_path: Path) -> None:
+    checkout = release("39edcf2")
+
+    def old(*words: str | Path) -> int:
+        program = [sys.executable, "-m", "trioraft", *words]
+        done = subprocess.run(
+            program, cwd=checkout, env=environment(checkout), timeout=60, check=False
+        )
+        return done.returncode
+
+    whole, parts = tmp_path / "whole", [tmp_path / "first", tmp_path / "second"]
+    with subprocess.Popen(
+        command("tenants", tmp_path / "old"),
+        env=environment(checkout),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    ) as nodes:
+        try:
+            addresses = json.loads(nodes.stdout.readline())
+            made = run("backup", addresses[3], whole, "--json")
+            assert (made.code, len(made.document["groups"])) == (0, 5), made
+            for address, part in zip(addresses, parts, strict=False):
+                assert old("backup", address, part) == 0
+        finally:
+            nodes.kill()
+
+    verified = run("backup", "--verify", parts[0], "--json")
+    assert verified.code == 1
+    [lacking] = verified.document["missing"]
+    rejected = run("restore", parts[0], "--into", f"7={tmp_path / 'none'}")
+    assert (rejected.code, f"it lacks group {lacking['name']!r}" in rejected.err) == (1, True)
+    for name, files in (("from-whole", [whole]), ("from-parts", parts)):
+        assert run("backup", "--verify", *files).code == 0
+        assert run("restore", *files, "--cluster=new", f"--into=7={tmp_path / name}").code == 0
+        assert trio.run(values_in, tmp_path / name) == {f"tenant-{n}": n + 1 for n in range(4)}
+    assert old("restore", whole, "--into", f"1={tmp_path / 'by-old'}") == 0
