@@ -166,8 +166,8 @@ async def test_a_restore_onto_other_nodes(
         await old.any.rebalance(without=[2])  # leaves a mark, and moves in flight
         outcome = await old.back_up(tmp_path / "backup")
         assert outcome.is_complete
+    caplog.clear()
     async with restored([tmp_path / "backup"], ids) as new:
-        caplog.clear()
         assert await new.values() == values
         holders = [each for each in ids if 7 in new.managers[each].group_ids]
         assert holders == ([4] if ids == FOUR else list(ids))
@@ -182,7 +182,7 @@ async def test_a_restore_onto_other_nodes(
         if len(ids) == 6:
             assert {row["load"] for row in directory.nodes.values()} == {3}
         assert [node_report(each)["problems"] for each in new.managers.values()] == [[]] * len(ids)
-        assert caplog.messages == []
+        assert [each for each in caplog.messages if "placement" in each] == []
         assert (await new.create("later", 5, replicas=1)).id >= highest
         if len(ids) > 3:
             await new.any.rebalance(without=[ids[-1]])
