@@ -68,7 +68,7 @@ async def back_up_groups(options: Namespace) -> int:
         print_error(f"group {_label(group_id, names)} is not in the backup: {error}")
     for node_id, error in outcome.unreachable.items():
         text = f"node {node_id} is unreachable, and may hold groups that the backup lacks"
-        print_error(f"{text}: {error}")
+        print_error(f"{text}: {error}. Start it or, if it is gone for good, run forget-node")
     lines = [
         *(_line(copy, names) for copy in outcome.copies),
         *_deleted(outcome.deleted, names),
@@ -104,10 +104,16 @@ async def verify_files(options: Namespace) -> int:
         *_deleted(contents.deleted, names),
         *map(_summary, options.verify, contents.files),
         *_unnamed(contents),
-        "All checksums match, and no group is missing."
-        if contents.is_complete
-        else f"INCOMPLETE: it lacks {lacks(contents.missing, contents.unreachable, names)}",
     ]
+    if not contents.is_complete:
+        lines.append(f"INCOMPLETE: it lacks {lacks(contents.missing, contents.unreachable, names)}")
+    elif contents.is_cluster_wide:
+        lines.append("All checksums match, and no group is missing.")
+    else:
+        lines.append(
+            "All checksums match. The backup is of single nodes or chosen groups, so the cluster"
+            " may have had other groups."
+        )
     document = {
         "files": [
             {"file": name, "bytes": file.size, "time": file.head.time / 1000}
@@ -115,6 +121,7 @@ async def verify_files(options: Namespace) -> int:
         ],
         "cluster_id": contents.cluster_id,
         "complete": contents.is_complete,
+        "cluster_wide": contents.is_cluster_wide,
         "groups": [_row(copy, names) for copy in contents.copies],
         "missing": [{"group": each, "name": names.get(each)} for each in contents.missing],
         "unreachable": [{"node": node_id} for node_id in contents.unreachable],
