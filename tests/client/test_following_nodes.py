@@ -90,6 +90,23 @@ async def test_a_client_leaves_a_node_that_is_lost(autojump_clock, fault):
             assert (changes, trio.current_time() - started < 12) == ([1], True)
 
 
+async def test_a_watch_does_not_wait_on_a_replica_that_is_cut_off(autojump_clock, nursery):
+    cluster = Cluster(nursery, machine=Map)
+    await cluster.start()
+    leader = await cluster.leader()
+    lost, other = {*cluster.node_ids} - {leader.node_id}
+    async with Balancer(cluster, lost, other).connect() as client:
+        store = client.open(1, Map)
+        watch = store.watch(after=await store.put("a", 0))
+        with trio.move_on_after(1):
+            await anext(watch)
+        for node_id in (leader.node_id, other):
+            cluster.network.cut(lost, node_id)
+        await leader.up.open(1, Map).put("a", 1)
+        change, seconds = await timed(anext(watch))
+        assert (change.value, seconds < 4) == (1, True)
+
+
 async def test_an_idle_client_outlives_all_its_seeds(autojump_clock, nursery):
     cluster = Cluster(nursery, nodes=6, members={1, 2, 3}, machine=Till, config=CALM)
     for node_id in (1, 2, 3):

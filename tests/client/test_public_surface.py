@@ -15,6 +15,11 @@ from trioraft.objects import Counter
 def test_cluster_defines_only_what_users_call() -> None:
     own = {name for name in vars(trioraft.Cluster) if not name.startswith("_")}
     assert own == {
+        "create_sharded_map",
+        "open_sharded_map",
+        "delete_sharded_map",
+        "decommission",
+        "cancel_decommission",
         *("open", "tail", "plan", "rebalance", "list_groups"),
         *("create_group", "find_group", "resize_group", "delete_group"),
     }
