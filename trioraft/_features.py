@@ -9,7 +9,7 @@ level  adds
 =====  =============================================================================================
 0      the behavior of releases that announce no level
 1      client session owners, quotas, and the current rules of `ReplicatedDatabase`
-2      typed values in calls, results and snapshots
+2      typed values in calls, results and snapshots; logs that continue above a token floor
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.
