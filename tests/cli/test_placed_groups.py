@@ -58,7 +58,7 @@ def test_groups_are_created_found_moved_and_deleted(
         while run("groups").code and time.monotonic() < deadline:
             time.sleep(0.2)
         assert trio.run(finish) == 2, "all nodes were killed, and have opened the group again"
-        titles, *rows = run("groups").out.splitlines()
+        titles, *rows = run("groups").out.split("\n\n")[0].splitlines()
         assert titles.split()[:2] == ["name", "group"]
         assert {row.split()[0] for row in rows} == {"directory", "jobs"}
         assert run("plan").out == "nothing to move\n"
