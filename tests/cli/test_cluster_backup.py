@@ -174,7 +174,8 @@ async def test_a_restore_onto_other_nodes(
         assert await new.managers[holders[0]].open(7, Counter).add(0) == 70
         directory = new.any.get_group(DIRECTORY).machine
         assert directory.nodes.keys() == {*ids}
-        assert not (directory.leaving or directory.changing or any(directory.todo.values()))
+        assert (directory.leaving, directory.changing) == ([], {})
+        assert not any(directory.todo.values())
         for group in await new.any.list_groups():
             assert (group.replicas, len(group.nodes)) == (3, min(3, len(ids)))
             on_disk = [each for each in ids if group.id in new.managers[each].group_ids]
@@ -205,7 +206,10 @@ async def test_groups_that_are_created_and_deleted_meanwhile(tmp_path: Path, see
                 await old.any.delete_group(doomed.pop(chance.randrange(len(doomed))))
                 await trio.sleep(chance.uniform(0, 0.2))
 
-        old.on_piece = lambda *_: trio.sleep(chance.uniform(0, 0.1))
+        async def delay(*_: int) -> None:
+            await trio.sleep(chance.uniform(0, 0.1))
+
+        old.on_piece = delay
         async with trio.open_nursery() as nursery:
             nursery.start_soon(churn)
             outcome = await old.back_up(tmp_path / "backup")
@@ -268,6 +272,7 @@ async def test_an_unreachable_node_makes_a_backup_incomplete(tmp_path: Path) -> 
         [dead] = lone.nodes
         await old.add(7, 70, {dead})
         await old.back_up(tmp_path / "local", dead, local=True)
+        await old.back_up(tmp_path / "chosen", dead, groups=["lone"])
         old.kill(dead)
         await trio.sleep(5)
         outcome = await old.back_up(path, old.any.node_id, patience=2)
@@ -280,6 +285,8 @@ async def test_an_unreachable_node_makes_a_backup_incomplete(tmp_path: Path) -> 
     with pytest.raises(RefusedError, match=gap):
         await make_cluster(await read_contents([path], inline), {1: str(tmp_path / "new")})
     assert not (tmp_path / "new").exists()
+    partly = await read_contents([path, tmp_path / "chosen"], inline)
+    assert (partly.missing, partly.unreachable) == ([], [dead])
     async with restored([path], (5,), incomplete=True) as new:
         assert await new.values() == values
         await new.create("lone", 2, replicas=1)
@@ -337,7 +344,7 @@ async def test_a_resumed_backup_has_the_groups_of_its_last_run(tmp_path: Path) -
         path.rename(tmp_path / "backup.part")
         await old.any.delete_group("gone")
         await old.create("late", 3, replicas=1)
-        with pytest.raises(trioraft.StorageError, match="a partial backup of all groups"):
+        with pytest.raises(trioraft.StorageError, match="a partial backup of the whole cluster"):
             await old.back_up(path, groups=["late"])
         assert (await old.back_up(path)).is_complete
     async with restored([path], (5,)) as new:

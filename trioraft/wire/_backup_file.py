@@ -77,8 +77,10 @@ class BackupHead:
     node_id: NodeId
     time: Millis
     """When the backup started, in Unix milliseconds."""
-    is_cluster_wide: bool = False
-    """Whether it was meant to hold all groups of the cluster, not those of one node or a choice."""
+    scope: str = "node"
+    """Which groups it was meant to hold: all of the ``node`` or of the ``cluster``, or ``chosen``
+    ones. Earlier releases do not record this.
+    """
 
 
 @attrs.frozen
@@ -214,7 +216,7 @@ class BackupWriter:
         self._progress = _Progress() if progress is None else progress
 
     def begin(self, head: BackupHead) -> bytes:
-        scope = [1] if head.is_cluster_wide else []
+        scope = [] if head.scope == "node" else [head.scope]
         body = _body(_Kind.HEAD, [head.cluster_id, head.node_id, head.time, *scope])
         self._progress.whole.update(body)
         return self.prefix(_NO_GAPS) + encode_frame([body])
@@ -426,11 +428,13 @@ def _open_head(fields: list[Any]) -> BackupHead:
     cluster_id, node_id, time, *scope = fields
     if type(cluster_id) is not str or not cluster_id.isprintable():
         raise WireError("the cluster id must be printable text")
+    if scope not in ([], ["cluster"], ["chosen"]):
+        raise WireError("the header has an unknown scope")
     return BackupHead(
         cluster_id,
         checked_number(node_id, "node id", 1),
         checked_number(time, "time"),
-        is_cluster_wide=scope == [1],
+        *scope,
     )
 
 

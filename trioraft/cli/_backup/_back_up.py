@@ -90,8 +90,8 @@ async def back_up(
         chosen = await _resolve(survey, groups)
         file = await PartFile.open(path, run_sync)
         try:
-            is_cluster_wide = dial is not None and not chosen
-            copier = Copier(survey, file, stale=stale, is_cluster_wide=is_cluster_wide)
+            scope = "chosen" if chosen else "node" if dial is None else "cluster"
+            copier = Copier(survey, file, stale=stale, scope=scope)
             run = _Run(survey, copier, chosen, stale, dial is None)
             await run.copy_all(patience)
             outcome = await run.conclude()

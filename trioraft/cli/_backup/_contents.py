@@ -87,8 +87,10 @@ class Contents:
         sound = {each for file in files for each in file.copies.keys() - {*file.gaps.missing}}
         needed = {each for file in files for each in file.gaps.missing} | listed.keys()
         self.missing: Final[list[GroupId]] = sorted(needed - sound - deleted)
-        silent = [{*file.gaps.unreachable} for file in files if file.head.is_cluster_wide]
-        asked = {file.head.node_id for file in files}
+        # NB: a resumed backup has the header of its first run, whose scope may be narrower.
+        wide = [file for file in files if file.head.scope == "cluster" or file.gaps.unreachable]
+        silent = [{*file.gaps.unreachable} for file in wide]
+        asked = {f.head.node_id for f in files if f.head.scope == "node" and f not in wide}
         self.unreachable: Final[list[NodeId]] = sorted(
             set.intersection(*silent) - asked if silent else ()
         )

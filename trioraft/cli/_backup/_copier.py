@@ -76,11 +76,9 @@ class _FatalError(Exception):
 class Copier:
     """Copies groups, and records the outcome for each."""
 
-    def __init__(
-        self, survey: Survey, file: PartFile, *, stale: bool, is_cluster_wide: bool
-    ) -> None:
+    def __init__(self, survey: Survey, file: PartFile, *, stale: bool, scope: str) -> None:
         self._survey, self._file, self._stale = survey, file, stale
-        self._is_cluster_wide = is_cluster_wide
+        self._scope = scope
         self._writing = trio.Lock()
         self._unable = defaultdict[GroupId, set[NodeId]](set)
         """The replicas that failed in a way that a retry would not change."""
@@ -218,7 +216,7 @@ class Copier:
             at, key = EntryId(term, index), GroupKey(group_id, head["incarnation"])
             copy = GroupCopy(key, at, head["size"], at, index, term, head.get("class", ""))
             source = BackupHead(
-                head["cluster"], self._survey.first.node_id, head["time"], self._is_cluster_wide
+                head["cluster"], self._survey.first.node_id, head["time"], self._scope
             )
             await take(_Offer(source, copy, head["offset"], pieces))
 

@@ -112,8 +112,8 @@ class PartFile:
         elif known.cluster_id != head.cluster_id:
             text = f"it holds a partial backup of cluster {known.cluster_id!r}: choose another name"
             raise StorageError("backup", str(self.path), text)
-        elif known.is_cluster_wide and not head.is_cluster_wide:
-            text = "it holds a partial backup of all groups: resume that, or choose another name"
+        elif head.scope not in (known.scope, "cluster") and known.scope != "chosen":
+            text = f"it holds a partial backup of the whole {known.scope}: choose another name"
             raise StorageError("backup", str(self.path), text)
 
     async def begin_group(self, copy: GroupCopy) -> None:

@@ -33,9 +33,11 @@ async def open_tasks() -> AsyncIterator[trio.Nursery]:
         if errors is None or others is not None:
             raise
         error: Exception = errors
-        while isinstance(error, ExceptionGroup):
-            error = error.exceptions[0]
-        raise error from error.__cause__  # noqa: ASYNC123  # callers expect a plain error
+    else:
+        return
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    raise error
 
 
 class _Relayed:
