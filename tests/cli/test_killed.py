@@ -98,23 +98,24 @@ def test_a_killed_recovery_resumes(tmp_path: Path) -> None:
         return make_node(tmp_path / name, 1, log, snapshot=EntryId(1, 20), start=EntryId(1, 20))
 
     whole = home("whole")
-    total = steps_of("recover", whole, "--as-only-voter", "--yes")
+    options = "--as-only-voter", "--yes", "--token-floor", "1000"
+    total = steps_of("recover", whole, *options)
     refused = 0
     for number in some_of(total, 2, 5, 7):
         killed = home(str(number))
-        ran = run_until(number, "recover", killed, "--as-only-voter", "--yes")
+        ran = run_until(number, "recover", killed, *options)
         assert ran.returncode == -9
         if (killed / "unfinished" / "copies").exists():
             refused += 1
             assert "a recovery or a restore of this directory was interrupted" in (
                 run("inspect", killed).out
             )
-        again = run("recover", killed, "--as-only-voter", "--yes")
+        again = run("recover", killed, *options)
         assert (again.code, again.err) == (0, "")
         [group] = run("inspect", killed, "--json").document["groups"]
         assert group["incarnation"] >= 1 << 31
-        assert group["last"] == {"index": 30, "term": 1}
-        assert group["snapshot"] == {"index": 20, "term": 1}
+        assert group["snapshot"] == {"index": 1001, "term": 1}
+        assert group["last"] == {"index": 1001 + 10 + 2, "term": 1}
         assert run("fsck", killed).code == 0
     assert refused
 

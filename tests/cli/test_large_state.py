@@ -125,10 +125,10 @@ def make_large(path: Path) -> None:
 def test_a_large_state_takes_little_memory(tmp_path: Path) -> None:
     home = tmp_path / "home"
     make_large(home)
-    measured("recover", home, "--as-only-voter", "--yes")
+    measured("recover", home, "--as-only-voter", "--yes", "--token-floor", "1000")
     [group] = run("inspect", home, "--json").document["groups"]
-    assert group["snapshot"] == {"index": 5, "term": 1}
-    assert group["last"] == {"index": 9, "term": 1}
+    assert group["snapshot"] == {"index": 1001, "term": 1}
+    assert group["last"] == {"index": 1001 + 4 + 2, "term": 1}
     with subprocess.Popen(
         [sys.executable, "-c", NODE, str(home), str(STATE_MIB)],
         stdin=subprocess.PIPE,

@@ -119,6 +119,7 @@ async def take_tokens(manager: trioraft.MultiRaftManager) -> list[int]:
     return tokens + [await each.take() for each in tickets]
 
 
+@pytest.mark.slow
 def test_tokens_rise_with_each_recovery_of_the_same_data(tmp_path: Path) -> None:
     async def again(manager: trioraft.MultiRaftManager) -> list[int]:
         await reopen(manager, KINDS)
@@ -134,7 +135,7 @@ def test_tokens_rise_with_each_recovery_of_the_same_data(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-@pytest.mark.parametrize("kind", [Tickets, StoredTickets])
+@pytest.mark.parametrize("kind", [pytest.param(Tickets, marks=pytest.mark.slow), StoredTickets])
 def test_the_old_log_is_applied_once_under_its_old_indexes(
     tmp_path: Path, kind: Any, has_snapshot: bool
 ) -> None:

@@ -167,7 +167,7 @@ class Applier:
         self.uses = 0
         """Counts commands, queries and restores. The state cannot change while this does not."""
 
-    def begin(self, applied: Index, snapshot: EntryId | None, last: Index) -> None:
+    def begin(self, applied: Index, snapshot: EntryId | None, last: Index = 0) -> None:
         """Set the initial state: everything up to `applied`, once `snapshot` is restored. The log
         ends at `last`.
         """
