@@ -569,7 +569,6 @@ class Placement:
             not is_in_order
             or self._config.replace_after is not None
             or directory.is_balancing
-            or directory.has_labels()  # a zone that comes back writes no entry
             or not directory.draining().isdisjoint(directory.nodes)
         )
 
