@@ -234,6 +234,15 @@ def upgrade(session: nox.Session) -> None:
 
 
 @nox.session
+def lifecycle(session: nox.Session) -> None:
+    """Grow, shrink, upgrade, back up and restore a cluster under load: with 200 groups on real
+    nodes, and for 50 seeds in virtual time. ``-- --only virtual`` selects one of the two.
+    """
+    install(session, "test")
+    session.run("python", "-m", "tests.tools.lifecycle", *session.posargs, **GRACEFUL_STOP)
+
+
+@nox.session
 def torture(session: nox.Session) -> None:
     """Inject faults into real nodes, and check every result: ``nox -s torture -- --minutes 20``.
     Writes ``torture.html``.

@@ -1,0 +1,245 @@
+"""Runs the scenario in virtual time, with simulated disks, an in-memory network and random faults.
+
+The operator's commands are those of the CLI, run in this process. A fault may make one fail, and it
+is then run again. The clients get no such allowance. A seed replays exactly.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import random
+import shlex
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from contextvars import ContextVar
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+from unittest.mock import patch
+
+import attrs
+import trio
+import trio.testing
+
+import trioraft
+from trioraft.cli._main import _parser
+from trioraft.cli._output import CommandError
+from trioraft.client import connect_node
+from trioraft.manager import why_not_ready
+from trioraft.objects import Counter as CounterObject, Election, Lock, Map, Queue, Set, _lock
+from trioraft.storage import RealDisk, SimulatedDisk
+from trioraft.testing.cluster._world import _own_modules, _replace, virtual_world
+from trioraft.transport import MemoryNetwork, MemoryTransport
+
+from . import shop_v1, shop_v2
+from .faults import SYNC_SECONDS, Faults
+from .kinds import object_names
+from .ledger import ScenarioError, require
+from .load import Load
+from .site import Node, Site
+from .steps import Figures, Scenario
+
+GROUPS: Final = 12
+ATTEMPTS_MAX: Final = 20
+TIMING: Final = trioraft.MultiRaftConfig(heartbeat_interval=1, election_timeout=4)
+"""Slow timers, so that virtual time costs little real time."""
+
+_output: ContextVar[io.StringIO] = ContextVar("output")
+
+
+@attrs.define(eq=False)
+class Host:
+    disk: SimulatedDisk
+    manager: trioraft.MultiRaftManager | None = None
+    power: trio.CancelScope = attrs.Factory(trio.CancelScope)
+    """Cancelled by a power cut."""
+    back_at: float = 0.0
+    """When the power returns."""
+    stopping: trio.Event = attrs.Factory(trio.Event)
+    stopped: trio.Event = attrs.Factory(trio.Event)
+
+
+class Virtual(Site):
+    step_seconds = 1200
+
+    def __init__(self, directory: Path, nursery: trio.Nursery, seed: int) -> None:
+        super().__init__(directory, nursery)
+        self.network = MemoryNetwork(random.Random(f"{seed}/network"))
+        self.hosts: dict[int, Host] = {}
+        """The hosts whose node should be running."""
+        self.events = Counter[str]()
+        self._seed, self._cluster_id, self._parser = seed, "", _parser()
+        self._disks: dict[int, SimulatedDisk] = {}
+
+    def address_of(self, node_id: int) -> str:
+        return f"node-{node_id}:1"
+
+    async def prepare(self, cluster_id: str, node_ids: tuple[int, ...]) -> None:
+        self._cluster_id = cluster_id
+        for node_id in node_ids:
+            disk = SimulatedDisk(random.Random(f"{self._seed}/disk {node_id}"))
+            await _copy(self.data_of(node_id), disk)
+            disk.sync_seconds, self._disks[node_id] = SYNC_SECONDS, disk
+
+    async def start(self, node: Node) -> None:
+        host = self.hosts[node.id] = Host(self._disks[node.id])
+        self.nursery.start_soon(self._supervise, node, host)
+        while host.manager is None:  # noqa: ASYNC110  # it may start several times
+            await trio.sleep(0.1)
+
+    async def _supervise(self, node: Node, host: Host) -> None:
+        """Restart a node after each power cut, until the operator stops it."""
+        while not host.stopping.is_set():
+            with trio.CancelScope() as host.power:
+                async with self._open(node, host.disk) as host.manager:
+                    await host.stopping.wait()
+            host.manager = None
+            with trio.move_on_at(host.back_at):
+                await host.stopping.wait()
+        host.stopped.set()
+
+    def _open(self, node: Node, disk: SimulatedDisk) -> Any:
+        classes = [each for each in node.shop.OBJECTS if each is not node.shop.Orders]
+        known = node.initial if node.contact is None else (node.id,)
+        return trioraft.open_manager(
+            node_id=node.id,
+            cluster_id=node.cluster_id,
+            storage=trioraft.WalStorage(
+                trioraft.StorageConfig(base_dir="/data"), disk=disk.mount()
+            ),
+            transport=MemoryTransport(self.network),
+            addresses={each: self.address_of(each) for each in known},
+            config=TIMING,
+            group_config=trioraft.GroupConfig(snapshot_entries=20, keep_entries=5),
+            placement=trioraft.PlacementConfig(
+                objects=[Map, Set, CounterObject, Lock, Election, Queue, *classes],
+                zone=node.zone,
+                **({"directory": node.initial} if node.contact is None else {}),
+            ),
+            **({} if node.contact is None else {"join": self.address_of(node.contact)}),
+        )
+
+    async def wait_ready(self, node_id: int) -> None:
+        host = self.hosts[node_id]
+        while host.manager is None or why_not_ready(host.manager):  # noqa: ASYNC110  # a health check
+            await trio.sleep(0.5)
+
+    async def stop(self, node_id: int) -> None:
+        self.hosts[node_id].stopping.set()
+        await self.hosts[node_id].stopped.wait()
+        del self.hosts[node_id]
+
+    async def kill(self, node_id: int) -> None:
+        self.cut_power(node_id, 0)
+        await self.stop(node_id)
+
+    def cut_power(self, node_id: int, seconds: float) -> None:
+        host = self.hosts[node_id]
+        self.network.kill(node_id)
+        self.events["unsynced changes at power cuts"] += host.disk.crash()
+        host.power.cancel()
+        host.manager, host.back_at = None, trio.current_time() + seconds
+
+    async def trioraft(self, *words: object, is_online: bool = True) -> Any:
+        command = [*map(str, words), "--json"]
+        command += ["--insecure", "--cluster", self._cluster_id] * is_online
+        for _ in range(ATTEMPTS_MAX if is_online else 1):
+            options, output = self._parser.parse_args(command), io.StringIO()
+            _output.set(output)
+            try:
+                if await options.run(options) == 0:
+                    text = output.getvalue()
+                    return json.JSONDecoder().raw_decode(text, text.index("{"))[0]
+            except (trioraft.RaftError, CommandError) as error:
+                output.write(repr(error))
+            self.events[f"repeated `{command[0]}`"] += 1
+            if command[0] == "backup" and is_online:
+                await trio.Path(command[2]).unlink(missing_ok=True)  # an incomplete one
+            await trio.sleep(3)
+        raise ScenarioError(f"`trioraft {shlex.join(command)}` failed: {output.getvalue()[-2000:]}")
+
+    def client_options(self, name: str, node_ids: tuple[int, ...]) -> dict[str, Any]:
+        return {
+            "addresses": [*map(self.address_of, node_ids)],
+            "cluster_id": self._cluster_id,
+            "network": self.network,
+            "wait": 60,
+            "patience": 120,
+        }
+
+    def clients(self, load: Load, options: dict[str, Any]) -> list[Any]:
+        """Threads cannot run in virtual time, so all three use Trio."""
+        shops = {"first": shop_v2, "second": shop_v2, "old": shop_v1}
+        return [partial(load.run_trio, options, name, shop) for name, shop in shops.items()]
+
+
+async def _copy(directory: Path, disk: SimulatedDisk) -> None:
+    """Put a restored directory, if there is one, on a simulated disk."""
+    mount = disk.mount()
+    for folder, _, names in sorted(os.walk(directory)):
+        target = Path("/data", Path(folder).relative_to(directory))
+        await mount.make_directory(str(target))
+        for name in sorted(names):
+            disk.overwrite(target / name, await trio.Path(folder, name).read_bytes())
+    disk.crash("all")
+
+
+class _TaskOutput(io.TextIOBase):
+    """Keeps the output of concurrent commands apart."""
+
+    def write(self, text: str) -> int:
+        return _output.get(io.StringIO()).write(text)
+
+
+@contextmanager
+def _in_process(network: MemoryNetwork, seed: int) -> Iterator[None]:
+    """Connect the CLI to a network, and remove what `virtual_world` leaves to chance."""
+    rng, seed_generator = random.Random(f"{seed}/system"), random.Random.seed
+
+    def seed_from_run(self: random.Random, value: Any = None) -> None:
+        seed_generator(self, rng.getrandbits(64) if value is None else value)
+
+    async def without_log_thread(self: RealDisk, directory: str, **_: Any) -> RealDisk:
+        return self
+
+    def connect(address: str, **options: Any) -> Any:
+        return connect_node(address, **options | {"network": network})
+
+    _lock._RANDOM.seed(seed)
+    with ExitStack() as stack:
+        for module, name, value in _replace({connect_node: connect}, _own_modules()):
+            stack.callback(setattr, module, name, value)
+        stack.enter_context(patch("random._urandom", rng.randbytes))
+        stack.enter_context(patch("random.Random.seed", seed_from_run))
+        stack.enter_context(patch("trio._path.run_sync", trio.to_thread.run_sync))
+        stack.enter_context(patch.object(RealDisk, "for_log", without_log_thread))
+        stack.enter_context(redirect_stdout(_TaskOutput()))
+        stack.enter_context(redirect_stderr(_TaskOutput()))
+        yield
+
+
+def run(directory: Path, seed: int, report: Callable[[str], object] = lambda _: None) -> Figures:
+    """Run the scenario for one seed. The backup is written to an empty directory."""
+
+    async def main() -> Figures:
+        load = Load(object_names(GROUPS, is_real=False), workers=2, pause=1.0)
+        with virtual_world(seed) as queue, ExitStack() as stack:
+            async with trio.open_nursery() as nursery:
+                queue.on_busy_loop = nursery.cancel_scope.cancel
+                site = Virtual(directory, nursery, seed)
+                stack.enter_context(_in_process(site.network, seed))
+                nursery.start_soon(Faults(site, seed, report).run)
+                figures = await Scenario(site, load, report).run()
+                nursery.cancel_scope.cancel()
+        require(not queue.busy_task, f"the task {queue.busy_task} loops without waiting")
+        figures.events = site.events
+        return figures
+
+    try:
+        return trio.run(main, clock=trio.testing.MockClock())
+    except Exception as error:
+        error.add_note(f"to replay: nox -s lifecycle -- --only virtual --first {seed} --seeds 1")
+        raise
