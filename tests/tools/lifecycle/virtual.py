@@ -44,7 +44,7 @@ from .steps import Figures, Scenario
 
 GROUPS: Final = 12
 ATTEMPTS_MAX: Final = 20
-TIMING: Final = trioraft.MultiRaftConfig(heartbeat_interval=1, election_timeout=4)
+TIMING: Final = trioraft.MultiRaftConfig(heartbeat_interval=1, election_timeout=5)
 """Slow timers, so that virtual time costs little real time."""
 
 _output: ContextVar[io.StringIO] = ContextVar("output")
