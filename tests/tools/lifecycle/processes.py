@@ -1,11 +1,10 @@
-"""Runs the scenario on ``trioraft serve`` processes with TLS. Each command is a process too."""
+"""Runs the scenario on ``trioraft serve`` processes with TLS."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
-import shlex
 import subprocess
 import sys
 import urllib.request
@@ -19,6 +18,7 @@ import trio
 import trioraft
 from examples.launcher.ports import free_ports
 
+from .in_process import Outcome, run_command, separate_outputs
 from .kinds import object_names
 from .ledger import require
 from .load import Load
@@ -32,7 +32,7 @@ CONFIG: Final = """\
 data_dir = "data-{node_id}"
 
 [clients.ops]
-may = ["read", "operate"]
+may = ["read", "operate", "query", "command"]
 
 [clients.app]
 may = ["query", "command"]
@@ -49,8 +49,9 @@ BAD_LINE: Final = re.compile(r".*(Traceback| ERROR | CRITICAL |taking a snapshot
 class Processes(Site):
     step_seconds = 600
 
-    def __init__(self, directory: Path, nursery: trio.Nursery) -> None:
+    def __init__(self, directory: Path, nursery: trio.Nursery, *, is_short: bool) -> None:
         super().__init__(directory, nursery)
+        self._is_short = is_short
         node_ids = (*NODES, *NEW_NODES)
         ports = iter(free_ports(2 * len(node_ids)))
         self._addresses = {each: f"127.0.0.1:{next(ports)}" for each in node_ids}
@@ -68,12 +69,13 @@ class Processes(Site):
     async def prepare(self, cluster_id: str, node_ids: tuple[int, ...]) -> None:
         self._cluster_id = cluster_id
         certificates = partial(self.trioraft, "certificates", is_online=False)
-        await certificates("init", cluster_id, "--cluster", cluster_id)
+        authority = self.directory / cluster_id
+        await certificates("init", authority, "--cluster", cluster_id)
         async with trio.open_nursery() as nursery:
             for node_id in node_ids:
-                nursery.start_soon(certificates, "add-node", cluster_id, "--node", node_id)
+                nursery.start_soon(certificates, "add-node", authority, "--node", node_id)
             for name in ("ops", "app"):
-                nursery.start_soon(certificates, "add-client", cluster_id, "--name", name)
+                nursery.start_soon(certificates, "add-client", authority, "--name", name)
 
     async def start(self, node: Node) -> None:
         flags = {
@@ -137,19 +139,21 @@ class Processes(Site):
 
     async def trioraft(self, *words: object, is_online: bool = True) -> Any:
         command = [*map(str, words), "--json"]
-        command += ["--certificates", f"{self._cluster_id}/client-ops"] * is_online
+        certificates = self.directory / self._cluster_id / "client-ops"
+        command += ["--certificates", str(certificates)] * is_online
+        outcome = await (run_command if self._is_short else self._spawn)(command)
+        require(outcome.code == 0, outcome.describe(command))
+        return json.loads(outcome.stdout)
+
+    async def _spawn(self, words: list[str]) -> Outcome:
         done = await trio.run_process(
-            [*TRIORAFT, *command],
+            [*TRIORAFT, *words],
             capture_stdout=True,
             capture_stderr=True,
             check=False,
-            cwd=self.directory,
             env=self._environment,
         )
-        output = (done.stdout[-2000:] + done.stderr[-2000:]).decode()
-        text = f"`trioraft {shlex.join(command)}` exited with {done.returncode}:\n{output}"
-        require(done.returncode == 0, text)
-        return json.loads(done.stdout)
+        return Outcome(done.returncode, done.stdout.decode(), done.stderr.decode())
 
     def client_options(self, name: str, node_ids: tuple[int, ...]) -> dict[str, Any]:
         files = self.directory / self._cluster_id / f"client-{name}"
@@ -180,11 +184,18 @@ def _succeeds(url: str) -> bool:
 
 
 async def run(
-    directory: Path, groups: int, report: Callable[[str], object] = lambda _: None
+    directory: Path, groups: int, report: Callable[[str], object], *, is_short: bool = False
 ) -> Figures:
-    """Run the scenario in an empty directory, which then has the nodes' logs."""
+    """Run the scenario in an empty directory, which then has the nodes' logs.
+
+    Args:
+        is_short: run the operator's commands in this process. Starting Python for each of them
+            would take most of the time of a small run.
+    """
     load = Load(object_names(groups, is_real=True), workers=1 + groups // 64, pause=0.1)
-    async with trio.open_nursery() as nursery:
-        figures = await Scenario(Processes(directory, nursery), load, report).run()
-        nursery.cancel_scope.cancel()
+    with separate_outputs():
+        async with trio.open_nursery() as nursery:
+            site = Processes(directory, nursery, is_short=is_short)
+            figures = await Scenario(site, load, report).run()
+            nursery.cancel_scope.cancel()
     return figures

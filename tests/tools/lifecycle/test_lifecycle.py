@@ -15,7 +15,7 @@ from .ledger import Account, ScenarioError, Write
 @pytest.mark.processes
 @pytest.mark.time_limit(600)
 async def test_the_life_of_a_cluster_on_real_processes(tmp_path):
-    figures = await processes.run(tmp_path, groups=12, report=print)
+    figures = await processes.run(tmp_path, groups=12, report=print, is_short=True)
     assert {*figures.writes} == {"trio", "asyncio", "blocking"}
     assert sum(figures.writes.values()) == len(figures.write_seconds)
 

@@ -6,15 +6,12 @@ is then run again. The clients get no such allowance. A seed replays exactly.
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import random
-import shlex
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
-from contextvars import ContextVar
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -25,8 +22,6 @@ import trio
 import trio.testing
 
 import trioraft
-from trioraft.cli._main import _parser
-from trioraft.cli._output import CommandError
 from trioraft.client import connect_node
 from trioraft.manager import why_not_ready
 from trioraft.objects import Counter as CounterObject, Election, Lock, Map, Queue, Set, _lock
@@ -36,6 +31,7 @@ from trioraft.transport import MemoryNetwork, MemoryTransport
 
 from . import shop_v1, shop_v2
 from .faults import SYNC_SECONDS, Faults
+from .in_process import run_command, separate_outputs
 from .kinds import object_names
 from .ledger import ScenarioError, require
 from .load import Load
@@ -46,8 +42,6 @@ GROUPS: Final = 12
 ATTEMPTS_MAX: Final = 20
 TIMING: Final = trioraft.MultiRaftConfig(heartbeat_interval=1, election_timeout=5)
 """Slow timers, so that virtual time costs little real time."""
-
-_output: ContextVar[io.StringIO] = ContextVar("output")
 
 
 @attrs.define(eq=False)
@@ -71,7 +65,7 @@ class Virtual(Site):
         self.hosts: dict[int, Host] = {}
         """The hosts whose node should be running."""
         self.events = Counter[str]()
-        self._seed, self._cluster_id, self._parser = seed, "", _parser()
+        self._seed, self._cluster_id = seed, ""
         self._disks: dict[int, SimulatedDisk] = {}
 
     def address_of(self, node_id: int) -> str:
@@ -147,19 +141,14 @@ class Virtual(Site):
         command = [*map(str, words), "--json"]
         command += ["--insecure", "--cluster", self._cluster_id] * is_online
         for _ in range(ATTEMPTS_MAX if is_online else 1):
-            options, output = self._parser.parse_args(command), io.StringIO()
-            _output.set(output)
-            try:
-                if await options.run(options) == 0:
-                    text = output.getvalue()
-                    return json.JSONDecoder().raw_decode(text, text.index("{"))[0]
-            except (trioraft.RaftError, CommandError) as error:
-                output.write(repr(error))
+            outcome = await run_command(command)
+            if outcome.code == 0:
+                return json.loads(outcome.stdout)
             self.events[f"repeated `{command[0]}`"] += 1
             if command[0] == "backup" and is_online:
                 await trio.Path(command[2]).unlink(missing_ok=True)  # an incomplete one
             await trio.sleep(3)
-        raise ScenarioError(f"`trioraft {shlex.join(command)}` failed: {output.getvalue()[-2000:]}")
+        raise ScenarioError(outcome.describe(command))
 
     def client_options(self, name: str, node_ids: tuple[int, ...]) -> dict[str, Any]:
         return {
@@ -187,15 +176,8 @@ async def _copy(directory: Path, disk: SimulatedDisk) -> None:
     disk.crash("all")
 
 
-class _TaskOutput(io.TextIOBase):
-    """Keeps the output of concurrent commands apart."""
-
-    def write(self, text: str) -> int:
-        return _output.get(io.StringIO()).write(text)
-
-
 @contextmanager
-def _in_process(network: MemoryNetwork, seed: int) -> Iterator[None]:
+def _confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
     """Connect the CLI to a network, and remove what `virtual_world` leaves to chance."""
     rng, seed_generator = random.Random(f"{seed}/system"), random.Random.seed
 
@@ -216,8 +198,7 @@ def _in_process(network: MemoryNetwork, seed: int) -> Iterator[None]:
         stack.enter_context(patch("random.Random.seed", seed_from_run))
         stack.enter_context(patch("trio._path.run_sync", trio.to_thread.run_sync))
         stack.enter_context(patch.object(RealDisk, "for_log", without_log_thread))
-        stack.enter_context(redirect_stdout(_TaskOutput()))
-        stack.enter_context(redirect_stderr(_TaskOutput()))
+        stack.enter_context(separate_outputs())
         yield
 
 
@@ -230,7 +211,7 @@ def run(directory: Path, seed: int, report: Callable[[str], object] = lambda _: 
             async with trio.open_nursery() as nursery:
                 queue.on_busy_loop = nursery.cancel_scope.cancel
                 site = Virtual(directory, nursery, seed)
-                stack.enter_context(_in_process(site.network, seed))
+                stack.enter_context(_confined(site.network, seed))
                 nursery.start_soon(Faults(site, seed, report).run)
                 figures = await Scenario(site, load, report).run()
                 nursery.cancel_scope.cancel()
