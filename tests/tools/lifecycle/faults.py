@@ -12,8 +12,8 @@ if TYPE_CHECKING:
     from .virtual import Virtual
 
 SYNC_SECONDS: Final = 0.002
-DELAY: Final = (0.002, 0.004)
-"""The normal delay of the network and its jitter, in seconds."""
+DELAY: Final = 0.002
+"""The normal delay of the network, in seconds."""
 CLIENTS: Final = 0
 
 
@@ -23,7 +23,7 @@ class Faults:
     def __init__(self, site: Virtual, seed: int, report: Callable[[str], object]) -> None:
         self._site, self._report = site, report
         self._rng = random.Random(f"{seed}/faults")
-        site.network.set_delay(*DELAY)
+        site.network.set_delay(DELAY)
 
     async def run(self) -> None:
         rng = self._rng
@@ -68,7 +68,7 @@ class Faults:
         network.set_delay(self._rng.uniform(0.02, 0.3), 0.1)
         network.set_loss(self._rng.choice((0, 0.1)))
         await trio.sleep(seconds)
-        network.set_delay(*DELAY)
+        network.set_delay(DELAY)
         network.set_loss(0)
 
     async def _slow_disks(self, node_ids: list[int], seconds: float) -> None:

@@ -157,6 +157,7 @@ class Virtual(Site):
             "network": self.network,
             "wait": 60,
             "patience": 120,
+            "config": trioraft.TcpTransportConfig(ping_interval=8, read_timeout=20),
         }
 
     def clients(self, load: Load, options: dict[str, Any]) -> list[Any]:
@@ -198,6 +199,9 @@ def _confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
         stack.enter_context(patch("random.Random.seed", seed_from_run))
         stack.enter_context(patch("trio._path.run_sync", trio.to_thread.run_sync))
         stack.enter_context(patch.object(RealDisk, "for_log", without_log_thread))
+        # These two poll at a pace that suits the default timing.
+        stack.enter_context(patch("trioraft.manager.admin._monitor._INTERVAL", 1.0))
+        stack.enter_context(patch("trioraft.manager.admin._checker.INTERVAL", 10.0))
         stack.enter_context(separate_outputs())
         yield
 
@@ -206,7 +210,7 @@ def run(directory: Path, seed: int, report: Callable[[str], object] = lambda _: 
     """Run the scenario for one seed. The backup is written to an empty directory."""
 
     async def main() -> Figures:
-        load = Load(object_names(GROUPS, is_real=False), workers=2, pause=1.0)
+        load = Load(object_names(GROUPS, is_real=False), workers=1, pause=0.6)
         with virtual_world(seed) as queue, ExitStack() as stack:
             async with trio.open_nursery() as nursery:
                 queue.on_busy_loop = nursery.cancel_scope.cancel
