@@ -192,7 +192,9 @@ async def run(
         is_short: run the operator's commands in this process. Starting Python for each of them
             would take most of the time of a small run.
     """
-    load = Load(object_names(groups, is_real=True), workers=1 + groups // 64, pause=0.2 if is_short else 0.1)
+    load = Load(
+        object_names(groups, is_real=True), workers=1 + groups // 64, pause=0.2 if is_short else 0.1
+    )
     with separate_outputs():
         async with trio.open_nursery() as nursery:
             site = Processes(directory, nursery, is_short=is_short)
