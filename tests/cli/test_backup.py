@@ -373,6 +373,13 @@ def test_a_truncated_or_corrupt_backup_is_not_restored(tmp_path: Path) -> None:
         assert ran.code == 2, ran
         assert text in ran.err, ran.err
         assert not (tmp_path / "new").exists()
+        ran = run("backup", "--verify", path, bad)
+        assert (ran.code, text in ran.err) == (2, True), ran
+    ran = run("backup", "--verify", path)
+    assert (ran.code, "may have had other groups" in ran.out) == (0, True)
+    for words in ((), ("127.0.0.1:1",), ("127.0.0.1:1", "--verify", path)):
+        ran = run("backup", *words)
+        assert (ran.code, ": trioraft backup " in ran.err) == (2, True), ran
     ran = run("restore", tmp_path / "none", "--into", target)
     assert (ran.code, "No such file" in ran.err) == (2, True)
 

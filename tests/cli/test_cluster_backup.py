@@ -196,7 +196,8 @@ async def test_a_restore_onto_other_nodes(
 async def test_groups_that_are_created_and_deleted_meanwhile(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
     async with running(FOUR) as old:
-        values = await tenants(old, 3)
+        copied = await old.create("copied", 1)
+        values, is_deleted = await tenants(old, 2), False
         doomed = [(await old.create(f"doomed-{number}", 1)).name for number in range(2)]
 
         async def churn() -> None:
@@ -206,7 +207,12 @@ async def test_groups_that_are_created_and_deleted_meanwhile(tmp_path: Path, see
                 await old.any.delete_group(doomed.pop(chance.randrange(len(doomed))))
                 await trio.sleep(chance.uniform(0, 0.2))
 
-        async def delay(*_: int) -> None:
+        async def delay(_: int, group_id: int) -> None:
+            nonlocal is_deleted
+            if group_id == copied.id + 1 and not is_deleted:
+                is_deleted = True
+                await trio.sleep(1)
+                await old.any.delete_group(copied.name)
             await trio.sleep(chance.uniform(0, 0.1))
 
         old.on_piece = delay
@@ -215,7 +221,7 @@ async def test_groups_that_are_created_and_deleted_meanwhile(tmp_path: Path, see
             outcome = await old.back_up(tmp_path / "backup")
             nursery.cancel_scope.cancel()
     assert outcome.is_complete
-    assert outcome.deleted
+    assert copied.id in outcome.deleted
     contents = await read_contents([tmp_path / "backup"], inline)
     assert contents.is_complete
     assert contents.sources.keys() == {DIRECTORY, *contents.directory.groups} - {*outcome.deleted}

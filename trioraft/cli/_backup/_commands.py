@@ -10,7 +10,7 @@ from copy import copy as shallow_copy
 from datetime import UTC, datetime
 from typing import Any
 
-from ..._errors import ConfigError, NotAllowedError
+from ..._errors import ConfigError, NotAllowedError, StorageError
 from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS, Connection
 from ...storage import FileStorage, WalStorage
@@ -21,6 +21,8 @@ from .._floor import add_floor_option, choose_floor, floor_lines
 from .._output import (
     EXIT_OK,
     EXIT_PROBLEM,
+    EXIT_UNUSABLE,
+    CommandError,
     counted,
     finish,
     nodes,
@@ -96,8 +98,11 @@ async def back_up_groups(options: Namespace) -> int:
 
 
 async def verify_files(options: Namespace) -> int:
-    async with local_sources(options.verify) as paths:
-        contents = await read_contents(paths)
+    try:
+        async with local_sources(options.verify) as paths:
+            contents = await read_contents(paths)
+    except StorageError as error:  # `main` would take it for the error of a node
+        raise CommandError(str(error), EXIT_UNUSABLE, error) from error
     names = contents.names
     lines = [
         *(_line(copy, names) for copy in contents.copies),
