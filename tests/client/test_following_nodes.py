@@ -14,7 +14,7 @@ from tests.manager.cluster import Cluster, address_of
 from tests.manager.placement.test_placement import CALM, placing, settle
 from trioraft import GroupNotFoundError
 from trioraft.client import _proxies
-from trioraft.manager.admin._service import METHODS
+from trioraft.manager.admin._service import METHODS, Method
 from trioraft.objects import Map
 
 from .kit import Balancer, ClosedError, Till, connect, with_maps
@@ -133,6 +133,32 @@ async def test_an_idle_client_outlives_all_its_seeds(autojump_clock, nursery):
             assert {*client._pool._nodes} == {4, 5, 6}
             total, seconds = await timed(till.add(1))
             assert (total, seconds < 0.3) == (2, True)
+
+
+async def test_an_idle_client_polls_rarely_until_its_next_call(
+    autojump_clock, nursery, monkeypatch
+):
+    polls, topology = [], METHODS["topology"].run
+
+    def counted(manager):
+        polls.append(manager.node_id)
+        return topology(manager)
+
+    async def polls_in(seconds):
+        polls.clear()
+        await trio.sleep(seconds)
+        return len(polls)
+
+    monkeypatch.setitem(METHODS, "topology", Method(counted, None))
+    cluster = Cluster(nursery, nodes=1, machine=Till, config=CALM)
+    await cluster.start()
+    async with connect(cluster, 1) as client:
+        till = client.open(1, Till)
+        await till.add(1)
+        await trio.sleep(31)
+        assert await polls_in(30) == 3
+        await till.add(1)
+        assert await polls_in(10) == 5
 
 
 @pytest.mark.slow

@@ -39,6 +39,12 @@ logger = logging.getLogger("trioraft.client")
 _POLL_INTERVAL: Final = 2.0
 """Seconds between polls of one node, and of each node that has calls in flight."""
 
+_IDLE_AFTER: Final = 20.0
+"""Seconds without calls after which a client counts as idle."""
+
+_IDLE_POLL_INTERVAL: Final = 10.0
+"""Seconds between the polls of an idle client, of which a node may have thousands."""
+
 _HEAD_START: Final = 0.05
 """Seconds that the first attempt to connect to a node gets before calls are relayed to it."""
 
@@ -93,9 +99,15 @@ class ClientPool(ConnectionPool):
     # --- the list of nodes ------------------------------------------------------------------------
 
     async def _maintain(self) -> None:
+        used_at = polled_at = trio.current_time()
         while True:
             await trio.sleep(_POLL_INTERVAL)
-            contacts = self._ranked()
+            contacts, now = self._ranked(), trio.current_time()
+            if not contacts or any(each.is_used or each.is_cut_off for each in contacts):
+                used_at = now
+            if now >= used_at + _IDLE_AFTER and now < polled_at + _IDLE_POLL_INTERVAL:
+                continue
+            polled_at = now
             oldest = min(contacts, key=lambda each: each.polled_at, default=None)
             for contact in contacts:
                 if contact is oldest or contact.connection.is_waiting:

@@ -339,6 +339,11 @@ class Connection:
         """Whether a request is in flight."""
         return bool(self._replies)
 
+    @property
+    def requests(self) -> int:
+        """The number of requests sent so far."""
+        return self._newest
+
     @asynccontextmanager
     async def _request(
         self, method: str, arguments: tuple[Any, ...], window: int, reply: Reply

@@ -29,6 +29,13 @@ class Contact:
     """The nodes that it hears from, and itself. Empty for a release that cannot relay."""
     polled_at: float = 0.0
     is_polling: bool = False
+    _requests: int = attrs.field(default=0, init=False)
+    """`Connection.requests` after the last poll."""
+
+    @property
+    def is_used(self) -> bool:
+        """Whether a call is in flight, or was made since the last poll."""
+        return self.connection.is_waiting or self.connection.requests > self._requests
 
     @property
     def is_cut_off(self) -> bool:
@@ -48,6 +55,7 @@ class Contact:
                     self.nodes, self.live = nodes, frozenset(live)
                 case _:
                     raise WireError("the node sent a malformed list of nodes")
+        self._requests = self.connection.requests
 
 
 class RelayedLink:

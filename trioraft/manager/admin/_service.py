@@ -19,7 +19,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -413,6 +413,10 @@ class Method:
     to.
     """
 
+    @cached_property
+    def signature(self) -> inspect.Signature:
+        return inspect.signature(self.run)
+
 
 METHODS: Final[dict[str, Method]] = {
     "status": Method(node_report, "read"),
@@ -510,7 +514,7 @@ class NodeService:
             raise ConfigError(f"{method!r} must be called with {right}")
         given = [self._manager, *((send,) if send else ()), *arguments]
         try:
-            inspect.signature(found.run).bind(*given)
+            found.signature.bind(*given)
         except TypeError as error:
             raise ConfigError(f"{method!r} does not take these arguments: {error}") from None
         await trio.lowlevel.checkpoint()
