@@ -82,3 +82,14 @@ async def test_bad_arguments_create_nothing(autojump_clock):
         with pytest.raises(ConfigError, match="use create_sharded_map"):
             await client.create_group("a", ShardedMap[int])
         assert await client.list_groups() == []
+
+
+async def test_an_ordinary_map_is_not_taken_for_the_record(autojump_clock):
+    async with placing(3, placement=with_maps) as cluster, connect(cluster) as client:
+        own = await client.create_group("db/shards", Map)
+        await own.put("east", 1)
+        with pytest.raises(ConfigError, match="does not describe a sharded map"):
+            await client.delete_sharded_map("db")
+        with pytest.raises(ConfigError, match="does not describe a sharded map"):
+            await client.create_sharded_map("db", shards=2)
+        assert await own.scan() == ([("east", 1, 1)], None)

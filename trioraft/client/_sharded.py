@@ -124,8 +124,9 @@ def _check(name: str, kind: object) -> None:
 
 async def _read(name: str, record: Map[Any]) -> tuple[int, str, int] | None:
     """Return the number of shards, the state and the version of that entry, if there is one."""
+    is_empty = not await record.count()  # first, because a concurrent creation adds the entry
     match await record.find(_KEY):
-        case None:
+        case None if is_empty:
             return None
         case [[int(count), str(state)], version] if 1 <= count <= SHARDS_MAX:
             return count, state, version
