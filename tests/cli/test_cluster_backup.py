@@ -341,6 +341,28 @@ async def test_the_files_of_single_nodes_are_checked_against_the_directory(tmp_p
         await read_contents([paths[0], tmp_path / "other"], inline)
 
 
+async def test_a_group_that_leaves_a_single_node_is_not_deleted(tmp_path: Path) -> None:
+    paths = [tmp_path / "1", tmp_path / "2"]
+    async with running((1, 2, 3)) as old:
+        await old.add(8, 2, {1, 2})
+        async with old.dial(1, "node-1:1") as connection:
+            stream = connection.stream
+
+            @asynccontextmanager
+            async def moved(method: str, group_id: int, *rest: Any) -> AsyncIterator[Any]:
+                if group_id == 8:
+                    await old.managers[2].get_group(8).change_membership(voters={2})
+                    await old.managers[1].remove_group(8, force=True)
+                async with stream(method, group_id, *rest) as parts:
+                    yield parts
+
+            connection.stream = moved
+            first = await back_up(connection, paths[0], run_sync=inline)
+        assert [copy.key.group_id for copy in first.copies] == [DIRECTORY]
+        await old.back_up(paths[1], 2, local=True)
+    assert (await read_contents(paths, inline)).sources.keys() == {8, DIRECTORY}
+
+
 async def test_a_resumed_backup_has_the_groups_of_its_last_run(tmp_path: Path) -> None:
     path = tmp_path / "backup"
     async with running((1,)) as old:

@@ -207,7 +207,11 @@ class _Run:
         self._listed = {*survey.listed}
         absent = self._found - survey.replicas.keys() - {DIRECTORY}
         if not survey.failures:
-            self._deleted |= (absent & self._absent) - self._copier.copies.keys()
+            gone = (absent & self._absent) - self._copier.copies.keys()
+            if self._is_local:  # it may have moved, and a restore must take another node's copy
+                self._found -= gone
+            else:
+                self._deleted |= gone
         self._absent = set() if survey.failures else absent
 
     async def _read_directory(self, *, is_open: bool) -> None:
