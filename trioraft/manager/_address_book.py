@@ -14,8 +14,8 @@
   what a peer has heard.
 - Messages may be lost, so nodes exchange all announcements whenever they connect.
 - A node with a known address is a peer: it is dialled and its connections are accepted. A forgotten
-  node that returns announces itself and becomes a peer again, unless it had joined by admission
-  (`_join_requests`): then it needs another.
+  node that returns announces itself and becomes a peer again, unless placement is enabled: then it
+  needs an admission (`_join_requests`) or `set_address`.
 
 **Store ids.** The first store id seen for a node is pinned, and any other is rejected. Otherwise a
 wiped node would vote and acknowledge as if it still had its data. A peer's messages are dropped
@@ -160,8 +160,7 @@ class AddressBook:
         self._met: set[NodeId] = set()
         self._changed: set[NodeId] = set()
         self._gossip_due = trio.Event()
-        self.needs_admission: Callable[[NodeId], bool] = lambda _node_id: False
-        """Returns whether a forgotten node is barred from announcing itself."""
+        self._has_admissions = given.placement is not None  # they are kept in the group directory
         self._load()
         for node_id in self.addresses().keys() - {given.node_id}:
             peers.add(node_id)
@@ -215,7 +214,7 @@ class AddressBook:
 
     def may_return(self, node_id: NodeId) -> bool:
         """Return whether a node was forgotten, and becomes a peer again by connecting."""
-        return self.has_forgotten(node_id) and not self.needs_admission(node_id)
+        return self.has_forgotten(node_id) and not self._has_admissions
 
     def store_of(self, node_id: NodeId) -> str | None:
         """Return a node's pinned store id."""

@@ -597,7 +597,7 @@ class MultiRaftManager(ManagerBase):
 
         Call it on any one node; the change propagates. First `decommission` the node, take it out
         of numbered groups with `RaftGroup.change_membership`, stop it, and delete it from
-        `addresses`. To bring it back, call `set_address`.
+        `addresses`. To bring it back, call `admit` or `set_address`.
 
         Args:
             force: forget a node that is down although it has replicas, even a group's last one.

@@ -167,7 +167,6 @@ class NodeRuntime:
             joiner=self.joiner,
             by_certificate=self._admit_by_certificate,
         )
-        self._book.needs_admission = join_requests.needs_admission
         parts = NodeParts(
             identity=Identity(
                 record.cluster_id,
