@@ -311,6 +311,28 @@ async def test_a_decommissioned_node_does_not_return_by_itself(autojump_clock):
         assert 3 not in nodes[1].addresses
 
 
+@pytest.mark.parametrize("is_member_restarted", [False, True])
+async def test_a_forgotten_initial_node_needs_an_admission(is_member_restarted, autojump_clock):
+    async with cluster() as nodes:
+        await nodes[1].admit(4)
+        await nodes.join(4)
+        await nodes.meet()
+        await nodes[1].rebalance(without=[3], wait=True)
+        await nodes.stop(3)
+        await trio.sleep(20)
+        await nodes[1].forget_node(3)
+        await until(lambda: all(3 not in node.addresses for node in nodes.up.values()))
+        await nodes.start(3)
+        if is_member_restarted:  # it must reject the node before its directory is open, too
+            await nodes.stop(2)
+            await nodes.start(2)
+        await trio.sleep(20)
+        assert all(3 not in nodes[each].addresses for each in (1, 2, 4))
+        assert "`trioraft admit 3`" in why_not_ready(nodes[3])
+        await nodes[2].admit(3)
+        await nodes.meet()
+
+
 async def test_a_node_that_members_cannot_dial_says_so(autojump_clock, caplog):
     async with cluster() as nodes:
         for member in (1, 2, 3):
@@ -366,3 +388,30 @@ async def test_the_waiting_list_is_bounded_and_expires(autojump_clock):
         assert len(nodes[1].waiting_nodes) == WAITING_MAX
         await trio.sleep(WAITING_SECONDS + 1)
         assert not nodes[1].waiting_nodes
+
+
+async def test_a_node_that_outlives_the_member_that_it_joined_is_well(autojump_clock):
+    async with cluster(1) as nodes:
+        await nodes[1].admit(2)
+        await nodes.join(2)
+        await nodes.meet()
+        await nodes[1].decommission(1)
+        await nodes.stop(1)
+        await nodes[2].forget_node(1)
+        assert why_not_ready(nodes[2]) is None
+        assert node_report(nodes[2])["problems"] == []
+
+
+async def test_a_node_at_the_address_of_a_lost_one_learns_how_to_replace_it(autojump_clock):
+    async with cluster() as nodes:
+        await nodes.stop(3, wipe=True)
+        await nodes[1].admit(4)
+        with pytest.raises(ConfigError, match=r"decommission 3` and .*forget-node 3`"):
+            await nodes.join(4, addresses={4: at(3)})
+        await nodes[1].decommission(3, force=True)  # no other node can take its replicas yet
+        await nodes[1].forget_node(3)
+        await nodes.join(4, addresses={4: at(3)})
+        await nodes.meet()
+        await until(lambda: why_not_ready(nodes[4]) is None)
+        await nodes[1].rebalance(wait=True)
+        assert [group.nodes for group in await nodes[1].list_groups()] == [(1, 2, 4)]

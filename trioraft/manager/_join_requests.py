@@ -96,17 +96,6 @@ class JoinRequests:
                 f" run `trioraft admit {node_id}` with an operator's certificate"
             )
 
-    def needs_admission(self, node_id: NodeId) -> bool:
-        """Return whether a forgotten node may not simply return: it had joined by admission, or
-        was decommissioned.
-        """
-        try:
-            directory, _ = self._directory()
-        except RaftError:
-            return False
-        # NB: also with an unused admission. The node must claim it, or it would stay open.
-        return node_id in directory.admitted or node_id in directory.decommissioned
-
     def why_not_registered(self) -> str | None:
         """Return a reason while this node has just joined, and cannot be given groups yet."""
         if not self._joiner.has_just_joined or self._given.placement is None:
@@ -212,7 +201,13 @@ class JoinRequests:
                 " they dial"
             )
         for other, at in known.items():
-            check_distinct({other: at, node_id: address}, "the request")
+            try:
+                check_distinct({other: at, node_id: address}, "the request")
+            except ConfigError as error:
+                raise ConfigError(
+                    f"{error}. If node {other} is gone for good, first run `trioraft decommission"
+                    f" {other}` and `trioraft forget-node {other}`"
+                ) from None
 
     def _check_directory(self, directory: Directory, node_id: NodeId, bootstraps: Any) -> None:
         voters = self._initial_voters(directory)

@@ -224,6 +224,8 @@ class Joiner:
         """As of the last response. They are not peers before this node is admitted."""
         self._obstacle: RaftError | None = None
         """Why no member accepted the last round of requests."""
+        self._was_reached = False
+        """Whether any member has connected since the start. It may have been forgotten since."""
 
     @property
     def has_just_joined(self) -> bool:
@@ -261,7 +263,10 @@ class Joiner:
         """Return the cause and the next step if this node has joined, but no member has reached it
         since it started, although they are up.
         """
-        if not self._join or any(map(self._peers.newest_incarnation, self._peers)):
+        if not self._join or self._was_reached:
+            return None
+        if any(map(self._peers.newest_incarnation, self._peers)):
+            self._was_reached = True
             return None
         links = self._given.transport.statistics().peers.values()
         if not (self._is_admitted or any(link.connected_lanes for link in links)):
