@@ -68,6 +68,9 @@ def test_commands_resolve_names(tmp_path: Path) -> None:
             # A busy host may cause a warning, or make a transfer time out.
             assert ran.code <= (command in {"explain", "transfer"}), (command, ran)
         assert nodes.run("create-group", "late", "Map").code == 0
+        alone = nodes.run("create-group", "alone", "Map", "--replicas=1")
+        assert re.fullmatch(r"group alone is on node \d\n", alone.out), alone.err
+        assert nodes.run("delete-group", "alone", "--yes").code == 0
         assert nodes.run("put", "--map=late", "a", "b").code == 0
         groups = nodes.run("list-groups", "--json").document["groups"]
         ids = {row["name"]: row["id"] for row in groups}

@@ -560,7 +560,8 @@ async def create_group(options: Namespace) -> int:
         group = await connection.call(
             "create-group", options.name, options.class_name, options.replicas
         )
-    return finish(options, group, [f"group {group['name']} is on nodes {listed(group['nodes'])}"])
+    nodes = f"node{'s' * (len(group['nodes']) != 1)} {listed(group['nodes'])}"
+    return finish(options, group, [f"group {group['name']} is on {nodes}"])
 
 
 async def resize_group(options: Namespace) -> int:
