@@ -415,3 +415,18 @@ async def test_a_node_at_the_address_of_a_lost_one_learns_how_to_replace_it(auto
         await until(lambda: why_not_ready(nodes[4]) is None)
         await nodes[1].rebalance(wait=True)
         assert [group.nodes for group in await nodes[1].list_groups()] == [(1, 2, 4)]
+
+
+async def test_a_rebalance_includes_a_node_that_has_just_returned_to_service(autojump_clock):
+    async with cluster() as nodes:
+        await nodes[1].admit(4)
+        await nodes.join(4)
+        await nodes.meet()
+        await nodes[1].create_group("more", Counter)
+        await nodes[1].decommission(4)
+        await nodes.stop(4)
+        await until(lambda: 4 not in nodes[1].get_group(DIRECTORY).machine.nodes)
+        await nodes.start(4)
+        await until(lambda: 4 in live_peers(nodes[1]))
+        await nodes[1].cancel_decommission(4)
+        assert [move.into for move in await nodes[1].rebalance()] == [4]

@@ -45,6 +45,7 @@ GROUPS_MAX: Final = 1000
 """The most groups in one response."""
 
 _ASK_SECONDS: Final = 3.0
+_REGISTER_SECONDS: Final = 10.0
 _PAUSE: Final = 0.5
 
 
@@ -97,6 +98,12 @@ class Decommissioner:
         _check_known(directory, node_id)
         if node_id in directory.decommissioned:
             await directory.cancel_decommission(node_id)
+        # A node that has just restarted must register again before a rebalance includes it.
+        with trio.move_on_after(_REGISTER_SECONDS):
+            while self._parts.peers.is_live(node_id) and (  # noqa: ASYNC110  # no event for this
+                node_id not in directory.nodes or node_id in directory.unlocated()
+            ):
+                await trio.sleep(_PAUSE)
 
     async def progress(self, node_id: NodeId) -> Progress:
         """Report what must happen before a decommissioned node may be stopped.
