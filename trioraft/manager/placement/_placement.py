@@ -66,6 +66,7 @@ from ._directory import (
     GroupRow,
     Mark,
 )
+from ._incarnation import directory_key
 from ._labels import Labels
 from ._leaders import even_leaders
 from ._moves import first_moves, start_moves
@@ -201,12 +202,18 @@ class Placement:
         return kind.__name__
 
     async def _wait_directory(self) -> tuple[Directory, RaftGroup]:
-        """Return the local directory replica and its group.
+        """Return the local directory replica and its group, once `_run` can no longer replace it.
 
         Raises:
             GroupStoppedError: the replica is not running.
         """
         await trio.lowlevel.checkpoint()
+        while not self._replica()[1].status().voters and not self._hosting.is_stopping:  # noqa: ASYNC110  # has no event
+            await trio.sleep(self._election_timeout / 10)
+        return self._replica()
+
+    def _replica(self) -> tuple[Directory, RaftGroup]:
+        """Like `_wait_directory`, but also return an empty replica."""
         if self._group is None or self._group.failure is not None:
             reason = None if self._group is None else self._group.failure
             raise GroupStoppedError(DIRECTORY, reason)
@@ -214,8 +221,10 @@ class Placement:
 
     async def _caught_up(self) -> Directory:
         """Return the local directory replica after a linearizable read barrier."""
-        directory, group = await self._wait_directory()
         deadline = trio.current_time() + self._node.forward_timeout + 4 * self._election_timeout
+        with trio.move_on_at(deadline):
+            await self._wait_directory()
+        directory, group = self._replica()
         while True:
             try:
                 await driver_of(group).retries.read(group.read_barrier)
@@ -256,17 +265,32 @@ class Placement:
         # A tombstone means that this node had a replica before, so it must join.
         begins = self._me in self._config.directory and DIRECTORY not in storage.recovered
         founders = self._config.directory if begins else None
-        key = GroupKey(DIRECTORY)
+        found = storage.recovered.get(DIRECTORY)
+        key = (found and found.tombstone) or GroupKey(DIRECTORY)
         self._group = await self._admission.open_placed(key, DIRECTORY_CLASS, founders)
         nursery.start_soon(self._run, self._group)
 
     async def _run(self, group: RaftGroup) -> None:
+        while (key := await self._serve(group)) is not None:
+            try:
+                await self._admission.remove(DIRECTORY, force=True)  # it never received any data
+                group = self._group = await self._admission.open_placed(key, DIRECTORY_CLASS, None)
+            except RaftError as error:
+                _log.error("placement has stopped on node %d: %s", self._me, explain(error))
+                self._group = None
+                return
+
+    async def _serve(self, group: RaftGroup) -> GroupKey | None:
+        """Serve with one directory replica. Return a key if the replica must be replaced."""
+        key = None
         async with trio.open_nursery() as self._nursery:
             if self._config.even_leaders:
                 self._nursery.start_soon(even_leaders, self._parts, group)
             while group.failure is None and not self._hosting.is_stopping:
                 try:
-                    await self._register(group)
+                    if (key := await self._register(group)) is not None:
+                        self._nursery.cancel_scope.cancel()
+                        break
                     await self._compare()
                     await self._work(group)
                 except NotLeaderError:
@@ -279,6 +303,7 @@ class Placement:
         if group.failure is not None:
             reason = explain(group.failure)
             _log.error("placement has stopped on node %d: %s", self._me, reason)
+        return key
 
     async def _work(self, group: RaftGroup) -> None:
         """Work until this node has to register again, because it was dropped while silent."""
@@ -307,8 +332,13 @@ class Placement:
 
     # --- every node -------------------------------------------------------------------------------
 
-    async def _register(self, group: RaftGroup) -> None:
-        """Register this process, and wait until the local directory replica has caught up."""
+    async def _register(self, group: RaftGroup) -> GroupKey | None:
+        """Register this process, and wait until the local directory replica has caught up.
+
+        Returns:
+            The key of the cluster's directory instead, if the local replica is empty and has an
+            older one. A restore or a forced recovery changes it, which a new node cannot know.
+        """
         known = self._storage.recovered
         facts: dict[str, Any] = {
             "node_id": self._me,
@@ -323,8 +353,13 @@ class Placement:
                 break
             if await self._introduce(group, facts | {"joins": True}):
                 break
+            if not status.voters:
+                key = await directory_key(self._parts)
+                if key > group.key and not group.status().voters:
+                    return key
             await trio.sleep(self._election_timeout / 2)
         await driver_of(group).retries.read(group.read_barrier)
+        return None
 
     async def _introduce(self, group: RaftGroup, facts: dict[str, Any]) -> bool:
         """Register through any live peer, and return whether one accepted.
