@@ -492,11 +492,11 @@ class NodeService:
         self, caller: Caller, method: str, arguments: Sequence[Any], send: SendPiece | None
     ) -> Any:
         """See `Service.call`."""
-        requests = parts_of(self._manager).join_requests
         if method == "join":  # the only method for nodes that are not admitted
-            return await requests.handle(caller, arguments[0] if arguments else None)
+            request = arguments[0] if arguments else None
+            return await parts_of(self._manager).join_requests.handle(caller, request)
         if caller.node_id is not None:
-            requests.check_member(caller.node_id)
+            parts_of(self._manager).join_requests.check_member(caller.node_id)
         match method, arguments:
             case "relay", [int(node_id), str(method), *rest]:
                 return await self._call_other(caller, node_id, method, rest, send)
