@@ -13,6 +13,7 @@ import attrs
 import trio
 
 from .._errors import (
+    BusyError,
     GroupStoppedError,
     NotLeaderError,
     OutcomeUnknownError,
@@ -60,7 +61,7 @@ async def follow_moves(
     while True:
         try:
             progress = await poll()
-        except (TransportError, OutcomeUnknownError, NotLeaderError, GroupStoppedError):
+        except (BusyError, TransportError, OutcomeUnknownError, NotLeaderError, GroupStoppedError):
             if trio.current_time() >= deadline:
                 raise
             await trio.sleep(_POLL_SECONDS)

@@ -8,7 +8,8 @@ import trio
 
 from tests.client.kit import connect
 from tests.manager.cluster import Cluster, eventually
-from trioraft import ConfigError, NotLeaderError, PlacementConfig, PlacementError
+from trioraft import BusyError, ConfigError, NotLeaderError, PlacementConfig, PlacementError
+from trioraft.manager.admin._service import NodeService
 from trioraft.manager.placement._directory import DIRECTORY
 from trioraft.transport import Caller
 
@@ -174,6 +175,23 @@ async def test_a_numbered_group_on_other_nodes_is_named(autojump_clock) -> None:
             await cluster.nodes[1].up.decommission(4)
         await cluster.nodes[4].up.remove_group(7, force=True)
         assert await cluster.nodes[1].up.decommission(4) == []
+
+
+async def test_a_numbered_group_on_a_busy_node_is_not_overlooked(autojump_clock, monkeypatch):
+    original, busy_until = NodeService.call, trio.current_time()
+
+    async def call(self, caller, method, arguments, send):
+        if method == "groups-with" and trio.current_time() < busy_until:
+            raise BusyError("too many calls")
+        return await original(self, caller, method, arguments, send)
+
+    monkeypatch.setattr(NodeService, "call", call)
+    async with placing(4) as cluster:
+        await settle(cluster)
+        await cluster.nodes[4].up.add_group(7, Jobs(), members=[4])
+        busy_until = trio.current_time() + 10
+        with pytest.raises(PlacementError, match="was not decommissioned: group 7 cannot leave"):
+            await cluster.nodes[1].up.decommission(4)
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ import attrs
 import trio
 
 from ..._errors import (
+    BusyError,
     ConfigError,
     NotLeaderError,
     PlacementError,
@@ -78,7 +79,13 @@ class Decommissioner:
                 raise PlacementError(
                     f"no node would be left without node {node_id}: add another one first"
                 )
-            moves = [] if force else await self._moves_off(directory, node_id)
+            try:
+                moves = [] if force else await self._moves_off(directory, node_id)
+            except BusyError:
+                if trio.current_time() >= deadline:
+                    raise
+                await trio.sleep(_PAUSE)
+                continue
             if not (blocked := [move for move in moves if move.is_blocked]):
                 break
             # A node that is restarting may be all that is missing.
@@ -241,19 +248,30 @@ def _local_directory(parts: NodeParts) -> Directory | None:
 
 
 async def survey_groups(parts: NodeParts, node_id: NodeId) -> set[GroupId]:
-    """Return the groups that have a node as a member, according to all reachable nodes."""
-    found = {*groups_with(parts, node_id)}
+    """Return the groups that have a node as a member, according to all live nodes.
+
+    Raises:
+        BusyError: a live node is too busy to respond, so the list could lack a group.
+    """
+    found, busy = {*groups_with(parts, node_id)}, list[NodeId]()
 
     async def ask(peer: NodeId, address: str) -> None:
         opener = partial(parts.transport.open_client_stream, peer, address)
-        with trio.move_on_after(_ASK_SECONDS), suppress(RaftError):  # it is older, or just died
-            async with connect_peer(opener, address, parts.identity.cluster_id, peer) as connection:
-                found.update(await connection.call("groups-with", node_id))
+        try:
+            with trio.fail_after(_ASK_SECONDS):
+                async with connect_peer(opener, address, parts.identity.cluster_id, peer) as link:
+                    found.update(await link.call("groups-with", node_id))
+        except (BusyError, trio.TooSlowError):
+            busy.append(peer)
+        except RaftError:
+            pass  # it is older, or has just died
 
     async with trio.open_nursery() as nursery:
         for peer, address in parts.book.addresses().items():
             if peer != parts.node_id and parts.peers.is_live(peer):
                 nursery.start_soon(ask, peer, address)
+    for peer in filter(parts.peers.is_live, busy):
+        raise BusyError(f"node {peer} is too busy to list the groups of node {node_id}: retry")
     return found
 
 
