@@ -484,7 +484,7 @@ class Placement:
         return True
 
     async def _is_removed(self, group_id: GroupId) -> bool:
-        """Return whether the local replica knows that it is not a member of its group."""
+        """Return whether the local replica is certainly not a member of its group."""
         group = self._admission.get(group_id)
         status = group.status()
         if status.is_removed or not status.voters:
@@ -494,7 +494,28 @@ class Placement:
             # removed.
             with trio.move_on_after(self._election_timeout):
                 await group.wait_leader()
-        return group.status().is_removed
+        return group.status().is_removed or await self._is_left_behind(group_id, group)
+
+    async def _is_left_behind(self, group_id: GroupId, group: RaftGroup) -> bool:
+        """Return whether the group has settled without this node, according to the directory.
+
+        The peers that a replica knows may all have left the group too, and then none can tell it.
+        """
+        before = group.status()
+        if before.leader is not None or group_id in self._directory.changing:
+            return False
+        with trio.move_on_after(self._election_timeout):
+            directory = await self._caught_up()
+            row, after = directory.groups.get(group_id), group.status()
+            # NB: a move back to this node may have begun since that read. It cannot have made this
+            # replica a voter unless a leader has reached it.
+            return (
+                row is not None
+                and self._me not in row["nodes"]
+                and group_id not in directory.changing
+                and (after.leader, after.last_index) == (None, before.last_index)
+            )
+        return False
 
     # --- a group's leader -------------------------------------------------------------------------
 
