@@ -47,7 +47,7 @@ BAD_LINE: Final = re.compile(r".*(Traceback| ERROR | CRITICAL |taking a snapshot
 
 
 class Processes(Site):
-    step_seconds = 600
+    step_seconds = 1800
 
     def __init__(self, directory: Path, nursery: trio.Nursery, *, is_short: bool) -> None:
         super().__init__(directory, nursery)

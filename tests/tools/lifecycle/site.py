@@ -34,6 +34,8 @@ class Node:
 class Site(ABC):
     step_seconds: float
     """The time limit of each step."""
+    attempts_max = 1
+    """How often the operator may try a command."""
 
     def __init__(self, directory: Path, nursery: trio.Nursery) -> None:
         self.directory, self.nursery = directory, nursery

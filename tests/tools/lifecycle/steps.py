@@ -107,9 +107,13 @@ class Scenario:
         for node_id in JOINING:
             await self._operate("admit", node_id)
         await _each(self._site.wait_ready, JOINING)
-        await self._operate("rebalance", "--wait")
-        placed = await self._check_placement()
-        counts = [placed.count(each) for each in NODES]
+        for _ in range(self._site.attempts_max):  # a rebalance leaves out a node that is down
+            await self._operate("rebalance", "--wait")
+            placed = await self._check_placement()
+            counts = [placed.count(each) for each in NODES]
+            if max(counts) - min(counts) <= 1:
+                break
+            await trio.sleep(3)
         require(max(counts) - min(counts) <= 1, f"the nodes have {counts} groups")
         await self._load.wait_for_round()
 

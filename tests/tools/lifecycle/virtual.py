@@ -41,7 +41,6 @@ from .site import Node, Site
 from .steps import Figures, Scenario
 
 GROUPS: Final = 12
-ATTEMPTS_MAX: Final = 20
 TIMING: Final = trioraft.MultiRaftConfig(heartbeat_interval=1, election_timeout=5)
 """Slow timers, so that virtual time costs little real time."""
 
@@ -60,6 +59,7 @@ class Host:
 
 class Virtual(Site):
     step_seconds = 1200
+    attempts_max = 20
 
     def __init__(self, directory: Path, nursery: trio.Nursery, seed: int) -> None:
         super().__init__(directory, nursery)
@@ -142,7 +142,7 @@ class Virtual(Site):
     async def trioraft(self, *words: object, is_online: bool = True) -> Any:
         command = [*map(str, words), "--json"]
         command += ["--insecure", "--cluster", self._cluster_id] * is_online
-        for _ in range(ATTEMPTS_MAX if is_online else 1):
+        for _ in range(self.attempts_max if is_online else 1):
             outcome = await run_command(command)
             if outcome.code == 0:
                 return json.loads(outcome.stdout)
