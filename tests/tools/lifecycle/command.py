@@ -9,7 +9,6 @@ A single seed also prints its steps and faults, and with ``--log`` the nodes' lo
 from __future__ import annotations
 
 import argparse
-import gc
 import logging
 import os
 import shutil
@@ -49,9 +48,8 @@ def run_processes(groups: int) -> None:
 
 def run_seed(seed: int, *, is_verbose: bool, has_log: bool) -> Figures | str:
     """Return the figures, or the description of a failure."""
-    gc.set_threshold(50_000, 20, 100)
-    level = logging.INFO if has_log else logging.CRITICAL + 1
-    logging.basicConfig(level=level, format="%(created).3f %(message)s")
+    handler = logging.StreamHandler() if has_log else logging.NullHandler()
+    logging.basicConfig(handlers=[handler], format="%(created).3f %(message)s")
     with tempfile.TemporaryDirectory(prefix="lifecycle-") as directory:
         try:
             return virtual.run(Path(directory), seed, say if is_verbose else lambda _: None)

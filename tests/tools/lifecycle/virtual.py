@@ -6,7 +6,9 @@ is then run again. The clients get no such allowance. A seed replays exactly.
 
 from __future__ import annotations
 
+import gc
 import json
+import logging
 import os
 import random
 from collections import Counter
@@ -200,6 +202,13 @@ def _confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
 
     _lock._RANDOM.seed(seed)
     with ExitStack() as stack:
+        # Logging has timers, so a run would depend on the level.
+        logger = logging.getLogger("trioraft")
+        stack.callback(logger.setLevel, logger.level)
+        logger.setLevel(logging.INFO)
+        gc.collect()
+        gc.disable()
+        stack.callback(gc.enable)
         for module, name, value in _replace({connect_node: connect}, _own_modules()):
             stack.callback(setattr, module, name, value)
         stack.enter_context(patch("random._urandom", rng.randbytes))
@@ -213,6 +222,13 @@ def _confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
         yield
 
 
+async def _collect_garbage() -> None:
+    """Collect at fixed times, because Trio starts a task for each abandoned async generator."""
+    while True:
+        await trio.sleep(10)
+        gc.collect(1)
+
+
 def run(directory: Path, seed: int, report: Callable[[str], object] = lambda _: None) -> Figures:
     """Run the scenario for one seed. The backup is written to an empty directory."""
 
@@ -223,6 +239,7 @@ def run(directory: Path, seed: int, report: Callable[[str], object] = lambda _: 
                 queue.on_busy_loop = nursery.cancel_scope.cancel
                 site = Virtual(directory, nursery, seed)
                 stack.enter_context(_confined(site.network, seed))
+                nursery.start_soon(_collect_garbage)
                 nursery.start_soon(Faults(site, seed, report).run)
                 figures = await Scenario(site, load, report).run()
                 nursery.cancel_scope.cancel()
