@@ -14,6 +14,7 @@ from tests.manager.cluster import Cluster, address_of
 from tests.manager.placement.test_placement import CALM, placing, settle
 from trioraft import GroupNotFoundError
 from trioraft.client import _proxies
+from trioraft.client._group import RemoteGroup
 from trioraft.manager.admin._service import METHODS, Method
 from trioraft.objects import Map
 
@@ -174,6 +175,25 @@ async def test_calls_are_applied_once_while_groups_move_behind_a_balancer(autoju
                 total += 1
                 assert await till.add(1) == total
                 await trio.sleep(0.2)
+
+
+async def test_a_slow_response_of_a_former_member_does_not_fail_a_call(autojump_clock, monkeypatch):
+    ask, delays = RemoteGroup.ask, [30]
+
+    async def ask_former_member(self, *args):
+        if delays:
+            await trio.sleep(delays.pop())
+            raise GroupNotFoundError("the group has left this node")
+        return await ask(self, *args)
+
+    async with placing(3, placement=with_maps) as cluster:
+        await settle(cluster)
+        async with Balancer(cluster, 1).connect(patience=60) as client:
+            store = await client.create_group("store", Map)
+            await store.put("key", 1)
+            monkeypatch.setattr(RemoteGroup, "ask", ask_former_member)
+            assert await store.get("key") == 1
+            assert not delays
 
 
 async def test_a_balancer_may_lead_to_a_node_that_has_not_joined(autojump_clock, nursery):

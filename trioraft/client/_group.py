@@ -167,7 +167,7 @@ class RemoteGroup:
                 " limit: reduce the concurrency"
             )
         started, pause = trio.current_time(), _BACKOFF_MIN
-        missing_since = started
+        missing_since = math.inf
         self._calls += 1
         try:
             while True:
@@ -181,11 +181,11 @@ class RemoteGroup:
                 now = trio.current_time()
                 waited = now - started
                 # NB: a node that has just started accepts calls before it has opened its groups.
-                if not isinstance(last_error, GroupNotFoundError):
-                    missing_since = now
-                elif self.is_deleted or (
-                    not pool.is_starting and (self._is_absent or now >= missing_since + _WARN_AFTER)
-                ):
+                # The first such response, however slow, may also come from an outdated route.
+                is_missing = isinstance(last_error, GroupNotFoundError)
+                missing_since = min(missing_since, now) if is_missing else math.inf
+                is_gone = self._is_absent or now >= missing_since + _WARN_AFTER
+                if is_missing and (self.is_deleted or (is_gone and not pool.is_starting)):
                     raise last_error
                 if waited >= pool.patience and not pool.is_starting:
                     text = f"group {self._label} has not responded for {waited:.1f} s"
