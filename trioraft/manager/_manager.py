@@ -422,14 +422,17 @@ class MultiRaftManager(ManagerBase):
         self, name: str, kind: type[Map[V]] = Map, *, shards: int, replicas: int = 3
     ) -> ShardedMap[V]:
         """See `Cluster.create_sharded_map`. *Cancellation:* calling again creates the rest."""
+        self._guard.check()
         return await self._caller.sharded_maps(self).create(name, kind, shards, replicas)
 
     async def open_sharded_map(self, name: str, kind: type[Map[V]] = Map) -> ShardedMap[V]:
         """See `Cluster.open_sharded_map`. *Cancellation:* has no effect."""
+        self._guard.check()
         return await self._caller.sharded_maps(self).open(name, kind)
 
     async def delete_sharded_map(self, name: str) -> None:
         """See `Cluster.delete_sharded_map`. *Cancellation:* calling again deletes the rest."""
+        self._guard.check()
         await self._caller.sharded_maps(self).delete(name)
 
     async def plan(self, *, without: Iterable[NodeId] = ()) -> list[PlannedMove]:
