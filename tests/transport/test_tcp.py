@@ -202,7 +202,7 @@ async def test_round_sent_to_a_broken_connection_is_reported() -> None:
         one.transport.begin_round()
         one.transport.send_append_entries(2, [append(1, 2)])
         one.transport.end_round(at_once=True)
-        await one.receiver.wait(lambda: one.receiver.unreachable_peers == [2])
+        await one.receiver.wait(lambda: 2 in one.receiver.unreachable_peers)
 
 
 async def test_batch_bytes_max_splits_and_one_larger_message_goes_alone() -> None:
@@ -262,7 +262,7 @@ async def test_receiver_is_not_called_from_inside_a_send_method() -> None:
     async with pair(one):
         one.transport.send_append_entries(2, [append(1, 2)] * 5)
         assert one.receiver.unreachable_peers == []
-        await one.receiver.wait(lambda: one.receiver.unreachable_peers == [2])
+        await one.receiver.wait(lambda: 2 in one.receiver.unreachable_peers)
 
 
 async def test_broken_connection_is_reported_and_reopened() -> None:

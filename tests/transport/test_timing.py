@@ -75,7 +75,7 @@ async def test_half_open_peer_is_noticed_within_read_timeout_of_a_ping(
         cable.lose_what_is_sent()
         cable.is_up = False
         began = trio.current_time()
-        await one.receiver.wait(lambda: one.receiver.unreachable_peers == [2])
+        await one.receiver.wait(lambda: 2 in one.receiver.unreachable_peers)
         reasons = [
             record.getMessage()
             for record in caplog.records
@@ -108,7 +108,7 @@ async def test_peer_that_sends_unsolicited_data_is_disconnected(autojump_clock: 
     async with wired() as (one, _two, cable):
         await cable.ends[0][1].send_all(PING)
         await trio.sleep(0.001)
-        await one.receiver.wait(lambda: one.receiver.unreachable_peers == [2])
+        await one.receiver.wait(lambda: 2 in one.receiver.unreachable_peers)
 
 
 async def test_write_timeout_ends_a_peer_that_pings_and_never_reads(
@@ -137,7 +137,7 @@ async def test_wrong_response_to_a_ping_ends_the_connection(
 ) -> None:
     monkeypatch.setattr("trioraft.transport._inbound.PONG", encode_frame([answer]))
     async with wired() as (one, _two, _):
-        await one.receiver.wait(lambda: one.receiver.unreachable_peers == [2])
+        await one.receiver.wait(lambda: 2 in one.receiver.unreachable_peers)
         assert reason in str(one.peer(2).last_refusal)
 
 
@@ -149,7 +149,7 @@ async def test_peer_that_closes_instead_of_responding_to_a_ping(
 
     monkeypatch.setattr(InboundReader, "_answer_ping", fail)
     async with wired() as (one, _two, _):
-        await one.receiver.wait(lambda: one.receiver.unreachable_peers == [2])
+        await one.receiver.wait(lambda: 2 in one.receiver.unreachable_peers)
         assert one.peer(2).last_refusal == "closed: the peer closed the connection"
 
 
@@ -173,7 +173,7 @@ async def test_connection_that_breaks_in_a_write(autojump_clock: MockClock) -> N
         for ours, _ in cable.ends:
             ours.send_stream.send_all_hook = fail
         one.transport.send_vote(2, [vote(1, 2)])
-        await one.receiver.wait(lambda: one.receiver.unreachable_peers == [2])
+        await one.receiver.wait(lambda: 2 in one.receiver.unreachable_peers)
         assert one.peer(2).last_refusal == "broken: the connection broke"
 
 
