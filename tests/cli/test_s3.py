@@ -159,7 +159,7 @@ def test_errors_name_the_cause_and_no_secret(server: Any, monkeypatch: pytest.Mo
             for name, value in changed.items():
                 patch.setenv(name, value)
             ran = run("backup", "--verify", url)
-        assert (ran.code, expected in ran.err) == (1, True), ran.err
+        assert (ran.code, expected in ran.err) == (2, True), ran.err
         assert "test-" not in ran.out + ran.err
 
 
@@ -181,7 +181,7 @@ def test_large_objects_races_and_failed_uploads(server: Any, tmp_path: Path) -> 
 
 def test_an_unreachable_server_is_named() -> None:
     ran = run("backup", "--verify", "s3://backups/a")
-    assert (ran.code, f"{os.environ['AWS_ENDPOINT_URL']} cannot be reached" in ran.err) == (1, True)
+    assert (ran.code, f"{os.environ['AWS_ENDPOINT_URL']} cannot be reached" in ran.err) == (2, True)
 
 
 @pytest.mark.parametrize(

@@ -150,7 +150,9 @@ def round_trip(pairs: list[tuple[Any, Any]]) -> None:
         folder = Path(name)
         before = trio.run(fill_and_back_up, kind, values, folder / "backup")
         targets = [f"{node_id}={folder / str(node_id)}" for node_id in NODES]
-        ran = run("restore", folder / "backup", "--into", *targets, "--cluster", "new")
+        # The test cluster's simulated date is unrelated to this host's clock.
+        floor = f"--token-floor={1 << 52}"
+        ran = run("restore", folder / "backup", "--into", *targets, "--cluster", "new", floor)
         assert (ran.code, ran.err) == (0, "")
         assert trio.run(open_restored, kind, values, folder) == before
 
