@@ -39,6 +39,7 @@ from trioraft.storage import (
     WalStorage,
     inspect_directory,
 )
+from trioraft.storage.offline._read_only_disk import ReadOnlyDisk
 
 KINDS = [WalStorage, FileStorage]
 
@@ -412,6 +413,13 @@ async def test_a_running_node_is_not_disturbed(tmp_path: Path) -> None:
     found = report.groups[1].found
     assert found.durable.outline.last_index == 90
     assert found.durable is found.durable, "to compare two logs, it is needed for each entry"
+
+
+async def test_a_node_file_that_is_replaced_during_an_inspection_is_read_whole(tmp_path):
+    disk, path = ReadOnlyDisk(), tmp_path / "node.toml"
+    for content in (b"short", b"a longer version"):
+        path.write_bytes(content)
+        assert await disk.read_file(path) == content
 
 
 async def test_a_node_can_start_during_an_inspection(tmp_path: Path) -> None:

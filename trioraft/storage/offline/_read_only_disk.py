@@ -15,6 +15,7 @@ from .._log_file import (
     AHEAD_BYTES_MAX,
     aligned,
 )
+from .._node_directory import NODE_FILE_NAME
 
 
 def _measure(path: str) -> tuple[int, int]:
@@ -48,6 +49,11 @@ class ReadOnlyDisk(RealDisk):
         try:
             if path not in self.sizes:
                 self.sizes[path], self._zeros_from[path] = await self._run(_measure, path)
+            if Path(path).name == NODE_FILE_NAME:
+                # A running node replaces this file, so its earlier length would truncate it.
+                data = await super().read_file(path, offset=offset, size=size)
+                self.bytes_read += len(data)
+                return data
             rest = max(self.sizes[path] - offset, 0)
             data = await super().read_file(
                 path, offset=offset, size=rest if size is None else min(size, rest)
