@@ -17,6 +17,7 @@ from tests.cli.kit import run
 from trioraft import Replicated, StorageConfig, WalStorage, command, query
 from trioraft.objects import ChangesLostError, Election, Lock, Map, Queue, Semaphore
 from trioraft.sessions import encode_level
+from trioraft.storage.offline import _copies
 from trioraft.wire import RAISE_LEVEL
 
 FAST = trioraft.MultiRaftConfig(heartbeat_interval=0.02, election_timeout=0.2)
@@ -175,7 +176,10 @@ def test_the_old_log_is_applied_once_under_its_old_indexes(
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-def test_readers_of_the_old_history_are_told(tmp_path: Path, has_snapshot: bool) -> None:
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_readers_of_the_old_history_are_told(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_snapshot: bool, is_committed: bool
+) -> None:
     async def before(manager: trioraft.MultiRaftManager) -> int:
         for number in range(5):
             version = await machine(manager).put("key", number)
@@ -190,14 +194,22 @@ def test_readers_of_the_old_history_are_told(tmp_path: Path, has_snapshot: bool)
         fresh = store.watch(after=await store.version())
         version = await store.put("new", 1)
         assert await anext(fresh) == trioraft.objects.Change(version, "new", 1)
+        history = [(number + 1, "key", number) for number in range(5)] + [(version, "new", 1)]
         for position in (0, last - 1, last, last + 1, 1000):
-            with pytest.raises(ChangesLostError):
-                await anext(store.watch(after=position))
+            watch = store.watch(after=position)
+            if is_committed and position <= last:
+                assert [await anext(watch) for _ in history[position:]] == history[position:]
+            else:
+                with pytest.raises(ChangesLostError):
+                    await anext(watch)
             reset = await anext(manager.get_group(1).tail(position + 1))
             assert isinstance(reset, trioraft.Reset)
             assert reset.snapshot.index == 1001
 
     last = with_partner(tmp_path / "home", [Map], before)
+    monkeypatch.setattr(  # how far the stored commit index lags depends on timing
+        _copies, "known_commit", lambda found: found.durable.outline.last.index - (not is_committed)
+    )
     assert "versions are above 1000." in recover(tmp_path / "home", "--token-floor", "1000").out
     alone(tmp_path / "home", after)
 
@@ -300,6 +312,7 @@ def test_tokens_rise_with_each_restore(tmp_path: Path, monkeypatch: pytest.Monke
                     assert max(seen) < min(tokens) <= max(tokens) < 2**53
                     with pytest.raises(ChangesLostError):
                         await anext(machine(manager, 5).watch(after=seen[4]))
+                    assert (await anext(machine(manager, 5).watch(after=0))).version == 1
                     async with trioraft.connect(address) as cluster:
                         reset = await anext(cluster.tail(6, after=seen[5]))
                     assert isinstance(reset, trioraft.Reset)

@@ -53,7 +53,7 @@ def floor_lines(floor: Index, last_indexes: Iterable[Index]) -> list[str]:
     """Describe the effect of a floor on groups whose logs end at `last_indexes`."""
     if not floor:
         return ["WARNING: fencing tokens and versions of the lost history will be issued again."]
-    watchers = "Watchers of the old history get ChangesLostError."
+    watchers = "Watchers that saw later changes get ChangesLostError."
     lines = [f"New fencing tokens and versions are above {floor}. {watchers}"]
     if above := [index for index in last_indexes if index > floor]:
         lines.append(

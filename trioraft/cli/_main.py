@@ -28,6 +28,7 @@ from .._errors import (
     TransportError,
 )
 from .._features import FEATURE_LEVEL
+from .._paths import expand_home
 from . import (
     _admit,
     _backup,
@@ -149,6 +150,10 @@ class _Parser(argparse.ArgumentParser):
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
         options, unknown = super().parse_known_args(args, namespace)
+        if "more_files" in options:  # any number may follow, also after an option
+            files = [expand_home(word, "FILE") for word in unknown if not word.startswith("-")]
+            options.more_files = [*options.more_files, *files]
+            unknown = [word for word in unknown if word.startswith("-")]
         if unknown and "explain_unknown" in options:
             raise ConfigError(options.explain_unknown(unknown))
         return options, unknown

@@ -45,7 +45,7 @@ from ..sessions import (
     command_of,
 )
 from ..storage import LogStorage
-from ..wire import is_of_renumbering, original
+from ..wire import boundary_in, is_of_renumbering, original
 from ._context import Host
 from ._inbox import Inbox
 from ._nursery import Nursery
@@ -537,9 +537,10 @@ class Applier:
         """Apply an entry that a restore or a forced recovery wrote (`wire._renumbering`)."""
         if (logged := original(entry)) is not entry:
             return self._apply(logged)
-        if end_history := getattr(self._machine, "_trioraft_end_history", None):
+        end_history = getattr(self._machine, "_trioraft_end_history", None)
+        if end_history and (boundary := boundary_in(entry)):
             self.uses += 1
-            end_history(entry.index)
+            end_history(entry.index, boundary.is_committed)
         return entry.index, None
 
     def _run_command(self, entry: Entry, payload: bytes) -> Result:

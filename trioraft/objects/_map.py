@@ -57,6 +57,11 @@ CHANGES_MAX: Final = 4096
 CHANGES_BYTES_MAX: Final = 4 << 20
 """Approximate limits on the change history that is retained for watchers."""
 
+_GAP: Final = ""
+"""The key of a record in the change history that skips versions. Its value is the version before
+it.
+"""
+
 
 class Map(WithQuota, Generic[V]):
     """A key-value store, sorted by key. Keys are non-empty strings, and values are any serializable
@@ -204,12 +209,21 @@ class Map(WithQuota, Generic[V]):
             self._changes_bytes = max(0, self._changes_bytes - weigh(oldest, is_deep))
         return self._version
 
-    def _trioraft_end_history(self, index: int) -> None:
+    def _trioraft_end_history(self, index: int, is_committed: bool) -> None:
         """Skip the versions that a lost history may have used. Called by the applier at the
         boundary after a restore or a forced recovery, whose log index is `index`.
+
+        Args:
+            is_committed: whether the lost history certainly had the same changes so far. If not,
+                no earlier position is safe to resume from.
         """
-        self._version = max(self._version + 1, index)
-        self._changes, self._changes_bytes = SortedDict(), 0
+        last: Any = self._version
+        self._version = max(last, index - 1)
+        if is_committed:
+            self._note(_GAP, last)
+        else:
+            self._version += 1
+            self._changes, self._changes_bytes = SortedDict(), 0
 
     # --- reads ------------------------------------------------------------------------------------
 
@@ -298,7 +312,7 @@ class Map(WithQuota, Generic[V]):
 
         Raises:
             ChangesLostError: the watcher fell so far behind that the changes are no longer
-                retained, or its position is from before a restore or a forced recovery.
+                retained, or a restore or forced recovery has undone the change at its position.
             ConfigError: `after` is greater than the map's version.
             RaftError: as for any query.
         """
@@ -311,17 +325,11 @@ class Map(WithQuota, Generic[V]):
         """Return a page of changes, the last version scanned, the map's version, and the next
         expiry time.
         """
-        if version < self._version - len(self._changes):
-            oldest = self._version - len(self._changes) + 1
-            raise ChangesLostError(
-                f"the changes after version {version} are lost: the oldest one that is kept has"
-                f" version {oldest}. Read the map again, and watch it from the version that it had"
-                " before"
-            )
+        self._check_position(version)
         page: list[tuple[int, str, V | None]] = []
         size, size_max = 0, page_bytes_max(self)
         for count, (number, (key, value)) in enumerate(self._changes.items_from(version + 1), 1):
-            if key.startswith(prefix):
+            if key != _GAP and key.startswith(prefix):
                 size += logical_size((number, key, value))
                 if page and size > size_max:
                     break
@@ -332,6 +340,19 @@ class Map(WithQuota, Generic[V]):
         due = self._due.first()
         expires = math.inf if due is None else self._items[due[1]][2]
         return page, version, self._version, expires
+
+    def _check_position(self, version: int) -> None:
+        """Raise `ChangesLostError` unless the history continues directly after `version`."""
+        if version >= self._version:
+            return
+        following = next(self._changes.items_from(version + 1), None)
+        number, (key, value) = following or (self._version + 1, (None, None))
+        if version != (value if key == _GAP else number - 1):
+            raise ChangesLostError(
+                f"the changes after version {version} are lost: the next one that is kept has"
+                f" version {number}. Read the map again, and watch it from the version that it had"
+                " before"
+            )
 
 
 def _place(expires: float, key: str) -> str:

@@ -9,7 +9,7 @@ Its entries have these layouts, with little-endian integers:
     level  1 byte 3, 8 bytes: the group's new feature level
     owned  1 byte 4, 2 bytes: length of a client's name, the name, then an open, call or close
 
-Kinds 5 and 6 never reach the table: see `wire._renumbering`.
+Kinds 5 to 7 never reach the table: see `wire._renumbering`.
 
 The table also holds the feature level (`group._levels`), because it is the library's part of the
 replicated state. Code that supports only level 0 stops at a level entry or a table with a level.

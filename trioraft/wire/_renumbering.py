@@ -10,7 +10,9 @@ Each is wrapped, and carries its former index. Two new entries end the old histo
 All are session entries, with little-endian integers:
 
     renumbered  1 byte 5, 8 bytes: the former index, 1 byte: the former kind, the former payload
-    boundary    1 byte 6, 8 bytes: the former last index, 8 bytes: the snapshot's new index
+    boundary    1 byte 6 or 7, 8 bytes: the former last index, 8 bytes: the snapshot's new index
+
+A boundary starts with 7 if the whole old log was known to be committed.
 
 Entries that are renumbered again are wrapped again. A group that had no snapshot gets one without
 records, which stands for the initial state.
@@ -27,7 +29,7 @@ from ..core import Entry, EntryKind
 
 _RENUMBERED: Final = struct.Struct("<BQB")
 _BOUNDARY: Final = struct.Struct("<BQQ")
-_IS_RENUMBERED, _IS_BOUNDARY = 5, 6
+_IS_RENUMBERED, _IS_BOUNDARY, _IS_COMMITTED_BOUNDARY = 5, 6, 7
 
 RAISE_LEVEL: Final = struct.pack("<BQ", 3, 2)
 """The session entry for feature level 2, which keeps out nodes that do not know these entries."""
@@ -44,9 +46,14 @@ class Boundary(NamedTuple):
 
     last: Index
     start: Index
+    is_committed: bool
+    """Whether the old log is certainly a prefix of the lost history. Otherwise its last entries
+    may have been overwritten there.
+    """
 
     def encode(self) -> bytes:
-        return _BOUNDARY.pack(_IS_BOUNDARY, *self)
+        kind = _IS_COMMITTED_BOUNDARY if self.is_committed else _IS_BOUNDARY
+        return _BOUNDARY.pack(kind, self.last, self.start)
 
 
 def start_above(floor: Index, last: Index) -> Index:
@@ -81,6 +88,7 @@ def is_of_renumbering(payload: bytes) -> bool:
 
 
 def boundary_in(entry: Entry) -> Boundary | None:
-    if entry.kind is EntryKind.SESSION and entry.payload[0] == _IS_BOUNDARY:
-        return Boundary(*_BOUNDARY.unpack(entry.payload)[1:])
+    if entry.kind is EntryKind.SESSION and entry.payload[0] >= _IS_BOUNDARY:
+        kind, last, start = _BOUNDARY.unpack(entry.payload)
+        return Boundary(last, start, kind == _IS_COMMITTED_BOUNDARY)
     return None

@@ -137,7 +137,8 @@ async def verify_files(options: Namespace) -> int:
 
 async def restore(options: Namespace) -> int:
     targets = directories_of(options.into)
-    async with local_sources(options.file) as paths:
+    files = [options.file, *options.more_files]
+    async with local_sources(files) as paths:
         contents = await read_contents(paths)
         restored = await make_cluster(
             contents,
@@ -150,7 +151,7 @@ async def restore(options: Namespace) -> int:
             kind=FileStorage if options.file_storage else WalStorage,
         )
     cluster_id, names = restored.cluster_id, contents.names
-    lines = [*map(_summary, options.file, contents.files), *_unnamed(contents)]
+    lines = [*map(_summary, files, contents.files), *_unnamed(contents)]
     if not contents.is_complete and not options.group:
         lines.append(f"Restored without {lacks(contents.missing, contents.unreachable, names)}.")
     lines += [
@@ -170,8 +171,8 @@ async def restore(options: Namespace) -> int:
         *(f"  trioraft certificates add-node DIR --node {node_id}" for node_id in targets),
     ]
     document = {
-        "backup": options.file[0],
-        "backups": options.file,
+        "backup": options.file,
+        "backups": files,
         "token_floor": restored.floor,
         "missing": contents.missing,
         "unreachable": contents.unreachable,
@@ -297,10 +298,10 @@ def _add_restore(commands: Commands) -> None:
     parser.add_argument(
         "file",
         metavar="FILE",
-        nargs="+",
         type=path_text,
-        help="backups: files, or s3://BUCKET/NAME",
+        help="a backup: a file, or s3://BUCKET/NAME. More may follow",
     )
+    parser.set_defaults(more_files=[])
     parser.add_argument(
         "--into",
         metavar="NODE=DIR",

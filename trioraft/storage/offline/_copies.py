@@ -275,7 +275,8 @@ async def fill_group(
             await writes.write(None, tuple(_renewed(entry, record.key, shift) for entry in part))
             time = part[-1].time
     if floor:
-        payloads = RAISE_LEVEL, Boundary(copy.last.index, at.index).encode()
+        boundary = Boundary(copy.last.index, at.index, copy.commit >= copy.last.index)
+        payloads = RAISE_LEVEL, boundary.encode()
         ending = tuple(
             Entry(index, term, EntryKind.SESSION, payload, time)
             for index, payload in enumerate(payloads, copy.last.index + shift + 1)
