@@ -94,6 +94,8 @@ from .observe import (
     SnapshotSaved as SnapshotSaved,
 )
 from .replicated import (
+    CommandContext as CommandContext,
+    NotYet as NotYet,
     Replicated as Replicated,
     command as command,
     migration as migration,

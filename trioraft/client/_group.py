@@ -44,7 +44,7 @@ from .._errors import (
     explain,
 )
 from .._types import EntryId, GroupId, GroupKey, Index, NodeId
-from ..group import AppliedEntry, ReadLevel, Reset, StaleRead
+from ..group import ROUND_SECONDS, AppliedEntry, ReadLevel, Reset, StaleRead
 from ..replicated import Call, CallCodec, Replicated, calls_of
 from ..sessions import LoopGuard, QueryWaiter, Session, Waiter, encode_open
 from ..wire import RequestKind, encode_value
@@ -266,6 +266,25 @@ class RemoteGroup:
         applied = await route.connection.call("wait-applied", self.id, index, route.key.incarnation)
         self._seen = max(self._seen, applied)
         return self._seen
+
+    async def wait(self, question: list[Any], level: ReadLevel) -> bytes | None:
+        """See `ObjectGroup.wait`."""
+        route = self._route
+        with trio.move_on_after(ROUND_SECONDS + self._pool.reach_timeout):
+            try:
+                route = await self.find()
+                answer, index = await route.connection.call(
+                    "wait", self.id, question, level, self._seen, route.key.incarnation
+                )
+            except _RETRYABLE as error:
+                logger.debug("waiting in group %d failed: %s", self.id, error)
+                await trio.sleep(_BACKOFF_MAX)
+            else:
+                self._seen = max(self._seen, index)
+                return bytes(answer)
+        if route is self._route:
+            self._route = None
+        return None
 
     def time(self) -> float:
         """See `RaftGroup.time`."""

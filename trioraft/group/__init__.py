@@ -25,7 +25,7 @@ Modules:
 
 - API: `_group`, `_status`, `_local_group` (for replicated objects), `_deprecated`
 - execution: `_driver`, `_scheduler`, `_stepper`, `_inbox`, `_nursery`, `_startup`, `_context`
-- state machine: `_applier`, `_queries`, `_views`, `_codec`, `_backlog`, `snapshots`
+- state machine: `_applier`, `_queries`, `_parking`, `_views`, `_codec`, `_backlog`, `snapshots`
 - requests: `_requests`, `_retries`, `_leadership`, `_levels`, `_tracing`
 - diagnosis: `_problems`, `_divergence`, `_state_check`
 """
@@ -55,7 +55,8 @@ from ._divergence import ComparisonPace as ComparisonPace
 from ._driver import Driver as Driver
 from ._group import RaftGroup as RaftGroup, driver_of as driver_of
 from ._leadership import LeaderChange as LeaderChange
-from ._local_group import LocalGroup as LocalGroup
+from ._local_group import QUIET as QUIET, LocalGroup as LocalGroup
+from ._parking import ROUND_SECONDS as ROUND_SECONDS, Condition as Condition, Parking as Parking
 from ._problems import Trouble as Trouble, find_warnings as find_warnings
 from ._requests import ReadLevel as ReadLevel, StaleRead as StaleRead
 from ._scheduler import GroupScheduler as GroupScheduler

@@ -49,6 +49,7 @@ from ..wire import boundary_in, is_of_renumbering, original
 from ._context import Host
 from ._inbox import Inbox
 from ._nursery import Nursery
+from ._parking import Parking
 from ._queries import SLOW_SECONDS, QueryRunner
 from ._startup import find_renumbered
 from ._views import ViewRequest, Views
@@ -105,7 +106,7 @@ class Applier:
             "_waiting",
         ),
         *("applied_bytes", "applied_index", "closed_error", "halted", "is_restoring", "level"),
-        *("queries", "queue", "run_query", "threads", "uses", "views"),
+        *("parking", "queries", "queue", "run_query", "threads", "uses", "views"),
     )
 
     def __init__(
@@ -158,6 +159,7 @@ class Applier:
         self.halted: Exception | None = None
         """Why the state machine is out of use until a snapshot is restored, or None."""
         self._waiting = _NO_WAITERS
+        self.parking: Parking | None = None
         self.applied_index: Index = 0
         self.level = 0
         """The group's feature level as of `applied_index`."""
@@ -230,6 +232,7 @@ class Applier:
         """Stop using a diverged state machine until a snapshot is restored. Calls get `reason`."""
         self.halted = reason
         self.queries.questions.refuse(reason)
+        self.wake_parked()
         self._proposals.abandon_from(0, str(reason))
 
     @property
@@ -578,10 +581,19 @@ class Applier:
         self.applied_index = index  # `_advance`, inlined
         if self._waiting is not _NO_WAITERS:
             self._waiting.reach(index)
+        if self.parking is not None:
+            self.parking.reach(index)
 
     def _advance(self, index: Index) -> None:
+        """Move the applied index without applying entries."""
         self.applied_index = index
         self._waiting.reach(index)
+        self.wake_parked()
+
+    def wake_parked(self) -> None:
+        """Make all parked queries run again."""
+        if self.parking is not None:
+            self.parking.wake_all()
 
     # --- snapshots --------------------------------------------------------------------------------
 
@@ -710,6 +722,7 @@ class Applier:
             self._thread_scope.deadline = trio.current_time() + self.threads.patience
         self._waiting.abandon_from(0, error)
         self.queries.questions.fail(error)
+        self.wake_parked()
 
 
 def is_transient(error: BaseException | None) -> bool:

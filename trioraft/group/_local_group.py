@@ -10,12 +10,15 @@ from .._types import GroupId, Index, NodeId
 from ..core import GroupConfig
 from ..sessions import LoopGuard, Session, encode_open
 from ._driver import Driver
+from ._parking import Attempt, Parking
 from ._requests import ReadLevel
 
 if TYPE_CHECKING:
     from ._group import RaftGroup
 
 T = TypeVar("T")
+
+QUIET: Final = "trioraft_quiet"
 
 
 class LocalGroup:
@@ -43,6 +46,45 @@ class LocalGroup:
 
     async def wait_applied(self, index: Index) -> Index:
         return await self._group.wait_applied(index)
+
+    def parking(self) -> Parking:
+        """Return the replica's parked queries, and start recording notifications for them."""
+        applier = self._driver.applier
+        if applier.parking is None:
+            applier.parking = self._machine._trioraft.parking = Parking()
+        return applier.parking
+
+    @property
+    def _machine(self) -> Any:
+        return self._group.machine
+
+    async def wait(self, question: list[Any], level: ReadLevel) -> bytes | None:
+        """See `ObjectGroup.wait`."""
+        if level != "stale":
+            await self.insist(self.read_barrier)
+        attempt = await self.wait_here(question)
+        return None if attempt is None else attempt.answer
+
+    async def wait_here(self, question: list[Any]) -> Attempt | None:
+        """Run one round of a waiting query on this replica. Return None if it has no leader.
+
+        A query of the library may have an argument named `QUIET`. After each sleep, it is set to
+        the mark of the last notification before any that concerned the query.
+        """
+        driver, (name, arguments) = self._driver, question
+
+        async def run(quiet: int | None) -> Attempt:
+            is_marked = quiet is not None and QUIET in arguments
+            asked = [name, {**arguments, QUIET: quiet}] if is_marked else question
+            read = await self._group.read(asked, level="stale")
+            condition = self._machine._trioraft_condition(read.value)
+            return Attempt(read.value, read.applied_index, condition)
+
+        return await self.parking().wait(
+            run,
+            lambda: driver.applier.applied_index,
+            lambda: driver.leadership.present.leader is not None,
+        )
 
     async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry the read `attempt` until it succeeds, however long the group has no leader."""

@@ -40,6 +40,7 @@ Modules:
 - `_conversion`: reads annotations, and converts between values and their plain form.
 - `_fields`: keeps a new field or enum member out of the log until an upgrade.
 - `_state`: snapshot records and digests.
+- `_waiting`: queries that wait for a command.
 - `_by_name`: calls from a program that does not have the class.
 - `_upgrade` and `_migrations`: the caller's and the replica's side of a version upgrade.
 - `_unknown`: detects snapshot attributes that the class no longer sets.
@@ -114,3 +115,4 @@ from ._values import (
     unpack as unpack,
     weigh as weigh,
 )
+from ._waiting import CommandContext as CommandContext, NotYet as NotYet

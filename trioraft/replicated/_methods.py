@@ -47,7 +47,7 @@ from .._errors import (
 )
 from .._machine import ApplyContext
 from .._types import GroupId, Index, NodeId
-from ..group import ReadLevel
+from ..group import Parking, ReadLevel
 from ..sessions import LoopGuard, Session
 from ..wire import decode_value, encode_value
 from ._annotated import Annotations
@@ -61,13 +61,16 @@ from ._results import (
     encode_failure,
     encode_result,
     encode_unknown,
+    encode_waiting,
     is_result,
     is_unknown,
+    is_waiting,
     open_answer,
     version_of,
 )
 from ._typed import ARGUMENT, TYPED_LEVEL, MismatchError, is_typed, pack_typed, unpack_typed
 from ._values import check_depth, pack, unpack, with_advice
+from ._waiting import NotYet
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -255,6 +258,7 @@ class Method(Generic[P, R]):
         """The name in the log and on the wire."""
         self.feature_level = 0
         """The feature level that a group needs for this method; see `of_library`."""
+        self.is_operation = False
         check_version(version)
         self.newest: Final = version
         self.bodies: Final[dict[int, Body]] = {version: self.body}
@@ -417,16 +421,19 @@ LIBRARY_PREFIX: Final = "trioraft."
 M = TypeVar("M", bound=Method[..., Any])
 
 
-def of_library(feature_level: int) -> Callable[[M], M]:
+def of_library(feature_level: int, *, is_operation: bool = True) -> Callable[[M], M]:
     """Mark a command or query that the library adds to an already released class.
 
     The method is logged under a prefixed name, so subclasses remain free to reuse its Python name.
     It is rejected while the group is below `feature_level`, because older replicas do not know it.
-    Clients need the ``operate`` right for such a command.
+
+    Args:
+        is_operation: clients need the ``operate`` right for this command.
     """
 
     def mark(method: M) -> M:
         method.name, method.feature_level = LIBRARY_PREFIX + method.name, feature_level
+        method.is_operation = is_operation
         return method
 
     return mark
@@ -526,6 +533,11 @@ class ObjectGroup(Protocol):
 
     async def wait_applied(self, index: Index) -> Index: ...
 
+    async def wait(self, question: list[Any], level: ReadLevel) -> bytes | None:
+        """Run one round of a waiting query on one replica, and return its last encoded outcome.
+        Return None if that replica cannot serve it, for example because it has no leader.
+        """
+
     async def code_versions(self) -> dict[NodeId, int | None]:
         """Return the newest version that each member's code supports, or None if unknown."""
 
@@ -575,6 +587,8 @@ class Calls:
         self._learned_fields: FieldTable = {}
         """The table that the group last returned. A member's own replica may lag behind it."""
         self._fields_lock: trio.Lock | None = None
+        self.parking: Parking | None = None
+        """The parked queries of this replica. Most groups never have any."""
         self.plain_calls: Final = Counter[str]()
         """How often `_mistakes` has checked each plain method."""
 
@@ -622,6 +636,8 @@ class Calls:
 
     def _answer(self, body: Body, error: Exception, context: ApplyContext | None) -> bytes:
         """Encode an exception as a result, or re-raise it if it is not one."""
+        if context is None and isinstance(error, NotYet):
+            return encode_waiting(error._condition)
         declared = self._machine.declared_errors
         if context is not None and not is_result(error, self._machine._trioraft_is_local):
             raise error
@@ -634,6 +650,15 @@ class Calls:
         if self.group is not None:
             self.group.log_failure(failure, error)
         return encode_failure(failure)
+
+    def notify(self, index: Index, topic: str, mark: int = 0) -> None:
+        """Wake the queries that wait for `topic`, once the entry at `index` is applied.
+
+        Args:
+            mark: a number that rises with each notification; see `LocalGroup.wait_here`.
+        """
+        if self.parking is not None:
+            self.parking.notify(index, topic, mark)
 
     @property
     def running(self) -> Running | None:
@@ -865,10 +890,15 @@ class Calls:
         return open_answer(answer, declared, method.body.name, group.id, body)
 
     async def read(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> bytes:
-        """Send a packed query, and return its encoded result."""
-        answer: bytes
-        if level == "stale":
-            answer = (await group.read(question, level="stale")).value
-        else:
-            answer = await group.insist(partial(group.read, question, level=level))
-        return answer
+        """Send a packed query, wait while it raises `NotYet`, and return its encoded result."""
+        answer: bytes | None
+        while True:  # noqa: ASYNC913  # `read` is a checkpoint
+            if level == "stale":
+                answer = (await group.read(question, level="stale")).value
+            else:
+                answer = await group.insist(partial(group.read, question, level=level))
+            while answer is not None and is_waiting(answer):
+                answer = await group.wait(question, level)
+            if answer is not None:
+                return answer
+            await group.insist(group.read_barrier)  # waits for a leader

@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 from .._errors import BusyError, ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import GroupId, Index, NodeId
-from ..group import PrefixedView, refuse_generator
+from ..group import Condition, LocalGroup, PrefixedView, refuse_generator
 from ._annotated import Annotations
 from ._by_name import PREPARE, prepare
 from ._fields import EXTEND, FIELDS, FieldTable, check_table, first_unused
@@ -41,7 +41,7 @@ from ._methods import (
 )
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
 from ._mistakes import stub_class, watch_plain_methods
-from ._results import encode_unknown
+from ._results import condition_of, encode_unknown
 from ._state import (
     GONE,
     digest_attributes,
@@ -57,6 +57,7 @@ from ._typed import TYPED_LEVEL, is_typed
 from ._unknown import unknown_attributes
 from ._upgrade import FORCE, check_code_versions, upgrade_to
 from ._values import SortedDict
+from ._waiting import CommandContext
 
 _log = logging.getLogger("trioraft.node")
 
@@ -215,7 +216,7 @@ class Replicated(StateMachine):
     # -----------------------------------------------------------------------------------
 
     @property
-    def context(self) -> ApplyContext:
+    def context(self) -> CommandContext:
         """The log position and timestamp of the running command.
 
         `index` increases strictly, so it can serve as a fencing token. `time` is equal on all
@@ -227,7 +228,9 @@ class Replicated(StateMachine):
         running = self._trioraft.running
         if running is None or running.context is None:
             raise RuntimeError(f"{type(self).__name__}.context is for the bodies of commands")
-        return running.context
+        context = tuple.__new__(CommandContext, running.context)
+        context._calls = self._trioraft
+        return context
 
     @property
     def version_in_use(self) -> int:
@@ -432,6 +435,10 @@ class Replicated(StateMachine):
         """Whether an upgrade to `version` changes the state, and so may fail."""
         steps = self._trioraft_migrations.steps
         return any(self._trioraft.version < number <= version for number, _ in steps)
+
+    def _trioraft_condition(self, answer: bytes) -> Condition | None:
+        """Return what a query with this outcome waits for, or None if it has a result."""
+        return condition_of(answer)
 
     def _trioraft_set_level(self, level: int) -> None:
         self._trioraft.level = level
@@ -750,6 +757,9 @@ def join_group(machine: StateMachine, group: ObjectGroup) -> None:
     """Bind a replicated object to the group that serves its calls. Ignore other state machines."""
     if isinstance(machine, Replicated):
         machine._trioraft.group = group
+        # In a thread, a command may already be running when the first query is parked.
+        if machine.blocking and isinstance(group, LocalGroup):
+            group.parking()
 
 
 T = TypeVar("T", bound=Replicated)
@@ -854,9 +864,9 @@ def check_call(
         )
     if (unused := first_unused(call.arguments, machine._trioraft.fields)) is not None:
         raise BusyError(f"{unused} is not in use yet on the contacted node")
-    level = machine._trioraft_methods[call.name].feature_level
-    _check_level(machine, level)
-    return call.name.removeprefix(LIBRARY_PREFIX) if level else None
+    method = machine._trioraft_methods[call.name]
+    _check_level(machine, method.feature_level)
+    return call.name.removeprefix(LIBRARY_PREFIX) if method.is_operation else None
 
 
 def _check_level(machine: Replicated, level: int) -> None:

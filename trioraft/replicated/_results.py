@@ -38,6 +38,7 @@ from .._errors import (
 )
 from .._machine import ApplyContext, is_process_local_error
 from .._types import GroupId
+from ..group import Condition
 from ..sessions import make_error
 from ..wire import decode_value, encode_value
 from ._annotated import RESULT
@@ -59,6 +60,7 @@ class _Kind(IntEnum):
     UNKNOWN = 3
     FAILED = 4
     TYPED = 5
+    WAITING = 6
 
 
 _ADDRESS: Final = re.compile(r"\b0x[0-9a-fA-F]{6,}")
@@ -194,6 +196,24 @@ def encode_unknown(text: str) -> bytes:
 def is_unknown(answer: bytes) -> bool:
     """Whether this result came from `encode_unknown`."""
     return answer[1] == _Kind.UNKNOWN
+
+
+def encode_waiting(condition: Condition) -> bytes:
+    """Encode the outcome of a query that raised `NotYet`."""
+    return encode_value([_Kind.WAITING.value, [*condition.topics], *condition[1:]])
+
+
+def condition_of(answer: bytes) -> Condition | None:
+    """Return what a query waits for, or None if this is its result."""
+    if answer[1] != _Kind.WAITING:
+        return None
+    _, topics, *rest = decode_value(answer)
+    return Condition(tuple(topics), *rest)
+
+
+def is_waiting(answer: bytes) -> bool:
+    """Whether this came from `encode_waiting`."""
+    return answer[1] == _Kind.WAITING
 
 
 def open_answer(

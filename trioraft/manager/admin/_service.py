@@ -32,6 +32,7 @@ from ..._errors import (
     EntryTooLargeError,
     GroupNotFoundError,
     NotAllowedError,
+    NotLeaderError,
     OutcomeUnknownError,
     RaftError,
     check_flag,
@@ -39,7 +40,7 @@ from ..._errors import (
 )
 from ..._types import GroupId, GroupKey, Index, NodeId
 from ...client import CONFIRM_TIMEOUT, PlacedGroup, Progress, check_target
-from ...group import AppliedEntry, RaftGroup, ReadLevel, driver_of
+from ...group import AppliedEntry, LocalGroup, RaftGroup, ReadLevel, driver_of
 from ...replicated import Replicated, calls_of, check_call, library_method
 from ...sessions import (
     OWNERS_LEVEL,
@@ -327,14 +328,42 @@ async def _read(
     _replicated(group)
     if level != "stale":
         return [await group.read(question, level=level), 0]
+    await _catch_up(manager, group_id, after)
+    found = await group.read(question, level="stale")
+    return [found.value, found.applied_index]
+
+
+async def _catch_up(manager: MultiRaftManager, group_id: GroupId, after: Index) -> None:
     if after:
         with trio.move_on_after(_BEHIND_MAX) as waiting:
             await _wait_applied(manager, group_id, after)
         if waiting.cancelled_caught:
             text = f"node {manager.node_id} has not applied entry {after} of group {group_id} yet"
             raise BusyError(f"{text}: try another member")
-    found = await group.read(question, level="stale")
-    return [found.value, found.applied_index]
+
+
+async def _wait(
+    manager: MultiRaftManager,
+    group_id: GroupId,
+    question: Any,
+    level: ReadLevel,
+    after: Index,
+    incarnation: int,
+) -> list[Any]:
+    """Run one round of a query that raises `NotYet`. Return its last outcome, and the applied index
+    that it reflects. The arguments are those of `_read` and `_wait_applied`.
+    """
+    group = _group_of(manager, group_id, incarnation)
+    local = calls_of(_replicated(group)).group
+    if not isinstance(local, LocalGroup) or [*map(type, question)] != [str, dict]:
+        raise ConfigError("a query must be [name, arguments]")
+    if level == "stale":
+        await _catch_up(manager, group_id, after)
+    else:
+        await group.read_barrier()
+    if (attempt := await local.wait_here(question)) is None:
+        raise NotLeaderError(None, f"node {manager.node_id} knows no leader of group {group_id}")
+    return [attempt.answer, attempt.applied_index]
 
 
 async def _wait_applied(
@@ -454,6 +483,7 @@ METHODS: Final[dict[str, Method]] = {
     "quota": Method(_quota, "read", of_group=True),
     "set-quota": Method(_set_quota, "operate", of_group=True),
     "read": Method(_read, "query", of_group=True),
+    "wait": Method(_wait, "query", of_group=True),
     "wait-applied": Method(_wait_applied, "query", of_group=True),
     "tail": Method(_tail, "query", of_group=True),
 }
