@@ -32,7 +32,8 @@ Invariants:
 Modules:
 
 - `_replicated`: the `Replicated` base class, with its class checks and snapshots.
-- `_methods`: `@command`, `@query`, and the path from a call to the group.
+- `_methods`: `@command` and `@query`.
+- `_calls`: the path from a call to the group, and back.
 - `_conversion`: annotated values, such as dataclasses, to and from serializable ones.
 - `_results`: the encoding of return values and exceptions.
 - `_values`: serializable values and `SortedDict`.
@@ -49,6 +50,7 @@ Modules:
 """
 
 from ._by_name import call_by_name as call_by_name
+from ._calls import Calls as Calls
 from ._conversion import (
     Converter as Converter,
     Record as Record,
@@ -69,7 +71,6 @@ from ._methods import (
     Body as Body,
     Call as Call,
     CallCodec as CallCodec,
-    Calls as Calls,
     Command as Command,
     Method as Method,
     Query as Query,

@@ -23,6 +23,7 @@ from .._types import GroupId, Index, NodeId
 from ..group import Condition, LocalGroup, PrefixedView, refuse_generator
 from ._annotated import Annotations
 from ._by_name import PREPARE, prepare
+from ._calls import Calls, ObjectGroup, Running
 from ._fields import EXTEND, FIELDS, FieldTable, check_table, first_unused
 from ._methods import (
     LIBRARY_PREFIX,
@@ -31,12 +32,9 @@ from ._methods import (
     Body,
     Call,
     CallCodec,
-    Calls,
     Command,
     Method,
-    ObjectGroup,
     Query,
-    Running,
     fields_in_code,
 )
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations

@@ -13,7 +13,7 @@ from .._machine import ApplyContext
 from ..group import Condition
 
 if TYPE_CHECKING:
-    from ._methods import Calls
+    from ._calls import Calls
 
 TOPICS_MAX: Final = 1000
 """The maximum number of topics that one query waits for."""
