@@ -19,7 +19,7 @@ from trioraft import ConfigError, GroupStoppedError, Replicated
 from trioraft._tasks import beside
 from trioraft.manager._clock import NodeClock
 from trioraft.objects import Election, Grant, LeaseLostError, Lock, Semaphore, _lock
-from trioraft.objects._lock import keep_lease
+from trioraft.objects._leases import keep_lease
 from trioraft.testing import UNKNOWN, TimedCall, find_violation
 
 from . import kit

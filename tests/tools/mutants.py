@@ -826,7 +826,7 @@ MUTANTS: Final = (
     Mutant(
         "lease-counts-from-the-answer",
         "a holder whose renewal was confirmed late continues while another process has the lock",
-        "objects/_lock.py",
+        "objects/_leases.py",
         "scope.deadline, due = asked + seconds,",
         "scope.deadline, due = trio.current_time() + seconds,",
     ),

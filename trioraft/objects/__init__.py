@@ -49,10 +49,10 @@ from ..replicated import (
 from ._collections import Change as Change, ChangesLostError as ChangesLostError
 from ._counter import Counter as Counter
 from ._database import ReplicatedDatabase as ReplicatedDatabase, place_database as place_database
+from ._leases import LeaseLostError as LeaseLostError
 from ._lock import (
     Election as Election,
     Grant as Grant,
-    LeaseLostError as LeaseLostError,
     Lock as Lock,
     Semaphore as Semaphore,
 )

@@ -31,7 +31,7 @@ from .._errors import (
 )
 from ..replicated import SortedDict, checked, command, query
 from ._collections import take_page
-from ._lock import (
+from ._leases import (
     GRACE,
     LEASE_MAX,
     LEASE_MIN,
