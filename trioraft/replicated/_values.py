@@ -16,13 +16,14 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, MutableMapping
 from itertools import chain
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar, overload
 
 from .._errors import WireError, full_name
 from ._limits import DEPTH_MAX
 
 K = TypeVar("K", bound=str | int)
 V = TypeVar("V")
+T = TypeVar("T")
 
 LEAF_MAX: Final = 512
 """A leaf with more keys is split. Larger leaves make copies faster, and later writes slower."""
@@ -82,7 +83,8 @@ class SortedDict(MutableMapping[K, V]):
         """Yield the items in order, starting at `key` if given. Do not modify the dict during the
         iteration.
         """
-        for number in range(0 if key is None else self._leaf_of(key), len(self._leaves)):
+        first = 0 if key is None else bisect_right(self._bounds, key)
+        for number in range(first, len(self._leaves)):
             leaf = self._leaves[number]
             start = 0 if key is None else bisect_left(leaf.keys, key)
             yield from zip(leaf.keys[start:], leaf.values[start:], strict=True)
@@ -92,13 +94,55 @@ class SortedDict(MutableMapping[K, V]):
         leaf = self._leaves[0]
         return (leaf.keys[0], leaf.values[0]) if leaf.keys else None
 
+    # NB: the methods below run several times per call of a built-in type, so they search inline.
+    # The inherited `get`, `in` and `popitem` are several times slower. A subclass still gets those,
+    # because they call its overrides.
+
+    @overload
+    def get(self, key: K, default: None = None) -> V | None: ...
+    @overload
+    def get(self, key: K, default: V) -> V: ...
+    @overload
+    def get(self, key: K, default: T) -> V | T: ...
+    def get(self, key: K, default: Any = None) -> Any:
+        """Return the value of a key, or `default` if the key is not present."""
+        if type(self) is not SortedDict:
+            return super().get(key, default)
+        leaf = self._leaves[bisect_right(self._bounds, key)]
+        keys = leaf.keys
+        place = bisect_left(keys, key)
+        return leaf.values[place] if place < len(keys) and keys[place] == key else default
+
+    def popitem(self) -> tuple[K, V]:
+        """Remove and return the item with the smallest key.
+
+        Raises:
+            KeyError: the dict is empty.
+        """
+        if type(self) is not SortedDict or not self._length:
+            return super().popitem()
+        return self._trioraft_take(0, 0)
+
+    def __contains__(self, key: Any) -> bool:
+        if type(self) is not SortedDict:
+            return super().__contains__(key)
+        keys = self._leaves[bisect_right(self._bounds, key)].keys
+        place = bisect_left(keys, key)
+        return place < len(keys) and keys[place] == key
+
     def __getitem__(self, key: K) -> V:
-        leaf = self._leaves[self._leaf_of(key)]
-        return leaf.values[self._place_in(leaf, key)]
+        leaf = self._leaves[bisect_right(self._bounds, key)]
+        keys = leaf.keys
+        place = bisect_left(keys, key)
+        if place == len(keys) or keys[place] != key:
+            raise KeyError(key)
+        return leaf.values[place]
 
     def __setitem__(self, key: K, value: V) -> None:
-        number = self._leaf_of(key)
-        leaf = self._change(number)
+        number = bisect_right(self._bounds, key)
+        leaf = self._leaves[number]
+        if leaf not in self._own:
+            leaf = self._change(number)
         place = bisect_left(leaf.keys, key)
         if place < len(leaf.keys) and leaf.keys[place] == key:
             if self._bytes is not None:
@@ -119,16 +163,12 @@ class SortedDict(MutableMapping[K, V]):
             self._own.add(upper)
 
     def __delitem__(self, key: K) -> None:
-        number = self._leaf_of(key)
-        place = self._place_in(self._leaves[number], key)
-        leaf = self._change(number)
-        if self._bytes is not None:
-            self._bytes -= logical_size(leaf.keys[place]) + logical_size(leaf.values[place])
-        del leaf.keys[place], leaf.values[place]
-        self._length -= 1
-        if not leaf.keys and self._bounds:
-            del self._leaves[number], self._bounds[max(0, number - 1)]
-            self._own.discard(leaf)
+        number = bisect_right(self._bounds, key)
+        keys = self._leaves[number].keys
+        place = bisect_left(keys, key)
+        if place == len(keys) or keys[place] != key:
+            raise KeyError(key)
+        self._trioraft_take(number, place)
 
     def __iter__(self) -> Iterator[K]:
         for leaf in self._leaves:
@@ -154,27 +194,25 @@ class SortedDict(MutableMapping[K, V]):
         except KeyError:
             return logical_size(key) + logical_size(value)
 
-    def _leaf_of(self, key: K) -> int:
-        """Return the index of the leaf that holds `key`, or would hold it."""
-        return bisect_right(self._bounds, key)
-
-    def _place_in(self, leaf: _Leaf[K, V], key: K) -> int:
-        """Return the position of a key in its leaf.
-
-        Raises:
-            KeyError: the key is not present.
-        """
-        place = bisect_left(leaf.keys, key)
-        if place == len(leaf.keys) or leaf.keys[place] != key:
-            raise KeyError(key)
-        return place
-
-    def _change(self, number: int) -> _Leaf[K, V]:
-        """Return a leaf for writing, copying it first if it is shared."""
+    def _trioraft_take(self, number: int, place: int) -> tuple[K, V]:
+        """Remove and return the item at a position in a leaf."""
         leaf = self._leaves[number]
         if leaf not in self._own:
-            leaf = self._leaves[number] = _Leaf(leaf.keys.copy(), leaf.values.copy())
-            self._own.add(leaf)
+            leaf = self._change(number)
+        if self._bytes is not None:
+            self._bytes -= logical_size(leaf.keys[place]) + logical_size(leaf.values[place])
+        item = leaf.keys.pop(place), leaf.values.pop(place)
+        self._length -= 1
+        if not leaf.keys and self._bounds:
+            del self._leaves[number], self._bounds[max(0, number - 1)]
+            self._own.discard(leaf)
+        return item
+
+    def _change(self, number: int) -> _Leaf[K, V]:
+        """Replace a shared leaf with a copy for writing, and return that."""
+        shared = self._leaves[number]
+        leaf = self._leaves[number] = _Leaf(shared.keys.copy(), shared.values.copy())
+        self._own.add(leaf)
         return leaf
 
 
@@ -190,6 +228,11 @@ _INT_MAX: Final = 2**64 - 1
 _SCALARS: Final = frozenset({type(None), bool, float, str, bytes})
 UNCHANGING: Final = _SCALARS | {int}
 _PLAIN: Final = "None, bool, int of 64 bits, float, str, bytes, or a list, tuple or dict of them"
+_SHORT: Final = 16
+"""Up to this many items, a loop checks a container faster than a scan of its types."""
+
+# NB: the functions below handle scalar items inline, because a call per item costs more than the
+# work on it.
 
 
 def pack(value: Any, where: str, depth_max: int = DEPTH_MAX, depth: int = 0) -> Any:
@@ -207,16 +250,25 @@ def pack(value: Any, where: str, depth_max: int = DEPTH_MAX, depth: int = 0) -> 
     if depth == depth_max:
         raise WireError(f"{where}: nested more than {depth_max} deep")
     depth += 1
+    if kind is list or kind is tuple:
+        packed = [TUPLE if kind is tuple else LIST]
+        if len(value) > _SHORT and _are_scalars(value):
+            return [*packed, *value]
+        for item in value:
+            kind = type(item)
+            if kind in _SCALARS or (kind is int and _INT_MIN <= item <= _INT_MAX):
+                packed.append(item)
+            else:
+                packed.append(pack(item, where, depth_max, depth))
+        return packed
     if kind is dict:
         check_keys(value, where)
         if _are_scalars(value.values()):
             return value.copy()
-        return {key: pack(item, where, depth_max, depth) for key, item in value.items()}
-    if kind is list or kind is tuple:
-        tag = TUPLE if kind is tuple else LIST
-        if _are_scalars(value):
-            return [tag, *value]
-        return [tag, *[pack(item, where, depth_max, depth) for item in value]]
+        return {
+            key: item if type(item) in _SCALARS else pack(item, where, depth_max, depth)
+            for key, item in value.items()
+        }
     if kind is SortedDict:
         parts = chain.from_iterable(value.items_from())
         return [SORTED, *[pack(part, where, depth_max, depth) for part in parts]]
@@ -246,6 +298,7 @@ def check_depth(packed: Any, where: str, depth: int = 0) -> None:
 
 _HEAD_BYTES: Final = 9
 """The maximum size of a CBOR item header."""
+_FIXED_SIZE: Final = UNCHANGING - {str, bytes}
 
 
 def logical_size(value: Any) -> int:
@@ -259,7 +312,10 @@ def logical_size(value: Any) -> int:
     if kind is bytes:
         return _HEAD_BYTES + len(value)
     if kind is tuple or kind is list:
-        return _HEAD_BYTES + sum(map(logical_size, value))
+        size = _HEAD_BYTES
+        for item in value:
+            size += _HEAD_BYTES if type(item) in _FIXED_SIZE else logical_size(item)
+        return size
     if kind is dict:
         return _HEAD_BYTES + sum(map(logical_size, value)) + sum(map(logical_size, value.values()))
     if kind is SortedDict:
@@ -283,7 +339,11 @@ def weigh(value: Any, is_deep: bool = False) -> int:
         return 9
     size = 3
     for item in value:
-        size += weigh(item, is_deep)
+        kind = type(item)
+        if kind is str or kind is bytes:
+            size += len(item) + 3
+        else:
+            size += 9 if kind in UNCHANGING else weigh(item, is_deep)
     return size
 
 
@@ -311,24 +371,32 @@ def unpack(packed: Any) -> Any:
     """
     kind = type(packed)
     if kind is dict:
+        if UNCHANGING.issuperset(map(type, packed.values())):
+            return packed.copy()
         return {key: unpack(item) for key, item in packed.items()}
     if kind is not list:
         return packed
     if not packed or packed[0] not in (LIST, TUPLE, SORTED):
         raise WireError("a list without its kind")
-    items = [unpack(item) for item in packed[1:]]
+    items = packed[1:]
+    for place, item in enumerate(items):
+        if type(item) not in UNCHANGING:
+            items[place] = unpack(item)
     if packed[0] == SORTED:
         return SortedDict(zip(items[::2], items[1::2], strict=True))
     return tuple(items) if packed[0] == TUPLE else items
 
 
 def _are_scalars(values: Collection[Any]) -> bool:
-    kinds = set(map(type, values))
-    if int in kinds:
-        if any(type(value) is int and not _INT_MIN <= value <= _INT_MAX for value in values):
+    if len(values) > _SHORT:
+        kinds = set(map(type, values))
+        if int not in kinds or not kinds <= UNCHANGING:
+            return kinds <= _SCALARS
+    for value in values:
+        kind = type(value)
+        if kind not in _SCALARS and not (kind is int and _INT_MIN <= value <= _INT_MAX):
             return False
-        kinds.discard(int)
-    return kinds <= _SCALARS
+    return True
 
 
 def _describe(value: Any) -> str:
