@@ -44,7 +44,7 @@ from .._errors import (
     explain,
 )
 from .._types import EntryId, GroupId, GroupKey, Index, NodeId
-from ..group import ROUND_SECONDS, AppliedEntry, ReadLevel, Reset, StaleRead
+from ..group import AppliedEntry, ReadLevel, Reset, StaleRead
 from ..replicated import Call, CallCodec, Replicated, calls_of
 from ..sessions import LoopGuard, QueryWaiter, Session, Waiter, encode_open
 from ..wire import RequestKind, encode_value
@@ -78,6 +78,9 @@ _REQUIRED_FIELDS: Final = frozenset(
 
 _REFRESH_INTERVAL: Final = 10.0
 """Seconds after which an active client refreshes the leader and the version in use."""
+
+_POLL_INTERVAL: Final = 1.0
+"""Seconds between two runs of a waiting query through a node that cannot park it."""
 
 _WARN_AFTER: Final = 3.0
 """Seconds of failed attempts before a warning is logged, or a missing group is reported."""
@@ -270,21 +273,29 @@ class RemoteGroup:
     async def wait(self, question: list[Any], level: ReadLevel) -> bytes | None:
         """See `ObjectGroup.wait`."""
         route = self._route
-        with trio.move_on_after(ROUND_SECONDS + self._pool.reach_timeout):
-            try:
-                route = await self.find()
-                answer, index = await route.connection.call(
-                    "wait", self.id, question, level, self._seen, route.key.incarnation
-                )
-            except _RETRYABLE as error:
-                logger.debug("waiting in group %d failed: %s", self.id, error)
-                await trio.sleep(_BACKOFF_MAX)
-            else:
-                self._seen = max(self._seen, index)
-                return bytes(answer)
-        if route is self._route:
-            self._route = None
-        return None
+        try:
+            route = await self.find()
+            answer, index = await route.connection.call(
+                "wait", self.id, question, level, self._seen, route.key.incarnation
+            )
+        except BusyError:  # too many waiters; the pause slows down a caller that retries
+            await trio.sleep(_BACKOFF_MAX)
+            raise
+        except _RETRYABLE as error:
+            logger.debug("waiting in group %d failed: %s", self.id, error)
+            await trio.sleep(_BACKOFF_MAX)
+            if route is self._route:
+                self._route = None
+            return None
+        except ConfigError as error:
+            if "knows no method 'wait'" not in str(error):
+                raise
+        else:
+            self._seen = max(self._seen, index)
+            return bytes(answer)
+        # The node is older than its leader, so it can only forward the query.
+        await trio.sleep(_POLL_INTERVAL)
+        return bytes(await self.insist(partial(self.read, question, level="linearizable")))
 
     def time(self) -> float:
         """See `RaftGroup.time`."""

@@ -192,8 +192,8 @@ class Leadership:
             reader.put(self.present)
         if self.waiting:
             self.look()
-        if change.leader is None:
-            self._driver.applier.wake_parked()  # their callers may find a better replica
+        if change.leader is None and (parking := self._driver.applier.parking) is not None:
+            parking.wake_all(has_changed=False)  # their callers may find a better replica
 
     def stop(self) -> None:
         self.leader, self.has_stopped = None, True

@@ -2,21 +2,30 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from .._errors import CommandFailedError
+from .._errors import (
+    BusyError,
+    CommandFailedError,
+    NotLeaderError,
+    OutcomeUnknownError,
+    ProposalDroppedError,
+)
 from .._types import GroupId, Index, NodeId
 from ..core import GroupConfig
 from ..sessions import LoopGuard, Session, encode_open
+from ._context import pause
 from ._driver import Driver
-from ._parking import Attempt, Parking
+from ._parking import ROUND_SECONDS, Attempt, Parking
 from ._requests import ReadLevel
 
 if TYPE_CHECKING:
     from ._group import RaftGroup
 
 T = TypeVar("T")
+logger = logging.getLogger("trioraft.node")
 
 QUIET: Final = "trioraft_quiet"
 
@@ -60,9 +69,14 @@ class LocalGroup:
 
     async def wait(self, question: list[Any], level: ReadLevel) -> bytes | None:
         """See `ObjectGroup.wait`."""
-        if level != "stale":
-            await self.insist(self.read_barrier)
-        attempt = await self.wait_here(question)
+        try:
+            if level != "stale":
+                await self.read_barrier()  # without `insist`, which counts towards `calls_max`
+            attempt = await self.wait_here(question)
+        except (NotLeaderError, BusyError, OutcomeUnknownError, ProposalDroppedError):
+            if self._driver.core.is_removed:
+                raise
+            return None
         return None if attempt is None else attempt.answer
 
     async def wait_here(self, question: list[Any]) -> Attempt | None:
@@ -70,6 +84,9 @@ class LocalGroup:
 
         A query of the library may have an argument named `QUIET`. After each sleep, it is set to
         the mark of the last notification before any that concerned the query.
+
+        Raises:
+            NotLeaderError: this replica was removed from the group, or has diverged.
         """
         driver, (name, arguments) = self._driver, question
 
@@ -80,11 +97,26 @@ class LocalGroup:
             condition = self._machine._trioraft_condition(read.value)
             return Attempt(read.value, read.applied_index, condition)
 
-        return await self.parking().wait(
+        parking = self.parking()
+        attempt = await parking.wait(
             run,
             lambda: driver.applier.applied_index,
-            lambda: driver.leadership.present.leader is not None,
+            lambda: driver.leadership.believed is not None and not driver.core.is_removed,
+            # Random, so that queries which began together are not renewed together.
+            ROUND_SECONDS * driver.host.random.uniform(0.5, 1),
         )
+        if attempt is None and driver.core.is_removed:
+            await pause(driver.host)
+            text = f"node {driver.host.node_id} was removed from group {self.id}"
+            raise NotLeaderError(None, f"{text}: call the object through manager.open() instead")
+        is_overdue = attempt is not None and attempt.is_overdue and QUIET not in arguments
+        if is_overdue and name not in parking.overdue:
+            parking.overdue[name] = (
+                f"{type(self._machine).__name__}.{name}() had a result, but was not woken: call"
+                " self.context.notify() with its topic in each command that can end the wait"
+            )
+            logger.warning("group %d: %s", self.id, parking.overdue[name])
+        return attempt
 
     async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry the read `attempt` until it succeeds, however long the group has no leader."""

@@ -6,6 +6,8 @@ costs the same however many queries are parked on other topics. None of this is 
 **No wake-up is lost.** Notifications are delivered on the event loop, together with the applied
 index of their entry. A query is therefore parked only if it saw the state at that index or a later
 one, or was already subscribed while it ran. Otherwise it runs again first.
+
+A query keeps its place in a line while it runs, but notifications pass it by meanwhile.
 """
 
 from __future__ import annotations
@@ -27,6 +29,9 @@ RELAY_SECONDS: Final = 0.2
 died before it could use what it was woken for.
 """
 
+_TIMEOUT_MIN: Final = 0.01
+"""Shorter timeouts are rounded up to this many seconds, so that no query runs in a busy loop."""
+
 
 class Condition(NamedTuple):
     """What a query waits for. `NotYet` describes the fields."""
@@ -44,41 +49,54 @@ class Attempt(NamedTuple):
     applied_index: Index
     condition: Condition | None
     """None if the query has a result."""
+    is_overdue: bool = False
+    """Whether only the end of the round brought up the result, so a notification was missing."""
 
 
 class _Parked:
-    __slots__ = ("condition", "due", "end", "quiet", "scope")
+    __slots__ = ("condition", "due", "end", "line", "quiet", "scope", "unnotified_at")
 
     def __init__(self, end: float) -> None:
         self.condition: Condition | None = None
-        """What it is subscribed to."""
+        """What it is subscribed to. None once it has been woken."""
+        self.line: str | None = None
         self.end: Final = end
         self.due = math.inf
         """When it must run because the one before it has left the line."""
         self.quiet: int | None = None
+        self.unnotified_at: Index = -1
+        """The applied index at the end of its round, if only a notification could have woken it."""
         self.scope = trio.CancelScope()
 
 
 class Parking:
     """The parked queries of one replica."""
 
+    __slots__ = (
+        *("_applied_mark", "_by_prefix", "_by_topic", "_lines", "_parked", "_pending"),
+        *("_prefix_lengths", "overdue"),
+    )
+
     def __init__(self) -> None:
         # Appended to by the thread that applies commands.
-        self._pending: deque[tuple[Index, str, int]] = deque()
+        self._pending: deque[tuple[Index, str | None, int]] = deque()
         self._applied_mark = 0
         self._parked: dict[_Parked, None] = {}
         self._by_topic: dict[str, dict[_Parked, None]] = {}
         self._by_prefix: dict[str, dict[_Parked, None]] = {}
         self._prefix_lengths = Counter[int]()
         self._lines: dict[str, OrderedDict[_Parked, None]] = {}
+        self.overdue: dict[str, str] = {}
+        """A warning for each query method that has missed a notification."""
 
     def __len__(self) -> int:
         return len(self._parked)
 
-    def notify(self, index: Index, topic: str, mark: int) -> None:
+    def notify(self, index: Index, topic: str | None, mark: int = 0) -> None:
         """Record a notification by the entry at `index`, which is being applied. Thread-safe.
 
         Args:
+            topic: None concerns all queries.
             mark: a number that rises with each notification, or 0; see `wait`.
         """
         self._pending.append((index, topic, mark))
@@ -88,7 +106,9 @@ class Parking:
         pending = self._pending
         while pending and pending[0][0] <= index:
             _, topic, mark = pending.popleft()
-            if self._parked:
+            if topic is None:
+                self.wake_all()
+            elif self._parked:
                 for parked in [*self._concerned(topic)]:
                     self._wake(parked, self._applied_mark)
             self._applied_mark = mark or self._applied_mark
@@ -98,13 +118,19 @@ class Parking:
         for length in self._prefix_lengths:
             if length <= len(topic):
                 yield from self._by_prefix.get(topic[:length], ())
-        if line := self._lines.get(topic):
-            yield next(iter(line))
+        for parked in self._lines.get(topic, ()):
+            if parked.condition is not None:
+                yield parked
+                break
 
-    def wake_all(self) -> None:
-        """Run all queries again, because anything may have changed."""
+    def wake_all(self, *, has_changed: bool = True) -> None:
+        """Run all queries again.
+
+        Args:
+            has_changed: the state may have changed without notifications.
+        """
         for parked in [*self._parked]:
-            self._wake(parked, None)
+            self._wake(parked, None if has_changed else self._applied_mark)
 
     def _wake(self, parked: _Parked, quiet: int | None) -> None:
         if parked.condition is not None:
@@ -117,9 +143,10 @@ class Parking:
         run: Callable[[int | None], Awaitable[Attempt]],
         applied_index: Callable[[], Index],
         may_park: Callable[[], bool],
+        seconds: float = ROUND_SECONDS,
     ) -> Attempt | None:
-        """Run a query until it has a result, for at most `ROUND_SECONDS`. Return the last attempt,
-        or None if `may_park` reports that this replica would not hear of changes.
+        """Run a query until it has a result, or for `seconds`. Return the last attempt, or None if
+        `may_park` reports that this replica would not hear of changes.
 
         Args:
             run: runs the query. After a sleep, it receives the mark up to which no notification
@@ -127,50 +154,55 @@ class Parking:
 
         *Cancellation:* has no side effects.
         """
-        parked, line, is_new = _Parked(trio.current_time() + ROUND_SECONDS), None, True
+        parked = _Parked(trio.current_time() + seconds)
         try:
             quiet = None
             while True:
                 attempt = await run(quiet)
                 condition, quiet = attempt.condition, None
-                if condition is None or trio.current_time() >= parked.end:
+                if condition is None:
+                    is_overdue = attempt.applied_index <= parked.unnotified_at
+                    return attempt._replace(is_overdue=True) if is_overdue else attempt
+                if trio.current_time() >= parked.end:
                     return attempt
                 if not may_park():
                     return None
                 if parked.condition is None or parked.condition[:3] != condition[:3]:
                     self._unsubscribe(parked)
-                    self._subscribe(parked, condition, is_first=not is_new)
-                    line, is_new = condition.line, False
+                    self._subscribe(parked, condition)
                     if attempt.applied_index < applied_index():
                         continue
-                quiet = await self._sleep(parked, condition)
+                await self._sleep(parked, condition.timeout)
+                if parked.condition is not None and condition[2:] == (None, None):
+                    parked.unnotified_at = applied_index()
+                self._wake(parked, self._applied_mark)  # does nothing if it was notified
+                quiet = parked.quiet
         finally:
-            was_behind = parked.condition is not None and not self._is_first(parked)
             self._unsubscribe(parked)
-            if line is not None and not was_behind:
-                self._relay(line)
+            self._leave_line(parked)
 
-    async def _sleep(self, parked: _Parked, condition: Condition) -> int | None:
-        timeout = condition.timeout if self._is_first(parked) else None
-        due = math.inf if timeout is None else trio.current_time() + timeout
-        with trio.CancelScope(deadline=min(parked.end, parked.due, due)) as parked.scope:
+    async def _sleep(self, parked: _Parked, timeout: float | None) -> None:
+        deadline = min(parked.end, parked.due)
+        if timeout is not None and (parked.line is None or self._first(parked.line) is parked):
+            deadline = min(deadline, trio.current_time() + max(timeout, _TIMEOUT_MIN))
+        with trio.CancelScope(deadline=deadline) as parked.scope:
             await trio.sleep_forever()
-        self._wake(parked, self._applied_mark)  # does nothing if it was notified
         parked.due = math.inf
-        return parked.quiet
 
-    def _is_first(self, parked: _Parked) -> bool:
-        """Whether a subscribed query is first in its line, or in none."""
-        line = parked.condition and parked.condition.line
-        return line is None or next(iter(self._lines[str(line)])) is parked
+    def _first(self, line: str) -> _Parked | None:
+        return next(iter(self._lines.get(line, ())), None)
 
-    def _relay(self, line: str) -> None:
-        if waiting := self._lines.get(line):
-            first = next(iter(waiting))
+    def _leave_line(self, parked: _Parked) -> None:
+        line, parked.line = parked.line, None
+        if line is None:
+            return
+        was_first = self._first(line) is parked
+        _leave(self._lines, line, parked)
+        if was_first and (first := self._first(line)) is not None:
             first.due = min(first.due, trio.current_time() + RELAY_SECONDS)
             first.scope.deadline = min(first.scope.deadline, first.due)
 
-    def _subscribe(self, parked: _Parked, condition: Condition, *, is_first: bool) -> None:
+    def _subscribe(self, parked: _Parked, condition: Condition) -> None:
         parked.condition = condition
         self._parked[parked] = None
         for topic in condition.topics:
@@ -178,10 +210,11 @@ class Parking:
         if condition.prefix is not None:
             self._by_prefix.setdefault(condition.prefix, {})[parked] = None
             self._prefix_lengths[len(condition.prefix)] += 1
-        if condition.line is not None:
-            line = self._lines.setdefault(condition.line, OrderedDict())
-            line[parked] = None
-            line.move_to_end(parked, last=not is_first)
+        if condition.line != parked.line:
+            self._leave_line(parked)
+            parked.line = condition.line
+            if condition.line is not None:
+                self._lines.setdefault(condition.line, OrderedDict())[parked] = None
 
     def _unsubscribe(self, parked: _Parked) -> None:
         condition, parked.condition = parked.condition, None
@@ -195,8 +228,6 @@ class Parking:
             self._prefix_lengths[length := len(condition.prefix)] -= 1
             if not self._prefix_lengths[length]:
                 del self._prefix_lengths[length]
-        if condition.line is not None:
-            _leave(self._lines, condition.line, parked)
 
 
 def _leave(

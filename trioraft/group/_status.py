@@ -126,6 +126,8 @@ class GroupStatus:
     when all members support a newer one. Unless the state machine is a `Replicated`, only a restore
     or a forced recovery raises it.
     """
+    parked: int = 0
+    """The number of queries that wait on this replica for a notification; see `NotYet`."""
 
 
 def describe(driver: Driver, explanation: str | None) -> GroupStatus:
@@ -164,6 +166,7 @@ def describe(driver: Driver, explanation: str | None) -> GroupStatus:
         held=backlog.held,
         delay=backlog.delay,
         calls=0 if retries is None else retries.calls,
+        parked=len(driver.applier.parking or ()),
         calls_wait_for="" if retries is None else retries.reason,
         memory_bytes=core.memory_bytes,
         snapshot=core.snapshot,

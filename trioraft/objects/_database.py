@@ -360,6 +360,7 @@ class ReplicatedDatabase(Replicated, is_base=True):
     def _trioraft_import(self, token: str, size: int, replace: bool) -> None:
         with self._trioraft_database.writer.unguarded():
             _import.finish(self._trioraft_database, token, size, replace=replace)
+        self._trioraft.notify(self.context.index, None)
 
     def _trioraft_upgrade_level(self, version: int) -> int:
         # At level 0, dropping a table deletes the rows that refer to it, even in a table rebuild.

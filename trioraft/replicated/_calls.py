@@ -54,7 +54,7 @@ from ._results import (
 )
 from ._typed import TYPED_LEVEL, MismatchError, is_typed
 from ._values import pack
-from ._waiting import NotYet
+from ._waiting import NotYet, Rounds
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -138,6 +138,7 @@ class Calls:
         self._fields_lock: trio.Lock | None = None
         self.parking: Parking | None = None
         """The parked queries of this replica. Most groups never have any."""
+        self._rounds: Rounds | None = None
         self.plain_calls: Final = Counter[str]()
         """How often `_mistakes` has checked each plain method."""
 
@@ -200,10 +201,11 @@ class Calls:
             self.group.log_failure(failure, error)
         return encode_failure(failure)
 
-    def notify(self, index: Index, topic: str, mark: int = 0) -> None:
+    def notify(self, index: Index, topic: str | None, mark: int = 0) -> None:
         """Wake the queries that wait for `topic`, once the entry at `index` is applied.
 
         Args:
+            topic: None wakes all queries.
             mark: a number that rises with each notification; see `LocalGroup.wait_here`.
         """
         if self.parking is not None:
@@ -440,14 +442,12 @@ class Calls:
 
     async def read(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> bytes:
         """Send a packed query, wait while it raises `NotYet`, and return its encoded result."""
-        answer: bytes | None
-        while True:  # noqa: ASYNC913  # `read` is a checkpoint
-            if level == "stale":
-                answer = (await group.read(question, level="stale")).value
-            else:
-                answer = await group.insist(partial(group.read, question, level=level))
-            while answer is not None and is_waiting(answer):
-                answer = await group.wait(question, level)
-            if answer is not None:
-                return answer
-            await group.insist(group.read_barrier)  # waits for a leader
+        answer: bytes
+        if level == "stale":
+            answer = (await group.read(question, level="stale")).value
+        else:
+            answer = await group.insist(partial(group.read, question, level=level))
+        if not is_waiting(answer):
+            return answer
+        self._rounds = self._rounds or Rounds()
+        return await self._rounds.run(group, question, level)

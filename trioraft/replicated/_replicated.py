@@ -520,6 +520,7 @@ def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> by
             f"{text}, and the code of this node is at version {newest}: start it with the newer"
             " code"
         )
+    machine._trioraft.notify(context.index, None)  # the state and the bodies of queries may change
     arguments = {"version": version, "is_trial": TRIAL in call.arguments}
     return machine._trioraft.run(UPGRADE_BODY, arguments, context)
 

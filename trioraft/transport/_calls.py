@@ -9,6 +9,7 @@ task.
 
 - Clients cannot crowd out peers. They have separate connection slots, and their in-flight requests
   are bounded by count and size. One client may use a quarter of each limit.
+- Waiting queries have limits of their own, so they cannot lock out the command that they wait for.
 - Buffers do not multiply with the number of clients. Beyond a small allowance per connection,
   incomplete requests and unsent responses share one `Buffers` budget.
 - The reader yields regularly, so that one client cannot starve the others.
@@ -306,6 +307,13 @@ class Load:
         self.size += size
 
 
+def _is_wait(request: Request) -> bool:
+    """Whether this is a round of a waiting query, possibly on its way through another node."""
+    if request.method in ("relay", "relayed"):
+        return len(request.arguments) > 1 and request.arguments[1] == "wait"
+    return request.method == "wait"
+
+
 @attrs.define(eq=False)
 class _InFlight:
     """A request that is being executed in a task."""
@@ -313,6 +321,7 @@ class _InFlight:
     room: int
     """Flow-control credit: how many more stream parts the client accepts."""
     size: int
+    is_wait: bool
     scope: trio.CancelScope = attrs.Factory(trio.CancelScope)
     has_room: Wakeup = attrs.Factory(Wakeup)
 
@@ -358,16 +367,19 @@ class InboundCalls:
         total: Load,
         repeats: Repeats,
         share: int = SHARE,
+        total_waits: Load | None = None,
     ) -> None:
         """
         Args:
             total: the combined load of all clients.
             share: this client may use 1/share of the limits.
+            total_waits: like `total`, for waiting queries.
         """
         self._share = share
         self._link, self._caller, self._service = link, caller, service
         self._node_id, self._config, self._repeats = node_id, config, repeats
         self._total, self._own = total, Load()
+        self._total_waits, self._own_waits = total_waits or Load(), Load()
         self._in_flight: dict[int, _InFlight] = {}
         self._queries: dict[int, _Reply] = {}
         self._newest = 0
@@ -458,11 +470,12 @@ class InboundCalls:
 
     def _begin(self, nursery: trio.Nursery, request: Request, size: int) -> None:
         self._note_number(request.number)
-        reason = self._why_busy(size)
+        is_wait = _is_wait(request)
+        reason = self._why_no_wait(size) if is_wait else self._why_busy(size)
         if reason is not None:
             self._link.put(encode_call(Failure(request.number, BusyError(reason))))
             return
-        in_flight = self._in_flight[request.number] = _InFlight(request.window, 0)
+        in_flight = self._in_flight[request.number] = _InFlight(request.window, 0, is_wait)
         self._count(in_flight, 1, size)
         nursery.start_soon(self._execute, request, in_flight)
 
@@ -478,9 +491,30 @@ class InboundCalls:
             whose = "clients have"
         return None
 
+    def _why_no_wait(self, size: int) -> str | None:
+        for whose, load, share in (
+            ("this client has", self._own_waits, self._share),
+            ("clients have", self._total_waits, 1),
+        ):
+            if load.requests >= self._config.client_waiters_max // share:
+                limit = "client_waiters_max"
+            elif load.size and load.size + size > self._config.client_bytes_max // share:
+                limit = "client_bytes_max"
+            else:
+                continue
+            return (
+                f"{whose} {load.requests} queries waiting at node {self._node_id}: wait in fewer"
+                f" calls, or raise {limit}"
+            )
+        return None
+
     def _count(self, in_flight: _InFlight, requests: int, size: int) -> None:
         in_flight.size += size
-        self._load(requests, size)
+        if in_flight.is_wait:
+            self._own_waits.add(requests, size)
+            self._total_waits.add(requests, size)
+        else:
+            self._load(requests, size)
 
     async def _execute(self, request: Request, in_flight: _InFlight) -> None:
         try:

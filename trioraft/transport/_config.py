@@ -343,6 +343,12 @@ class RpcServerConfig:
     nothing else is in flight.
     """
 
+    client_waiters_max: int = attrs.field(default=65536, validator=whole(4, 1 << 20))
+    """The limit on waiting queries of all clients (`NotYet`); one client may use a quarter. Further
+    ones fail with `BusyError`. They do not count towards `client_requests_max`, and have a budget
+    of `client_bytes_max` to themselves.
+    """
+
     handshake_timeout: float = attrs.field(default=10, validator=seconds(0.01, 600))
     """Seconds allowed for the handshake."""
 

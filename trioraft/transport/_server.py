@@ -187,6 +187,7 @@ class RpcServer(Acceptor):
         self._callers: dict[NodeId, dict[_Caller, None]] = {}
         self._clients: dict[_Caller, None] = {}
         self._loads = {role: Load() for role in ClientRole}
+        self._waits = {role: Load() for role in ClientRole}
         self._client_load = self._loads[ClientRole.APPLICATION]
         self._buffers = {role: Buffers(config.client_bytes_max) for role in ClientRole}
         self._newest: dict[NodeId, tuple[str, int]] = {}
@@ -598,6 +599,7 @@ class RpcServer(Acceptor):
             node_id=self._node.identity.node_id,
             config=config,
             total=self._loads[caller.role],
+            total_waits=self._waits[caller.role],
             share=1 if caller.role is ClientRole.NODE else SHARE,  # a node relays for many
             repeats=self._repeats,
         )

@@ -227,6 +227,7 @@ def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
         ],
         "waiting": status.waiting + status.held,
         "calls": status.calls,
+        "parked": status.parked,
         "delay": status.delay,
         "memory": status.memory_bytes,
     }

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast, get_args
 
 import attrs
 import trio
@@ -353,16 +353,21 @@ async def _wait(
     """Run one round of a query that raises `NotYet`. Return its last outcome, and the applied index
     that it reflects. The arguments are those of `_read` and `_wait_applied`.
     """
+    if type(question) is not list or [*map(type, question)] != [str, dict]:
+        raise ConfigError(f"a query must be [name, arguments], not {repr_of(question)}")
+    if level not in get_args(ReadLevel):
+        raise ConfigError(f"{repr_of(level)} is not a read level")
+    _check_index(after)
     group = _group_of(manager, group_id, incarnation)
-    local = calls_of(_replicated(group)).group
-    if not isinstance(local, LocalGroup) or [*map(type, question)] != [str, dict]:
-        raise ConfigError("a query must be [name, arguments]")
-    if level == "stale":
-        await _catch_up(manager, group_id, after)
-    else:
-        await group.read_barrier()
-    if (attempt := await local.wait_here(question)) is None:
-        raise NotLeaderError(None, f"node {manager.node_id} knows no leader of group {group_id}")
+    local = cast(LocalGroup, calls_of(_replicated(group)).group)
+    try:
+        await (_catch_up(manager, group_id, after) if level == "stale" else group.read_barrier())
+        attempt = await local.wait_here(question)
+    except BusyError as error:  # to the client, that would mean too many waiters, and is final
+        raise NotLeaderError(None, str(error)) from error
+    if attempt is None:
+        text = f"node {manager.node_id} is not following a leader of group {group_id}"
+        raise NotLeaderError(None, text)
     return [attempt.answer, attempt.applied_index]
 
 
@@ -406,6 +411,8 @@ async def _tail(
 
 def _group_of(manager: MultiRaftManager, group_id: GroupId, incarnation: int | None) -> RaftGroup:
     group = manager.get_group(group_id)
+    if not isinstance(incarnation, int | None):
+        raise ConfigError(f"an incarnation must be an integer, not {repr_of(incarnation)}")
     if incarnation not in {None, group.key.incarnation}:
         raise _recreated_error(manager, group, GroupKey(group_id, incarnation or 0))
     return group

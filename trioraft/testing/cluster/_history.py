@@ -133,10 +133,11 @@ class History:
         """The calls that demonstrate the violation."""
         self._violation: PropertyViolation | None = None
         self._events = 0
+        self._time = trio.current_time
 
     def _now(self) -> Moment:
         self._events += 1
-        return Moment(self._events, trio.current_time())
+        return Moment(self._events, self._time())
 
     def violate(
         self, name: str, detail: str, *wrong: RecordedCall, cause: BaseException | None = None
@@ -159,6 +160,8 @@ class History:
         bodies = {body: key for key, body in logged_bodies(type(machine)).items()}
         calls = calls_of(machine)
         run = calls.run
+        # With `blocking = True`, commands run in a thread, where `trio.current_time` fails.
+        self._time = trio.lowlevel.current_clock().current_time
 
         def run_and_note(
             body: Body, arguments: dict[str, Any], context: ApplyContext | None

@@ -45,6 +45,10 @@ def check_history(history: History, make: Callable[[], T], replicas: Mapping[Nod
         PropertyViolation: a check failed. The message lists the calls involved.
     """
     history.check()
+    for replica in replicas.values():
+        if (parking := calls_of(replica).parking) is not None:
+            for warning in parking.overdue.values():
+                history.violate("waiting queries are notified", warning)
     entries = [history.applied[index] for index in sorted(history.applied)]
     indexes = _match(history, [entry for entry in entries if entry.call.name])  # skip upgrades
     replay = _Replay(history, make(), indexes)
