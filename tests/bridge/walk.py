@@ -285,6 +285,7 @@ async def queue(mode, mails):
         async with mode.timeout(0.02):
             await mails.take()
     assert await mails.put("hello", id="a") == "a"
+    assert await mails.put_new("hello", id="a") is None
     await mails.put_back((await mails.take()).key)
     job = await mails.take()
     await mails.extend(job.key)

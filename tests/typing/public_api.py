@@ -348,6 +348,7 @@ async def take_turns(lock: Lock, semaphore: Semaphore, election: Election) -> No
 
 async def do_jobs(queue: Queue[list[int]]) -> None:
     assert_type(await queue.put([1], delay=5.0, id="one"), str)
+    assert_type(await queue.put_new([1], id="one"), str | None)
     await queue.put("one")  # type: ignore[arg-type]  # the queue has lists
     try:
         async with queue.work() as job:
@@ -357,7 +358,7 @@ async def do_jobs(queue: Queue[list[int]]) -> None:
         pass
     job = await queue.take(lease=5.0)
     await queue.extend(job.key)
-    assert_type(await queue.fail(job.key, "no ink"), bool)
+    assert_type(await queue.fail(job.key, "no ink", job.backoff()), bool)
     assert_type(await queue.dead_letters(), list[tuple[str, list[int], str]])
 
 

@@ -3,7 +3,7 @@
 - `_map`: `Map` and `ShardedMap`.
 - `_set` and `_counter`: `Set` and `Counter`.
 - `_lock`: `Lock`, `Semaphore` and `Election`, and the lease handling they share with `Queue`.
-- `_queue`: `Queue`.
+- `_queue`: `Queue`. `_dispatch`: when its workers ask for a job.
 - `_database`: `ReplicatedDatabase`. The SQLite layer below it is in `_sqlite`.
 - `_values`: typed values, as in ``Map[Order]``.
 - `_collections` and `_quota`: pagination, key checks and size limits for the collections.

@@ -7,6 +7,10 @@ mechanism. A job that runs out of attempts becomes a *dead letter*, and waits fo
 Due times are in log time (`ApplyContext.time`), because a lease can outlast any process that could
 watch it. If a new leader's clock is ahead, leases expire early, and two workers may hold the same
 job. Jobs must therefore be idempotent, or check their fencing tokens.
+
+Idle workers wait in a line on a replica (`NotYet`), and the first one sleeps until the next due
+time. Each new job wakes one worker per replica. If many jobs become due at once, each worker that
+takes one wakes two more. Below feature level 3, every change wakes all workers.
 """
 
 from __future__ import annotations
@@ -16,7 +20,9 @@ import random
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary
 
 import trio
 
@@ -29,8 +35,9 @@ from .._errors import (
     explain,
     repr_of,
 )
-from ..replicated import SortedDict, checked, command, query
+from ..replicated import Calls, NotYet, SortedDict, checked, command, of_library, query
 from ._collections import take_page
+from ._dispatch import Backlog, LogClock
 from ._leases import (
     GRACE,
     LEASE_MAX,
@@ -70,8 +77,27 @@ _MISFIT_DELAY: Final = 1.0
 worker would use up the attempts before one with newer code got the job.
 """
 
-_KEYS: Final = random.SystemRandom()
+_BACKOFF: Final = 2.0
+_BACKOFF_MAX: Final = 600.0
+"""The default delay after the first failed attempt, and its limit, in seconds."""
 
+_LINE_LEVEL: Final = 3
+"""The feature level from which idle workers wait in line."""
+
+_LINE: Final = "trioraft.queue"
+"""The topic of that line."""
+
+_FAN_OUT: Final = 2
+"""How many workers per replica are woken by one that leaves due jobs behind."""
+
+_KEYS: Final = random.SystemRandom()
+_JITTER: Final = random.Random()
+
+# These are kept outside the objects, whose attributes are replicated state.
+_clocks: Final[WeakKeyDictionary[Calls, tuple[object, LogClock]]] = WeakKeyDictionary()
+_backlogs: Final[WeakKeyDictionary[Calls, Backlog]] = WeakKeyDictionary()
+
+T = TypeVar("T")
 V = TypeVar("V")
 
 
@@ -90,6 +116,17 @@ class Job(NamedTuple, Generic[V]):
     """A fencing token, greater than that of every earlier attempt of any job."""
     key: int
     """Identifies the lease in `Queue.extend`, `Queue.done`, `Queue.fail` and `Queue.put_back`."""
+
+    def backoff(self, first: float = _BACKOFF, limit: float = _BACKOFF_MAX) -> float:
+        """Return a delay for `Queue.fail`, in seconds. It is `first` after the first attempt, and
+        doubles with each further one, up to `limit`. Jitter then shortens it by up to half.
+
+        Raises:
+            ConfigError: an argument is negative, or more than ten years.
+        """
+        check_seconds("first", first, 0, DELAY_MAX)
+        check_seconds("limit", limit, 0, DELAY_MAX)
+        return min(first * 2.0 ** (self.attempt - 1), limit) * _JITTER.uniform(0.5, 1)
 
 
 class Record(NamedTuple):
@@ -116,8 +153,14 @@ class Queue(WithQuota, Generic[V]):
         await mails.put({"to": "ada@example.com"}, id="welcome-ada")
 
         while True:
-            async with mails.work() as job:
-                await send_mail(job.body)
+            job = None
+            try:
+                async with mails.work() as job:
+                    await send_mail(job.body)
+            except Exception:
+                logging.exception("job %s failed", job and job.id)
+                if job is None:  # the queue itself has failed
+                    await trio.sleep(1)
 
     A worker holds a lease on its job, which `work` renews. If the worker crashes or is partitioned,
     another one gets the job when the lease expires. **So a job may run twice**, even concurrently:
@@ -125,8 +168,9 @@ class Queue(WithQuota, Generic[V]):
     can also expire early if a new leader's clock is ahead. Where that matters, the job's side
     effects must check `Job.token`.
 
-    A failed job is retried until it runs out of attempts and becomes a dead letter. List those with
-    `dead_letters`, and resolve them with `retry` or `remove`.
+    A job that fails in `work` is retried with exponential backoff, until it runs out of attempts
+    and becomes a dead letter. List those with `dead_letters`, and resolve them with `retry` or
+    `remove`.
 
     A ``Queue[Mail]``, created as ``Queue[Mail]()`` or opened as ``cluster.open(7, Queue[Mail])``,
     converts the bodies at the caller. If a stored body does not fit, `take` and `work` count a
@@ -178,13 +222,31 @@ class Queue(WithQuota, Generic[V]):
             delay: seconds until the job is due, up to ten years.
             id: an idempotency key of up to 256 characters, not starting with ``#``. Nothing is
                 added if a job with this id is in the queue or among the last 10,000 finished, so a
-                producer can retry safely. If empty, an id is generated.
+                producer can retry safely; `put_new` reports that case. If empty, an id is
+                generated.
 
         Raises:
             QueueFullError: the queue is full.
             QuotaExceededError: the queue would exceed its quota.
             ConfigError: an argument is out of range.
         """
+        return self._trioraft_add(body, delay, id) or id
+
+    @of_library(3, is_operation=False)
+    @command
+    def put_new(self, body: V, delay: float = 0.0, id: str = "") -> str | None:
+        """Like `put`, but return None if nothing was added, because a job with this id is in the
+        queue or was recently finished.
+
+        Raises:
+            VersionError: a member of the group runs a release of trioraft without this method.
+            RaftError: see `put`.
+
+        *Cancellation:* the job may still be added. Calling again with its id then returns None.
+        """
+        return self._trioraft_add(body, delay, id)
+
+    def _trioraft_add(self, body: V, delay: float, id: str) -> str | None:
         check_seconds("delay", delay, 0, DELAY_MAX)
         check_text("an id", id)
         if id.startswith(_GENERATED_PREFIX):
@@ -193,7 +255,7 @@ class Queue(WithQuota, Generic[V]):
             )
         known = (self._jobs, self._dead, self._finished, self._finished_before)
         if any(id in ids for ids in known):
-            return id
+            return None
         if len(self._jobs) + len(self._dead) >= self._size:
             raise QueueFullError(
                 f"the queue has {self._size} jobs, {len(self._dead)} of them dead letters, and no"
@@ -209,18 +271,24 @@ class Queue(WithQuota, Generic[V]):
     # --- workers ----------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def work(self, lease: float = 60.0) -> AsyncIterator[Job[V]]:
+    async def work(
+        self, lease: float = 60.0, *, backoff: float = _BACKOFF, backoff_max: float = _BACKOFF_MAX
+    ) -> AsyncIterator[Job[V]]:
         """Wait for a job, and hold its lease while the block runs.
 
         The job is marked done when the block finishes. If the block raises, the attempt is marked
-        as failed, and the exception propagates.
+        as failed, the job is retried after a delay, and the exception propagates.
 
         Args:
             lease: the lease duration, from 1 to 86,400 seconds. It is renewed three times per
                 duration for as long as the job runs. After a crash, the job is redelivered this
                 much later.
+            backoff: the delay after the first failed attempt, in seconds. It doubles with each
+                further attempt, and jitter shortens it by up to half. 0 retries at once.
+            backoff_max: the longest delay, in seconds.
 
         Raises:
+            ConfigError: an argument is out of range.
             LeaseLostError: the lease could not be renewed and the block was cancelled, or another
                 worker took the job before the block finished.
 
@@ -228,6 +296,8 @@ class Queue(WithQuota, Generic[V]):
         block had finished. If the group does not respond within a second, the job is redelivered
         when its lease expires.
         """
+        check_seconds("backoff", backoff, 0, DELAY_MAX)
+        check_seconds("backoff_max", backoff_max, 0, DELAY_MAX)
         sent, job = await self._wait_for_job(lease)
         renew, has_ended = partial(self.extend, job.key, lease), False
         try:
@@ -240,7 +310,9 @@ class Queue(WithQuota, Generic[V]):
             if has_ended:
                 settle = partial(self.done, job.key)
             elif isinstance(error, Exception):
-                settle = partial(self.fail, job.key, explain(error))
+                settle = partial(
+                    self.fail, job.key, explain(error), job.backoff(backoff, backoff_max)
+                )
             else:
                 settle = partial(self.put_back, job.key)
             release_timeout = GRACE if isinstance(error, LeaseLostError) else lease
@@ -262,22 +334,71 @@ class Queue(WithQuota, Generic[V]):
     async def _wait_for_job(self, lease: float) -> tuple[float, Job[V]]:
         """Lease a job. Return when the request was sent, and the job."""
         check_seconds("lease", lease, LEASE_MIN, LEASE_MAX)
-        key, changes = _KEYS.getrandbits(63), ChangeWaiter(self)
+        key, calls = _KEYS.getrandbits(63), self._trioraft
+        if calls.level < _LINE_LEVEL and (taken := await self._trioraft_poll(key, lease)):
+            return taken
+        backlog = _backlogs.setdefault(calls, Backlog())
+        while True:
+            if not backlog.is_expected():
+                await self._trioraft_wait_due()
+            sent = trio.current_time()
+            job, has_more = await self._trioraft_ask(self._trioraft_take, key, lease)
+            backlog.report(has_more=has_more)
+            if job is not None:
+                return sent, Job(*job, key)
+
+    async def _trioraft_poll(self, key: int, lease: float) -> tuple[float, Job[V]] | None:
+        """Lease a job in a group without a line. Return None once the group has one."""
+        calls, changes = self._trioraft, ChangeWaiter(self)
+        group = calls.check("take")
         # The offset of log time from Trio's clock.
         ahead: float | None = None
         while True:
             due = await self._next_due()
+            await group.insist(group.read_barrier)  # refreshes the level
+            if calls.level >= _LINE_LEVEL:
+                return None
             sent = trio.current_time()
             if due is not None and (ahead is None or due <= sent + ahead):
-                try:
-                    answer = await self._take(key, lease)
-                except (trio.Cancelled, OutcomeUnknownError):
-                    await release_lease(partial(self.put_back, key), lease)  # noqa: ASYNC102  # shielded
-                    raise
+                answer = await self._trioraft_ask(self._take, key, lease)
                 if isinstance(answer, tuple):
                     return sent, Job(*answer, key)
                 ahead = answer - trio.current_time()
             await changes.wait(math.inf if due is None or ahead is None else due - ahead)
+
+    async def _trioraft_ask(
+        self, take: Callable[[int, float], Awaitable[T]], key: int, lease: float
+    ) -> T:
+        """Ask for a job, and put it back if the result does not arrive."""
+        try:
+            return await take(key, lease)
+        except (trio.Cancelled, OutcomeUnknownError):
+            await release_lease(partial(self.put_back, key), lease)  # noqa: ASYNC102  # shielded
+            raise
+
+    @of_library(_LINE_LEVEL, is_operation=False)
+    @query
+    def _trioraft_wait_due(self) -> None:
+        """Wait in line until a job is probably due."""
+        first = self._schedule.first()
+        if first is None:
+            raise NotYet(line=_LINE)
+        clock = self._trioraft_clock()
+        if clock and (seconds := clock.wait_for(first[1][0])):
+            raise NotYet(line=_LINE, timeout=seconds)
+
+    @of_library(_LINE_LEVEL, is_operation=False)
+    @checked(key=check_holder_key, lease=check_lease)
+    @command
+    def _trioraft_take(self, key: int, lease: float) -> tuple[tuple[str, V, int, int] | None, bool]:
+        """Lease the job that has been due longest. Return it or None, and whether more are due."""
+        job, now = self._trioraft_lease(key, lease), self.context.time
+        if clock := self._trioraft_clock():
+            clock.observe_request(now, found_job=job is not None)
+        more = sum(due <= now for _, (due, _) in islice(self._schedule.items_from(), _FAN_OUT))
+        for _ in range(more):
+            self.context.notify(_LINE)
+        return job, more > 0
 
     @query
     def _next_due(self) -> float | None:
@@ -289,6 +410,9 @@ class Queue(WithQuota, Generic[V]):
     @command
     def _take(self, key: int, lease: float) -> tuple[str, V, int, int] | float:
         """Lease and return the job that has been due longest, or the log time if none is due."""
+        return self._trioraft_lease(key, lease) or self.context.time
+
+    def _trioraft_lease(self, key: int, lease: float) -> tuple[str, V, int, int] | None:
         now = self.context.time
         for _ in range(_DEAD_LETTERS_PER_COMMAND):
             first = self._schedule.first()
@@ -301,7 +425,7 @@ class Queue(WithQuota, Generic[V]):
                 self._plan(id, record._replace(attempts=attempt, key=key), lease)
                 return id, record.body, attempt, self.context.index
             self._dead[id] = tuple(record._replace(reason="its lease ended"))
-        return now
+        return None
 
     @command
     def extend(self, key: int, lease: float = 60.0) -> None:
@@ -335,7 +459,7 @@ class Queue(WithQuota, Generic[V]):
 
         Args:
             reason: a message for operators, truncated to 1,000 characters.
-            delay: seconds until the next attempt.
+            delay: seconds until the next attempt. Pass ``job.backoff()`` to back off like `work`.
 
         Raises:
             LeaseLostError: see `extend`.
@@ -413,12 +537,35 @@ class Queue(WithQuota, Generic[V]):
 
     def _plan(self, id: str, record: Record, delay: float) -> None:
         """Schedule a job to become due after `delay` seconds."""
-        due = self.context.time + delay
-        place = _place(due, self.context.index)
+        context = self.context
+        due = context.time + delay
+        place = _place(due, context.index)
+        if clock := self._trioraft_clock():
+            clock.observe(context.time)
+        first = self._schedule.first()
+        # The first worker in line sleeps until the earliest due time that it has seen.
+        is_postponed = record.key and place > record.place
+        if not is_postponed and (not delay or first is None or place < first[0]):
+            context.notify(_LINE)
         self._jobs[id] = tuple(record._replace(place=place))
         self._schedule[place] = due, id
         if record.key:
             self._taken[record.key] = id
+
+    def _trioraft_clock(self) -> LogClock | None:
+        """Return this replica's clock, set to now. Return None for an object without a group, on
+        which the testing tools replay calls.
+        """
+        calls = self._trioraft
+        if calls.group is None:
+            return None
+        schedule, clock = _clocks.get(calls, (None, None))
+        # A snapshot replaces the schedule, and the clock has missed the commands that it covers.
+        if clock is None or schedule is not self._schedule:
+            clock = LogClock()
+            _clocks[calls] = self._schedule, clock
+        clock.advance(calls.group.time())
+        return clock
 
     def _remove(self, id: str) -> Record:
         record = Record(*self._jobs.pop(id))
@@ -436,6 +583,7 @@ class _TypedQueue(Typed, Queue[V]):
     """What ``Queue[Mail]`` adds to `Queue`."""
 
     put = encoding(Queue.put, "body")
+    put_new = encoding(Queue.put_new, "body")
     dead_letters = decoding(Queue.dead_letters, _decode_letters)
 
     async def _wait_for_job(self, lease: float) -> tuple[float, Job[V]]:
