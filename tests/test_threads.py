@@ -69,6 +69,23 @@ async def test_an_idle_loop_does_not_pause(clock: Clock) -> None:
             may_end.set()
 
 
+@pytest.mark.parametrize(("blocked", "pauses"), [(0.005, 0), (0.00001, 1)])
+def test_a_poll_that_has_blocked_replaces_a_pause(
+    clock: Clock, blocked: float, pauses: int
+) -> None:
+    """A poll with a timeout returns at once if a socket is ready. That gives threads no chance."""
+    pauser = _fairness._GilPauser()
+    pauser._threads = 1
+    pauser.before_io_wait(1.0)
+    clock.now += blocked
+    pauser.after_io_wait(1.0)
+    pauser.before_io_wait(0)
+    assert len(clock.pauses) == pauses
+    clock.now += 0.02
+    pauser.before_io_wait(0)
+    assert len(clock.pauses) == pauses + 1
+
+
 async def test_a_long_pause_does_not_delay_the_next_one(
     clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

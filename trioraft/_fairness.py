@@ -11,7 +11,7 @@ starves: a write and sync can take 5 to 16 seconds beside an application that co
 slices.
 
 While a library thread is working, the loop therefore sleeps briefly at polls that would not block.
-This costs at most a tenth of the loop's time.
+This costs at most a tenth of the loop's time, and nothing in a loop that blocks regularly.
 """
 
 from __future__ import annotations
@@ -153,6 +153,7 @@ class _GilPauser(trio.abc.Instrument):
         self._threads = 0
         self._next_pause = 0.0
         self._end = 0.0  # keep pausing until then, even without a known thread
+        self._polled_at = 0.0
         self._polls_left = 0  # idle polls until this instrument is removed; 0: it is removed
 
     def _attach(self) -> None:
@@ -180,7 +181,7 @@ class _GilPauser(trio.abc.Instrument):
         self._threads -= 1
 
     def before_io_wait(self, timeout: float) -> None:
-        start = time.perf_counter()
+        start = self._polled_at = time.perf_counter()
         if not self._threads and start > self._end:
             self._polls_left -= 1
             if not self._polls_left:
@@ -191,6 +192,12 @@ class _GilPauser(trio.abc.Instrument):
         time.sleep(_PAUSE)
         end = time.perf_counter()
         self._next_pause = end + _WORK_PER_PAUSE * min(end - start, _PAUSE_MAX)
+
+    def after_io_wait(self, timeout: float) -> None:
+        # A poll that has blocked for as long as a pause replaces one. Otherwise a loop that is
+        # mostly idle would pause after almost every wakeup, which adds to the latency of a call.
+        if timeout > 0 and (end := time.perf_counter()) > self._polled_at + 2 * _PAUSE:
+            self._next_pause = max(self._next_pause, end + _WORK_PER_PAUSE * 2 * _PAUSE)
 
 
 _giving_way: Final = trio.lowlevel.RunVar[_GilPauser]("trioraft giving way")
