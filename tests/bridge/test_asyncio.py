@@ -45,6 +45,20 @@ async def until(condition: Callable[[], object]) -> None:
         await asyncio.sleep(0.001)
 
 
+def test_creating_a_context_manager_does_not_wait_for_the_trio_loop() -> None:
+    async def body(things: Any, inside: Things) -> None:
+        created, waits = threading.Event(), []
+        things._bridge.post(lambda: waits.append(created.wait(5)))
+        holding = things.hold()
+        with pytest.raises(TypeError, match="unknown"):
+            things.hold(unknown=1)
+        created.set()
+        async with holding:
+            assert waits == [True]
+
+    run(body)
+
+
 def test_methods() -> None:
     async def body(things: Any, inside: Things) -> None:
         assert isinstance(things, Things)

@@ -74,14 +74,14 @@ class AsyncioGateway:
         self._due = math.inf
         self._next_check: asyncio.TimerHandle | None = None
 
-    async def call(self, function: Callable[[], Awaitable[Any]]) -> Any:
+    def call(self, function: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
         """Run a coroutine function in the Trio loop, and return its result.
 
         Raises:
             BaseException: whatever the function raises.
             RuntimeError: the caller is not on the asyncio loop that opened the connection.
         """
-        return await self._wait(partial(self.bridge.submit, function))
+        return self._wait(partial(self.bridge.submit, function))
 
     def start(self, function: Callable[[], Awaitable[Any]]) -> Future[Any]:
         """The reverse of `call`: from the Trio loop, start a coroutine function on asyncio."""
@@ -131,6 +131,8 @@ class AsyncioGateway:
                 with suppress(asyncio.CancelledError):
                     await call.future
             raise
+        if result.error is None:
+            return result.value
         if isinstance(result.error, OutcomeUnknownError) and result.error._fate is not None:
             vars(result.error)["fate"] = MethodType(_fate, partial(self.call, result.error._fate))
         return result.unwrap()

@@ -12,9 +12,10 @@ import functools
 import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from types import MappingProxyType, MethodType
-from typing import Any, ClassVar, NoReturn, Self, TypeVar, cast
+from typing import Any, ClassVar, Final, NoReturn, Self, TypeVar, cast
 
 import attrs
 
@@ -22,6 +23,8 @@ from ..replicated import Method, Replicated
 from ._thread import Bridge, HostedIterator
 
 R = TypeVar("R", bound="Remote")
+
+_NEVER_PROXIES: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
 
 
 class Remote:
@@ -102,7 +105,9 @@ class Remote:
         """Bind a method of the target to its arguments."""
         if kwargs:
             kwargs = {key: self._unwrap(value) for key, value in kwargs.items()}
-        return partial(getattr(self._target, name), *map(self._unwrap, args), **kwargs)
+        if not _NEVER_PROXIES.issuperset(map(type, args)):
+            args = tuple(map(self._unwrap, args))
+        return partial(getattr(self._target, name), *args, **kwargs)
 
     def _call(self, function: Callable[[], Any], *, is_async: bool) -> Any:
         self._bridge.check_open()
@@ -212,12 +217,36 @@ def _make_class(base: type[Remote], kind: type) -> type[Remote]:
             is_async = isinstance(found, Method) or inspect.iscoroutinefunction(found)
             is_built_in = (function.__module__ or "").startswith("trioraft.objects.")
             returns_data = isinstance(found, Method) or (is_async and is_built_in)
-            forward = base._forwarder(name, is_async=is_async, returns_data=returns_data)
+            if _is_context_factory(function):
+                forward = _context_forwarder(name)
+            else:
+                forward = base._forwarder(name, is_async=is_async, returns_data=returns_data)
             members[name] = functools.wraps(function, updated=())(forward)
     for needed, names, fix in base._MISUSES:
         if hasattr(kind, needed):
             members |= dict.fromkeys(names, _rejecting(fix))
     return type(base._PREFIX + kind.__name__.lstrip("_"), (base,), members | base._additions(kind))
+
+
+def _is_context_factory(function: Callable[..., Any]) -> bool:
+    """Whether `function` is an async generator function under `asynccontextmanager` alone."""
+    wrapped: Any = getattr(function, "__wrapped__", None)
+    return (
+        inspect.isasyncgenfunction(wrapped)
+        and function.__code__ is asynccontextmanager(wrapped).__code__
+    )
+
+
+def _context_forwarder(name: str) -> Callable[..., Any]:
+    """Return a method that creates a context manager in the caller's thread. Waiting for the loop
+    would block the caller for nothing, because a generator runs no code until it is entered.
+    """
+
+    def create(self: Remote, /, *args: Any, **kwargs: Any) -> Any:
+        self._bridge.check_open()
+        return self._like(self._prepare(name, args, kwargs)())
+
+    return create
 
 
 def _read(name: str, proxy: Remote) -> Any:

@@ -21,6 +21,7 @@ import threading
 from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from queue import SimpleQueue
 from types import TracebackType
 from typing import Any, Final, NamedTuple
@@ -127,7 +128,8 @@ class Worker:
             with self.scope:
                 while job is not None:
                     await self._execute(job)
-                    if self.scope.cancel_called:
+                    may_be_cancelled = job.is_cancelled or job.timeout != math.inf
+                    if may_be_cancelled and self.scope.cancel_called:  # reads the clock
                         break
                     job = await self._wait_for_job()
             if job is not None:
@@ -142,7 +144,7 @@ class Worker:
         elif job.timeout != math.inf:
             self.scope.deadline = trio.current_time() + job.timeout
         try:
-            result = Result(await job.function())
+            result = tuple.__new__(Result, (await job.function(), None))
         except BaseException as error:  # noqa: ASYNC103  # passed on to the caller
             own = without_cancelled(error)
             if own is None:
@@ -154,7 +156,8 @@ class Worker:
         finally:
             job.worker = None
             del job.function  # free the arguments: an idle worker still references its last job
-            self.scope.deadline = math.inf
+            if job.timeout != math.inf:
+                self.scope.deadline = math.inf
         self._bridge.complete(job, result)
 
     async def _wait_for_job(self) -> Job | None:
@@ -255,7 +258,7 @@ class Bridge:
             )
         job = Job(self, function, reply, timeout)
         self._jobs.add(job)
-        self.post(lambda: self._start(job))
+        self._post(partial(self._start, job))
         if self.is_over:
             self.complete(job, Result(error=self.closed))
         return job
@@ -279,13 +282,17 @@ class Bridge:
     def run_later(self, function: Callable[[], Awaitable[Any]]) -> None:
         """Run `function` in the loop and discard its result. Safe to call from a finalizer."""
         job = Job(self, function, lambda _: None, math.inf)
-        self.post(lambda: self._start(job))
+        self.post(partial(self._start, job))
 
     def post(self, message: Callable[[], object]) -> None:
         """Schedule a callback that neither blocks nor raises. Does nothing if the loop has exited
         or belongs to another process.
         """
-        if self._has_ended or not self.is_here:
+        if self.is_here:
+            self._post(message)
+
+    def _post(self, message: Callable[[], object]) -> None:
+        if self._has_ended:
             return
         self._messages.append(message)
         if self._is_wakeup_pending or self._token is None:
