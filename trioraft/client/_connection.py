@@ -316,7 +316,7 @@ class Connection:
         *Cancellation:* nothing was sent.
         """
         await self._link.wait_room()
-        self._send(Ask(self._newest + 1, group, kind, payload), reply)
+        self._send(tuple.__new__(Ask, (self._newest + 1, group, kind, payload)), reply)
         return self._newest
 
     async def start(self, method: str, arguments: Sequence[Any], reply: Reply) -> int:
@@ -384,11 +384,11 @@ class Connection:
 
     async def _read(self, _nursery: trio.Nursery) -> None:
         while (body := await self._link.receive()) is not None:
-            match decode_call(body):
+            match message := decode_call(body):
                 # NB: a cancelled call has no receiver, so its response is dropped.
-                case Answer(number, value):
-                    if (reply := self._replies.pop(number, None)) is not None:
-                        reply.succeed(value)
+                case Answer():  # subpatterns are slow
+                    if (reply := self._replies.pop(message.number, None)) is not None:
+                        reply.succeed(message.value)
                 case Failure(number, error):
                     if (reply := self._replies.pop(number, None)) is not None:
                         reply.fail(error)

@@ -94,6 +94,8 @@ CallMessage: TypeAlias = Request | Ask | Taken | Cancel | Answer | Failure | Par
 
 _HEAD: Final = struct.Struct("<Bq")
 _ASK: Final = struct.Struct("<BqqIB")
+_IS_ASK: Final = BodyKind.ASK.value
+_IS_ANSWER: Final = BodyKind.ANSWER.value
 _KINDS: Final = {int(kind): kind for kind in RequestKind}
 _METHOD: Final = re.compile("[a-z][a-z-]{0,31}")
 
@@ -104,18 +106,20 @@ def encode_call(message: CallMessage) -> bytes:
     Raises:
         WireError: an argument or result is not serializable.
     """
+    # NB: the two frequent kinds come first, and without `match`, which is slow.
+    if isinstance(message, Ask):
+        number, (group_id, incarnation), kind, payload = message
+        return encode_frame((_ASK.pack(_IS_ASK, number, group_id, incarnation, kind), payload))
+    if isinstance(message, Answer):
+        return encode_frame((_HEAD.pack(_IS_ANSWER, message.number), encode_value(message.value)))
     match message:
         case Request():
             asked = [message.method, list(message.arguments), message.window]
             return _frame(BodyKind.REQUEST, message, encode_value(asked))
-        case Ask(number, group, kind, payload):
-            return encode_frame([_ASK.pack(BodyKind.ASK, number, *group, kind), payload])
         case Taken():
             return _frame(BodyKind.TAKEN, message, encode_value(message.parts))
         case Cancel():
             return _frame(BodyKind.CANCEL, message, b"")
-        case Answer():
-            return _frame(BodyKind.ANSWER, message, encode_value(message.value))
         case Failure():
             return _frame(BodyKind.FAILURE, message, encode_value(_describe(message.error)))
     return _frame(BodyKind.PART, message, message.data)
@@ -135,18 +139,18 @@ def decode_call(body: bytes) -> CallMessage:
         raise WireError("the body ends inside its header")
     kind, number = _HEAD.unpack_from(body)
     checked_number(number, "the number of a request", 1)
+    if kind == _IS_ASK:
+        return _read_ask(number, body)
     rest = body[_HEAD.size :]
+    if kind == _IS_ANSWER:
+        return tuple.__new__(Answer, (number, decode_value(rest)))
     match kind:
         case BodyKind.REQUEST:
             return _read_request(number, decode_value(rest))
-        case BodyKind.ASK:
-            return _read_ask(number, body)
         case BodyKind.TAKEN:
             return Taken(number, checked_number(decode_value(rest), "taken parts", 1, WINDOW_MAX))
         case BodyKind.CANCEL if not rest:
             return Cancel(number)
-        case BodyKind.ANSWER:
-            return Answer(number, decode_value(rest))
         case BodyKind.FAILURE:
             return Failure(number, _rebuild(decode_value(rest)))
         case BodyKind.PART:
@@ -170,7 +174,8 @@ def _read_ask(number: int, body: bytes) -> Ask:
     checked_number(group_id, "a group id")
     if kind not in _KINDS:
         raise WireError(f"group request of an unknown kind {kind}")
-    return Ask(number, GroupKey(group_id, incarnation), _KINDS[kind], body[_ASK.size :])
+    group = tuple.__new__(GroupKey, (group_id, incarnation))
+    return tuple.__new__(Ask, (number, group, _KINDS[kind], body[_ASK.size :]))
 
 
 # Errors as values
