@@ -68,6 +68,9 @@ class OneLog:
     def log_failure(self, failure: CommandFailedError, error: Exception) -> None:
         self.failures.append((failure, error))
 
+    async def query(self, question: list[Any], level: str) -> Any:
+        return await self.read(question, level=level)
+
     async def read(self, query: Any, *, level: str) -> Any:
         await trio.lowlevel.checkpoint()
         self.levels.append(level)

@@ -67,6 +67,10 @@ _RETRYABLE: Final = (
 )
 """Errors that are worth a retry, possibly on another node."""
 
+# Aliases for the per-call path: looking up an enum member is slow.
+_QUERY: Final = RequestKind.QUERY
+_SESSION: Final = RequestKind.SESSION
+
 _BACKOFF_MIN: Final = 0.01
 _BACKOFF_MAX: Final = 0.25
 """Bounds of the exponential backoff between retries, in seconds."""
@@ -211,13 +215,17 @@ class RemoteGroup:
         are monotonic for this client.
         """
         if level == "linearizable":
-            return await self.ask(await self.find(), RequestKind.QUERY, encode_value(query))
+            return await self.ask(await self.find(), _QUERY, encode_value(query))
         if level == "lease":
             route = await self.find()
             return (await route.connection.call("read", self.id, query, level))[0]
         if level == "follower":
             return (await self._read_at_member(query, level))[0]
         return StaleRead(*await self.insist(partial(self._read_at_member, query, level)))
+
+    def query(self, question: list[Any], level: ReadLevel) -> Awaitable[Any]:
+        """See `ObjectGroup.query`."""
+        return self.insist(partial(self.read, question, level=level))
 
     async def _read_at_member(self, query: Any, level: ReadLevel) -> tuple[Any, Index]:
         connection = await self.member()
@@ -308,7 +316,7 @@ class RemoteGroup:
 
     async def ask(self, route: Route, kind: RequestKind, payload: bytes) -> Any:
         """Send a request to the leader, without retries, and return the response."""
-        waiter = QueryWaiter(math.inf) if kind is RequestKind.QUERY else Waiter()
+        waiter = QueryWaiter(math.inf) if kind is _QUERY else Waiter()
         number = await route.connection.ask(route.key, kind, payload, waiter)
         try:
             answer = await waiter.wait()
@@ -566,7 +574,7 @@ class _SessionSender:
         route = await self._group.find()
         if self._opened is not None and self._opened[0] != route.key:
             raise SessionExpiredError(self._opened[1])
-        answer = await self._group.ask(route, RequestKind.SESSION, payload)
+        answer = await self._group.ask(route, _SESSION, payload)
         if self._opened is None:  # the first response is the session id
             self._opened = route.key, answer
         return answer

@@ -58,6 +58,7 @@ from ._leadership import LeaderChange as LeaderChange
 from ._local_group import QUIET as QUIET, LocalGroup as LocalGroup
 from ._parking import ROUND_SECONDS as ROUND_SECONDS, Condition as Condition, Parking as Parking
 from ._problems import Trouble as Trouble, find_warnings as find_warnings
+from ._queries import LocalQuestion as LocalQuestion
 from ._requests import ReadLevel as ReadLevel, StaleRead as StaleRead
 from ._scheduler import GroupScheduler as GroupScheduler
 from ._startup import check_limit as check_limit

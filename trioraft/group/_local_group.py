@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from .._errors import (
@@ -49,6 +50,13 @@ class LocalGroup:
 
     async def read(self, query: Any, *, level: ReadLevel) -> Any:
         return await self._group.read(query, level=level)
+
+    def query(self, question: list[Any], level: ReadLevel) -> Awaitable[Any]:
+        """See `ObjectGroup.query`."""
+        retries = self._driver.retries
+        if level == "linearizable":
+            return retries.insist(partial(retries.query_once, question))
+        return retries.read(partial(self.read, question, level=level))
 
     async def read_barrier(self) -> Index:
         return await self._group.read_barrier()

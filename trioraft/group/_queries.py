@@ -59,6 +59,12 @@ class Database(Protocol):
         """Like `query_stored`, and passes `on_leave` a function that interrupts the query."""
 
 
+class LocalQuestion(list[Any]):
+    """A replicated object's query whose result stays in this process, so it need not be encoded."""
+
+    __slots__ = ()
+
+
 class QueryRunner:
     """Runs the queries of one replica. The applier decides when queued ones may run."""
 

@@ -286,13 +286,13 @@ class Requests:
                 return await self._read_at_leader(query)
             case "follower":
                 begun = trio.current_time()
-                value, _ = await self._read_here(
+                value, _ = await self.read_here(
                     await self.ask(RequestKind.READ_INDEX, b"", begun), query, begun
                 )
                 return value
             case "stale":
                 await trio.lowlevel.checkpoint()
-                return StaleRead(*await self._read_here(0, query, trio.current_time()))
+                return StaleRead(*await self.read_here(0, query, trio.current_time()))
             case "lease":
                 return await self._read_by_lease(query)
         raise ConfigError(
@@ -320,7 +320,7 @@ class Requests:
             # The query may need longer than `forward_timeout`, which does not limit a local one.
             return await self.read(query, "follower")
         # The query is not encoded: only a forwarded one has to be serializable.
-        value, _ = await self._read_here(
+        value, _ = await self.read_here(
             await self.ask(RequestKind.READ_INDEX, b"", begun), query, begun
         )
         return value
@@ -332,7 +332,7 @@ class Requests:
             )
         await trio.lowlevel.checkpoint()
         if self._holds_lease:
-            value, _ = await self._read_here(self._core.commit_index, query, trio.current_time())
+            value, _ = await self.read_here(self._core.commit_index, query, trio.current_time())
             # Check the lease again. The process may have been suspended during the query, and
             # another leader elected.
             if self._holds_lease:
@@ -344,7 +344,7 @@ class Requests:
         # A clock that stops while the host sleeps would keep a lease valid beyond its end.
         return SUSPENSION_CLOCK is not None and self._host.now() < self._core.lease_until
 
-    async def _read_here(self, index: Index, query: Any, begun: float) -> tuple[Any, Index]:
+    async def read_here(self, index: Index, query: Any, begun: float) -> tuple[Any, Index]:
         """Query the local state machine once `index` is applied. Return the result and the index
         that it reflects. Not a checkpoint if the query can run immediately.
         """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -23,6 +24,7 @@ from ..sessions import Waiter
 from ..wire import RequestKind
 from ._context import Shared, pause
 from ._leadership import LeaderChange, Leadership
+from ._queries import LocalQuestion
 from ._requests import Requests
 
 T = TypeVar("T")
@@ -30,6 +32,9 @@ T = TypeVar("T")
 _RETRYABLE: Final = (NotLeaderError, BusyError, ProposalDroppedError, OutcomeUnknownError)
 """Errors after which a request is retried."""
 
+# Aliases for the per-call path: looking up an enum member is slow.
+_SESSION: Final = RequestKind.SESSION
+_READ_INDEX: Final = RequestKind.READ_INDEX
 
 _BACKOFF_MIN: Final = 10
 """The first backoff, in milliseconds."""
@@ -77,6 +82,7 @@ class Retries:
     def __init__(self, shared: Shared, leadership: Leadership, requests: Requests) -> None:
         self._group_id, self._core, self._host = shared.key.group_id, shared.core, shared.host
         self._leadership, self._requests = leadership, requests
+        self._queries = shared.applier.queries
         self._calls_max = shared.config.calls_max
         self.calls = 0
         """The number of calls in flight."""
@@ -99,18 +105,24 @@ class Retries:
         self._quiet_since: Millis = 0
         self._is_delay_reported = False
 
-    async def ask(self, payload: bytes) -> Any:
-        """Send a session entry to the leader once, and return its result.
+    async def ask(
+        self, payload: bytes, kind: RequestKind = _SESSION, begun: float = math.inf
+    ) -> Any:
+        """Send a request to the leader once, and return its result.
+
+        Args:
+            begun: see `Token.begun`.
 
         Raises:
             NotLeaderError: no leader is reachable.
             OutcomeUnknownError: the leader changed, and the old one has not responded.
         """
-        await self._check_leader()
-        leadership, waiter = self._leadership, Waiter()
+        leadership, waiter = self._leadership, Waiter(begun)
+        if leadership.leader != self._host.node_id:
+            await self._check_leader()
         self._in_flight[waiter] = asked = leadership.present
         try:
-            self._requests.hand_over(RequestKind.SESSION, payload, waiter)
+            self._requests.hand_over(kind, payload, waiter)
             return await waiter.wait()
         except NotLeaderError:
             leadership.refute(asked)
@@ -133,10 +145,30 @@ class Retries:
         """Retry the read `attempt` like `insist`, and also restart it if the leader changes."""
         return await self.insist(partial(self._read_once, attempt))
 
-    async def _read_once(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def query_once(self, question: list[Any]) -> Any:
+        """Make one attempt at a replicated object's linearizable query, for `insist`.
+
+        On the leader, it usually waits only for the read index, and needs no cancel scope.
+        """
+        requests, asked = self._requests, self._leadership.present
+        if self._leadership.leader != self._host.node_id:
+            return await self._read_once(partial(requests.read, question, "linearizable"))
+        begun = self._host.current_time()
+        index = await self.ask(b"", _READ_INDEX, begun)
+        if self._queries.may_answer(index):
+            return self._queries.answer(LocalQuestion(question))
+        value, _ = await self._read_once(partial(requests.read_here, index, question, begun), asked)
+        return value
+
+    async def _read_once(
+        self, attempt: Callable[[], Awaitable[T]], asked: LeaderChange | None = None
+    ) -> T:
+        """Run `attempt`, and cancel it soon after the leadership `asked`, or the present one,
+        ends.
+        """
         await self._check_leader()
         read = _Read()
-        self._in_flight[read] = self._leadership.present
+        self._in_flight[read] = asked or self._leadership.present
         try:
             with read.scope:
                 return await attempt()

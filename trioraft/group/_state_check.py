@@ -178,7 +178,7 @@ class StateCheck:
     def query(self, query: Any) -> Any:
         """Call `StateMachine.query`, and sample the call if the limits allow."""
         machine = self._driver.machine
-        name = query[0] if type(query) is list and query else None
+        name = query[0] if isinstance(query, list) and query else None
         if type(name) is not str or self._names is None or name not in self._names:
             return machine.query(query)
         queries = self._queries

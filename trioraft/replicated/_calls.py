@@ -10,7 +10,6 @@ import threading
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -40,6 +39,8 @@ from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
 from ._limits import limits_at
 from ._methods import UPGRADE, Body, Call, Command, Query, fields_in_code
 from ._results import (
+    Outcome,
+    copy_or_encode,
     describe_failure,
     encode_error,
     encode_failure,
@@ -76,6 +77,9 @@ class ObjectGroup(Protocol):
     async def insist(self, attempt: Callable[[], Awaitable[R]]) -> R: ...
 
     async def read(self, query: Any, *, level: ReadLevel) -> Any: ...
+
+    def query(self, question: list[Any], level: ReadLevel) -> Awaitable[Any]:
+        """Retry a `read` that is not ``stale`` until it succeeds."""
 
     async def read_barrier(self) -> Index:
         """See `RaftGroup.read_barrier`. Also refreshes the object's version and feature level."""
@@ -144,8 +148,17 @@ class Calls:
 
     # --- on replicas ------------------------------------------------------------------------------
 
-    def run(self, body: Body, arguments: dict[str, Any], context: ApplyContext | None) -> bytes:
+    def run(
+        self,
+        body: Body,
+        arguments: dict[str, Any],
+        context: ApplyContext | None,
+        is_local: bool = False,
+    ) -> Any:
         """Run a body and return its encoded result. `context` is None for a query.
+
+        Args:
+            is_local: the query's caller is in this process, so the result may be `Copied`.
 
         Raises:
             BaseException: the body raised a process-local error, or a query raised an undeclared
@@ -159,7 +172,7 @@ class Calls:
                 f" was migrated to version {retired}: run the newer code in the calling program."
                 " Nothing was changed"
             )
-        self._running = Running(threading.get_ident(), body.name, context)
+        self._running = tuple.__new__(Running, (threading.get_ident(), body.name, context))
         try:
             result = body.run(self._machine, arguments)
         except MismatchError as error:
@@ -172,6 +185,8 @@ class Calls:
         except Exception as error:  # noqa: BLE001  # classified below, outside this block
             raised = error
         else:
+            if is_local:
+                return copy_or_encode(result, body)
             if context is None:
                 return encode_result(result, body.name, body=body)
             depth_max = limits_at(self.level).command_result_depth
@@ -230,6 +245,8 @@ class Calls:
         Raises:
             RuntimeError: the object is not in a group yet, or the caller is a method body.
         """
+        if self._running is None and self.group is not None:
+            return self.group
         running, name = self.running, type(self._machine).__name__
         if running is not None:
             text = "a body calls no command or query: put what they share into a plain method"
@@ -417,7 +434,7 @@ class Calls:
                 raise
             method.body.pack(args, kwargs)  # raises, unless the newest body takes these types
             return None
-        return Call(method.name, version, arguments)
+        return tuple.__new__(Call, (method.name, version, arguments))
 
     async def ask(
         self, method: Query[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -440,13 +457,13 @@ class Calls:
             body = method.bodies.get(version_of(answer), body)
         return open_answer(answer, declared, method.body.name, group.id, body)
 
-    async def read(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> bytes:
-        """Send a packed query, wait while it raises `NotYet`, and return its encoded result."""
-        answer: bytes
+    async def read(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> Outcome:
+        """Send a packed query, wait while it raises `NotYet`, and return its outcome."""
+        answer: Outcome
         if level == "stale":
             answer = (await group.read(question, level="stale")).value
         else:
-            answer = await group.insist(partial(group.read, question, level=level))
+            answer = await group.query(question, level)
         if not is_waiting(answer):
             return answer
         self._rounds = self._rounds or Rounds()

@@ -43,7 +43,7 @@ from ._results import (
     copy_result,
 )
 from ._typed import ARGUMENT, TYPED_LEVEL, MismatchError, is_typed, pack_typed, unpack_typed
-from ._values import check_depth, pack, unpack, with_advice
+from ._values import UNCHANGING, check_depth, pack, unpack, with_advice
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -52,13 +52,16 @@ P = ParamSpec("P")
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
 
+_AS_IS: Final = UNCHANGING - {int}
+"""Types whose values are all their own packed form. An int may be too large."""
+
 
 class Body:
     """A function that runs on replicas, with the signature that calls are checked against."""
 
     __slots__ = (
-        *("_is_plain", "_signature", "_where", "annotations", "checks", "function", "name"),
-        *("names", "version"),
+        *("_defaults", "_is_plain", "_signature", "_tails", "_where", "annotations", "checks"),
+        *("function", "name", "names", "version"),
     )
 
     def __init__(self, function: Callable[..., Any], version: int = 1) -> None:
@@ -85,11 +88,17 @@ class Body:
         self.annotations: Final = Annotations(function)
         self.checks: dict[str, Callable[[Any], None]] = {}
         """Validators for packed arguments, by parameter. They run before the call is proposed."""
-        # NB: most bodies have only positional-or-keyword parameters. They can skip
-        # `Signature.bind`, which costs more than all other argument handling.
-        self._is_plain: Final = all(
-            one.kind is one.POSITIONAL_OR_KEYWORD for one in self._signature.parameters.values()
-        )
+        parameters = [*self._signature.parameters.values()]
+        self._is_plain: Final = all(one.kind is one.POSITIONAL_OR_KEYWORD for one in parameters)
+        self._defaults: Final = {
+            one.name: one.default for one in parameters[1:] if one.default is not one.empty
+        }
+        defaults = tuple(self._defaults.values())
+        self._tails: Final = {
+            len(self.names) - len(defaults) + given: defaults[given:]
+            for given in range(len(defaults) + 1 if self._is_plain else 0)
+        }
+        """The defaults that complete a call without keywords, by its number of arguments."""
 
     def check(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Check arguments against the signature.
@@ -97,10 +106,10 @@ class Body:
         Raises:
             TypeError: they do not match, as in an ordinary call.
         """
-        if self._are_in_order(args, kwargs):
+        if not kwargs and len(args) in self._tails:
             return
         try:
-            self._signature.bind(None, *args, **kwargs)
+            self._bind(args, kwargs)
         except TypeError as error:
             raise TypeError(f"{self.name}(): {error}") from None
 
@@ -114,19 +123,31 @@ class Body:
                 message has its path.
             ConfigError: an argument fails one of `checks`.
         """
-        if not self._are_in_order(args, kwargs):
-            bound = self._signature.bind(None, *args, **kwargs)
-            bound.apply_defaults()
-            args = tuple(bound.arguments[name] for name in self.names)
+        tail = None if kwargs else self._tails.get(len(args))
+        values = self._bind(args, kwargs) if tail is None else args + tail
         packed = {}
-        for (name, where), value in zip(self._where.items(), args, strict=True):
+        for number, name in enumerate(self.names):
+            value = values[number]
             try:
-                packed[name] = pack(value, where)
+                packed[name] = value if type(value) in _AS_IS else pack(value, self._where[name])
             except WireError as error:
                 packed[name] = self._pack_typed(name, value, error)
         for name, check in self.checks.items():
             check(packed[name])
         return packed
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
+        """Return a value for each of `names`, or raise `TypeError`."""
+        # NB: `Signature.bind` costs more than all other argument handling, so it gets only unusual
+        # signatures and wrong calls.
+        if self._is_plain and len(args) <= len(self.names):
+            rest, given = self.names[len(args) :], self._defaults | kwargs
+            values = [given[name] for name in rest if name in given]
+            if len(values) == len(rest) and not kwargs.keys() - rest:
+                return (*args, *values)
+        bound = self._signature.bind(None, *args, **kwargs)
+        bound.apply_defaults()
+        return tuple(bound.arguments[name] for name in self.names)
 
     def _pack_typed(self, name: str, value: Any, error: WireError) -> list[Any]:
         if self.function.__module__.startswith("trioraft."):
@@ -157,6 +178,8 @@ class Body:
             VersionError: a typed argument does not fit the annotations of this node.
         """
         for name, where in self._where.items():
+            if type(arguments[name]) in UNCHANGING:
+                continue
             check_depth(arguments[name], where)
             if not is_typed(arguments[name]):
                 continue
@@ -171,10 +194,6 @@ class Body:
                 raise WireError(f"{where} is malformed: {explain(error)}") from None
         for name, check in self.checks.items():
             check(arguments[name])
-
-    def _are_in_order(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-        """Whether the arguments can be matched with the parameters by position alone."""
-        return self._is_plain and not kwargs and len(args) == len(self.names)
 
     def __str__(self) -> str:
         return f"({', '.join(self.names)})"
@@ -195,13 +214,15 @@ class Body:
         Raises:
             MismatchError: a typed argument does not fit the annotations. The body has not run.
         """
+        values = []
         try:
-            values = [unpack(arguments[name]) for name in self.names]
+            for name in self.names:
+                value = arguments[name]
+                values.append(value if type(value) in UNCHANGING else unpack(value))
         except WireError:
             running = machine._trioraft.running
             if running and running.context and machine._trioraft.level < TYPED_LEVEL:
                 raise
-            values = []
         if len(values) != len(self.names):  # outside `except`, for a clean traceback
             values = [self._unpack(name, arguments[name]) for name in self.names]
         if self._is_plain:
@@ -469,8 +490,10 @@ class CallCodec:
 
     def decode(self, payload: bytes) -> Call:
         call = decode_value(payload)
-        if type(call) is list and [*map(type, call)] == [str, int, dict]:
-            return Call(*call)
+        if type(call) is list and len(call) == 3:
+            name, version, arguments = call
+            if type(name) is str and type(version) is int and type(arguments) is dict:
+                return tuple.__new__(Call, call)
         raise WireError("this entry is not a method call of a replicated object")
 
 

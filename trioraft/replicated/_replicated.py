@@ -20,7 +20,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 from .._errors import BusyError, ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import GroupId, Index, NodeId
-from ..group import Condition, LocalGroup, PrefixedView, refuse_generator
+from ..group import Condition, LocalGroup, LocalQuestion, PrefixedView, refuse_generator
 from ._annotated import Annotations
 from ._by_name import PREPARE, prepare
 from ._calls import Calls, ObjectGroup, Running
@@ -365,17 +365,18 @@ class Replicated(StateMachine):
             raise _unknown(self, command, method, body)
         return self._trioraft.run(body, command.arguments, context)
 
-    def query(self, query: Any) -> bytes:
+    def query(self, query: Any) -> Any:
         """:meta private:"""
         match query:
-            case [str(name), dict(arguments)] if name == PREPARE:
-                return prepare(self, arguments)
-            case [str(name), dict(arguments)]:
+            case [name, arguments] if isinstance(name, str) and isinstance(arguments, dict):
+                if name == PREPARE:
+                    return prepare(self, arguments)
                 method = self._trioraft_methods.get(name)
                 if isinstance(method, Query) and method.body.takes(arguments):
                     version = method.in_use(self._trioraft.version)
                     if version is not None:
-                        return self._trioraft.run(method.bodies[version], arguments, None)
+                        is_local = type(query) is LocalQuestion
+                        return self._trioraft.run(method.bodies[version], arguments, None, is_local)
                     return encode_unknown(
                         f"version {self._trioraft.version} is in use, and {method.body.name}()"
                         f" needs version {min(method.bodies)}: call upgrade() when all nodes run"

@@ -23,9 +23,8 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable
-from enum import IntEnum
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from .._errors import (
     CommandFailedError,
@@ -43,25 +42,36 @@ from ..sessions import make_error
 from ..wire import decode_value, encode_value
 from ._annotated import RESULT
 from ._conversion import ANYTHING
-from ._limits import STORED_DEPTH_MAX
+from ._limits import DEPTH_MAX, STORED_DEPTH_MAX
 from ._typed import MismatchError, pack_typed, to_plain_form, unpack_typed
-from ._values import pack, unpack, with_advice
+from ._values import is_scalar, pack, unpack, with_advice
 
 if TYPE_CHECKING:
     from ._methods import Body
 
 
-class _Kind(IntEnum):
-    """The first element of a result."""
+class _Kind:
+    """The first element of a result. Not an enum, whose members are slow to look up."""
 
-    RESULT = 0
-    ERROR = 1
-    UNFIT = 2
-    UNKNOWN = 3
-    FAILED = 4
-    TYPED = 5
-    WAITING = 6
+    RESULT: Final = 0
+    ERROR: Final = 1
+    UNFIT: Final = 2
+    UNKNOWN: Final = 3
+    FAILED: Final = 4
+    TYPED: Final = 5
+    WAITING: Final = 6
 
+
+class Copied(NamedTuple):
+    """A query's return value for a caller in the same process, which needs no encoding."""
+
+    value: Any
+    kind: int = _Kind.RESULT
+    """At index 1, as in an encoded result."""
+
+
+Outcome: TypeAlias = bytes | Copied
+"""What a query returned or raised."""
 
 _ADDRESS: Final = re.compile(r"\b0x[0-9a-fA-F]{6,}")
 """Matches a memory address in a default `repr`, which differs between replicas."""
@@ -109,25 +119,69 @@ def encode_result(
     except WireError as error:
         if not is_result(error, is_process_local_error):  # from the function of a registered type
             raise
-        return encode_value([_Kind.UNFIT.value, _ADDRESS.sub("0x...", text_of(error))])
+        return encode_value([_Kind.UNFIT, _ADDRESS.sub("0x...", text_of(error))])
 
 
 def _pack_result(value: Any, method: str, depth_max: int, body: Body | None) -> list[Any]:
     where = f"the result of {method}()"
     try:
-        return [_Kind.RESULT.value, pack(value, where, depth_max)]
+        return [_Kind.RESULT, pack(value, where, depth_max)]
     except WireError as error:
         if body is None:
             raise
         if (converter := body.annotations.converter(RESULT)) is ANYTHING:
             raise with_advice(error, "annotate the result") from None
     packed = pack_typed(value, converter, f"{where}: result", depth_max)
-    return [_Kind.TYPED.value, packed, body.version]
+    return [_Kind.TYPED, packed, body.version]
 
 
-def version_of(answer: bytes) -> int:
+def copy_or_encode(value: Any, body: Body) -> Outcome:
+    """Copy a query's return value for a caller in this process. Anything that needs conversion or
+    may be invalid is encoded instead, so that all callers get the same value or error.
+    """
+    try:
+        return tuple.__new__(Copied, (_copy((value,), DEPTH_MAX)[0], _Kind.RESULT))
+    except (WireError, UnicodeEncodeError):
+        pass
+    return encode_result(value, body.name, body=body)
+
+
+_ALWAYS_VALID: Final = frozenset({type(None), bool, float, bytes})
+
+
+def _copy(values: Iterable[Any], depth: int) -> list[Any]:
+    """Return copies of scalars, lists, tuples and dicts. Raise `WireError` for any other value."""
+    copies = []
+    for value in values:
+        kind = type(value)
+        if kind in _ALWAYS_VALID:
+            copies.append(value)
+        elif kind is str:
+            if not value.isascii():
+                value.encode()  # raises for a lone surrogate
+            copies.append(value)
+        elif kind is tuple and depth:
+            copies.append(tuple(_copy(value, depth - 1)))
+        elif kind is int and is_scalar(value):
+            copies.append(value)
+        elif kind is list and depth:
+            copies.append(_copy(value, depth - 1))
+        elif kind is dict and depth:
+            keys = _copy(value, 0)
+            copies.append(dict(zip(keys, _copy(value.values(), depth - 1), strict=True)))
+        else:
+            raise WireError("the value must be encoded")
+    return copies
+
+
+def encoded(answer: Outcome) -> bytes:
+    """Return an outcome as a caller in another process would receive it."""
+    return answer if isinstance(answer, bytes) else encode_result(answer.value, "")
+
+
+def version_of(answer: Outcome) -> int:
     """Return the version of the body whose annotation describes a typed result, or else 0."""
-    return int(decode_value(answer)[2]) if answer[1] == _Kind.TYPED else 0
+    return int(decode_value(encoded(answer))[2]) if answer[1] == _Kind.TYPED else 0
 
 
 def copy_result(value: Any, body: Body) -> Any:
@@ -159,7 +213,7 @@ def encode_error(error: Exception, declared: tuple[type[Exception], ...]) -> byt
         return None
     attributes = {name: value for name, value in vars(error).items() if _is_plain({name: value})}
     args = [value if _is_plain(value) else text_of(value) for value in error.args]
-    return encode_value([_Kind.ERROR.value, kind.__name__, pack(args, ""), pack(attributes, "")])
+    return encode_value([_Kind.ERROR, kind.__name__, pack(args, ""), pack(attributes, "")])
 
 
 def describe_failure(error: Exception, method: str, at: ApplyContext) -> CommandFailedError:
@@ -172,7 +226,7 @@ def describe_failure(error: Exception, method: str, at: ApplyContext) -> Command
 
 def encode_failure(failure: CommandFailedError) -> bytes:
     """Encode the result of a command that raised an undeclared exception."""
-    return encode_value([_Kind.FAILED.value, failure.class_name, failure.text, failure.index])
+    return encode_value([_Kind.FAILED, failure.class_name, failure.text, failure.index])
 
 
 def is_refusal(answer: bytes) -> bool:
@@ -184,23 +238,23 @@ def add_reason(answer: bytes, reason: str) -> bytes:
     """Append a reason to the message of an undeclared exception. Other results are unchanged."""
     match decode_value(answer):
         case [_Kind.FAILED, name, text, index]:
-            return encode_value([_Kind.FAILED.value, name, f"{text} ({reason})", index])
+            return encode_value([_Kind.FAILED, name, f"{text} ({reason})", index])
     return answer
 
 
 def encode_unknown(text: str) -> bytes:
     """Encode the result of a call that did not run because of a version mismatch."""
-    return encode_value([_Kind.UNKNOWN.value, text])
+    return encode_value([_Kind.UNKNOWN, text])
 
 
-def is_unknown(answer: bytes) -> bool:
+def is_unknown(answer: Outcome) -> bool:
     """Whether this result came from `encode_unknown`."""
     return answer[1] == _Kind.UNKNOWN
 
 
 def encode_waiting(condition: Condition) -> bytes:
     """Encode the outcome of a query that raised `NotYet`."""
-    return encode_value([_Kind.WAITING.value, [*condition.topics], *condition[1:]])
+    return encode_value([_Kind.WAITING, [*condition.topics], *condition[1:]])
 
 
 def condition_of(answer: bytes) -> Condition | None:
@@ -211,13 +265,13 @@ def condition_of(answer: bytes) -> Condition | None:
     return Condition(tuple(topics), *rest)
 
 
-def is_waiting(answer: bytes) -> bool:
+def is_waiting(answer: Outcome) -> bool:
     """Whether this came from `encode_waiting`."""
     return answer[1] == _Kind.WAITING
 
 
 def open_answer(
-    answer: bytes,
+    answer: Outcome,
     declared: tuple[type[Exception], ...],
     method: str,
     group_id: GroupId,
@@ -235,6 +289,8 @@ def open_answer(
         CommandFailedError: the command raised an undeclared exception.
         Exception: one of `declared`.
     """
+    if not isinstance(answer, bytes):
+        return answer.value
     match decode_value(answer):
         case [_Kind.RESULT, value]:
             return unpack(value)

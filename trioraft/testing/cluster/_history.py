@@ -21,7 +21,7 @@ from ..._types import GroupId, Index, NodeId
 from ...client._group import RemoteGroup
 from ...group import ReadLevel
 from ...replicated import Body, Call, Replicated, calls_of, logged_bodies
-from ...replicated._results import is_unknown, version_of
+from ...replicated._results import Outcome, encoded, is_unknown, version_of
 from ...replicated._typed import RECORD
 from ...transport import MemoryNetwork
 from ...wire import decode_value, encode_value
@@ -164,9 +164,9 @@ class History:
         self._time = trio.lowlevel.current_clock().current_time
 
         def run_and_note(
-            body: Body, arguments: dict[str, Any], context: ApplyContext | None
-        ) -> bytes:
-            answer = run(body, arguments, context)
+            body: Body, arguments: dict[str, Any], context: ApplyContext | None, *rest: bool
+        ) -> Any:
+            answer = run(body, arguments, context, *rest)
             if context is not None:
                 self._note(node_id, Call(*bodies[body], arguments), comparable(answer), context)
             return answer
@@ -199,17 +199,17 @@ class History:
             asked = RecordedCall(call.name, call.arguments, self._now(), call.version)
             return await self._note_answer(asked, carry_out(group, call))
 
-        async def query(group: Any, question: list[Any], level: ReadLevel) -> bytes:
+        async def query(group: Any, question: list[Any], level: ReadLevel) -> Outcome:
             name, arguments = question
             asked = RecordedCall(name, arguments, self._now(), level=level)
             return await self._note_answer(asked, read(group, question, level))
 
         calls.carry_out, calls.read = command, query  # type: ignore[method-assign]  # as above
 
-    async def _note_answer(self, asked: RecordedCall, pending: Awaitable[bytes]) -> bytes:
+    async def _note_answer(self, asked: RecordedCall, pending: Awaitable[Outcome]) -> bytes:
         self.asked.append(asked)
         try:
-            answer = await pending
+            answer = encoded(await pending)
         except RaftError as error:
             is_open = isinstance(error, OutcomeUnknownError | ResultError)
             asked.was_refused = bool(asked.version) and not is_open
