@@ -139,6 +139,7 @@ OBJECTS = {
     "ShardedMap",
     "SortedDict",
     "StoredValueError",
+    "Watch",
 }
 
 FLOORS = [

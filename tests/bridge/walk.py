@@ -221,6 +221,8 @@ async def typed_values(node, place, first):
     assert (await orders.get("a"), await orders.find("a")) == (order, (order, 2))
     assert await orders.scan() == await objects.ShardedMap([orders]).scan()
     assert (await anext(orders.watch(after=0))).value == order
+    await orders.put_many({"b": order})
+    assert await orders.get_many(["b"]) == {"b": order}
     await jobs.put(order)
     async with jobs.work() as job:
         assert job.body == order
@@ -241,9 +243,17 @@ async def map_(mode, users):
     with pytest.raises(TimeoutError):
         async with mode.timeout(0.02):
             await anext(users.watch())
+    assert await changes.start() == 2
     async for change in changes:
         assert change == objects.Change(3, "ada", None)
         break
+    assert changes.position == 3
+    changes = users.watch("b")
+    assert await users.put_many({"a": 1, "b": 2}) == 5
+    assert await anext(changes) == objects.Change(5, "b", 2)
+    assert await users.write_if({"a": 4}, {"c": 3}, delete=["a"]) == 7
+    assert await users.get_many(["a", "b"]) == {"b": 2}
+    assert await users.find_many(["c"]) == {"c": (3, 7)}
 
 
 async def sharded_map(store):
@@ -251,6 +261,8 @@ async def sharded_map(store):
     assert await store.get("a") == await store.shard("a").get("a") == 97
     assert await store.delete("b")
     assert [key for key, _, _ in (await store.scan(limit=4))[0]] == [*"acde"]
+    await store.put_many({"b": 1, "g": 2})
+    assert await store.get_many([*"bgh"]) == {"b": 1, "g": 2}
     await store.set_quota(2001)
     assert (await store.quota())["limit"] == 2001
 

@@ -17,7 +17,7 @@ from trioraft import (
     NotAllowedError,
     open_manager,
 )
-from trioraft.objects import Change, ChangesLostError, Map, ShardedMap, _map as map_module
+from trioraft.objects import Change, ChangesLostError, Map, ShardedMap, _history, _map as map_module
 
 
 async def changes_of(watched: Map[Any], **options: Any) -> list[Change[Any]]:
@@ -135,8 +135,8 @@ async def test_a_read_only_client_sees_the_last_state() -> None:
 async def test_a_watcher_that_is_too_far_behind_gets_an_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(map_module, "CHANGES_MAX", 10)
-    monkeypatch.setattr(map_module, "CHANGES_BYTES_MAX", 1000)
+    monkeypatch.setattr(_history, "CHANGES_MAX", 10)
+    monkeypatch.setattr(_history, "CHANGES_BYTES_MAX", 1000)
     users = Map[Any]()
     OneLog(users)
     for number in range(15):

@@ -14,7 +14,7 @@ import trio.testing
 from tests.replicated.kit import OneLog, through_bytes
 from trioraft import ConfigError, QuotaExceededError, command
 from trioraft.objects import Map, Queue, Set, ShardedMap, SortedDict
-from trioraft.objects._map import CHANGES_BYTES_MAX
+from trioraft.objects._history import CHANGES_BYTES_MAX
 from trioraft.testing import raft_cluster
 from trioraft.wire import encode_value
 

@@ -10,6 +10,7 @@ import trio
 from trioraft import ApplyContext, CommandFailedError, Replicated, StaleRead
 from trioraft.group import LoopGuard
 from trioraft.objects import check_replicated, join_group
+from trioraft.replicated import is_waiting
 from trioraft.wire import decode_value, encode_value
 
 
@@ -64,6 +65,13 @@ class OneLog:
         if index > len(self.log):
             raise trio.EndOfChannel
         return len(self.log)
+
+    async def wait(self, question: list[Any], level: str) -> bytes:
+        """Raise `EndOfChannel` where a real group would park the query."""
+        answer: bytes = (await self.read(question, level="stale")).value
+        if is_waiting(answer):
+            raise trio.EndOfChannel
+        return answer
 
     def log_failure(self, failure: CommandFailedError, error: Exception) -> None:
         self.failures.append((failure, error))

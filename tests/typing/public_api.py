@@ -394,6 +394,12 @@ async def use_objects(manager: trioraft.MultiRaftManager) -> None:
     assert_type(await ages.find("ada"), tuple[int, int] | None)
     assert_type(await ages.delete("ada", version=2), bool)
     assert_type(await ages.scan("a"), tuple[list[tuple[str, int, int]], str | None])
+    assert_type(await ages.put_many({"ada": 36}, ttl=60), int)
+    assert_type(await ages.get_many(["ada"]), dict[str, int])
+    assert_type(await ages.find_many(["ada"]), dict[str, tuple[int, int]])
+    assert_type(await ages.write_if({"ada": 1}, {"bob": 2}, delete=["ada"]), int | None)
+    assert_type(await ages.watch().start(), int)
+    assert_type(ages.watch().position, int | None)
     await ages.put("ada", "old")  # type: ignore[arg-type]  # an age is a number
     try:
         async for change in ages.watch("a", after=await ages.version()):
@@ -405,6 +411,8 @@ async def use_objects(manager: trioraft.MultiRaftManager) -> None:
     assert_type(store, ShardedMap[int])
     assert_type(await store.get("ada"), int | None)
     assert_type(await store.put("ada", 36), int)
+    await store.put_many({"ada": 36})
+    assert_type(await store.get_many(["ada"]), dict[str, int])
     assert_type(store.shard("ada"), Map[int])
     assert_type(await Counter().add(5), int)
     assert_type(await Set().scan(), tuple[list[str], str | None])

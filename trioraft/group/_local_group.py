@@ -64,6 +64,12 @@ class LocalGroup:
     async def wait_applied(self, index: Index) -> Index:
         return await self._group.wait_applied(index)
 
+    def log_end(self) -> tuple[int, Index] | None:
+        """Return the term and index of the last log entry, if it is from the current leader."""
+        core = self._driver.core
+        is_current = self._driver.leadership.believed is not None and core.last.term == core.term
+        return (core.term, core.last.index) if is_current else None
+
     def parking(self) -> Parking:
         """Return the replica's parked queries, and start recording notifications for them."""
         applier = self._driver.applier

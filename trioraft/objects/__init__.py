@@ -1,6 +1,6 @@
 """The built-in replicated types. They are ordinary subclasses of `trioraft.Replicated`.
 
-- `_map`: `Map` and `ShardedMap`.
+- `_map`: `Map`, with `_batches`, `_history` and `_watch`. `_sharded_map`: `ShardedMap`.
 - `_set` and `_counter`: `Set` and `Counter`.
 - `_lock`: `Lock`, `Semaphore` and `Election`, and the lease handling they share with `Queue`.
 - `_queue`: `Queue`. `_dispatch`: when its workers ask for a job.
@@ -56,7 +56,9 @@ from ._lock import (
     Lock as Lock,
     Semaphore as Semaphore,
 )
-from ._map import Map as Map, ShardedMap as ShardedMap
+from ._map import Map as Map
 from ._queue import Job as Job, Queue as Queue, QueueFullError as QueueFullError
 from ._set import Set as Set
+from ._sharded_map import ShardedMap as ShardedMap
 from ._values import StoredValueError as StoredValueError, untyped as untyped, view_as as view_as
+from ._watch import Watch as Watch

@@ -1,8 +1,8 @@
-"""`Map`, a sorted key-value store with expiry and watches, and `ShardedMap`, which spans groups.
+"""`Map`, a sorted key-value store with expiry and watches.
 
 **Versions** count the changes of a map, from 1. Each key carries the version of its last change.
-Recent changes are part of the state, so a watcher can resume on any replica. After a restore or a
-forced recovery, they continue from the group's new log index.
+Recent changes are part of the state (`_history`), so a watcher can resume on any replica. After a
+restore or a forced recovery, they continue from the group's new log index.
 
 **Expiry** uses log time, the timestamp that the leader assigns to each command. A key has expired
 once a command with a later timestamp is applied, so all replicas agree. Log time stands still in an
@@ -16,36 +16,31 @@ hidden, and stay in memory until later commands remove them.
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar
-from zlib import crc32
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, TypeVar
 
-import trio
-
-from .._errors import ConfigError, NotAllowedError, repr_of
-from ..replicated import (
-    SortedDict,
-    checked,
-    command,
-    limits_at,
-    logical_size,
-    query,
-    weigh,
+from .._errors import ConfigError, NotAllowedError, QuotaExceededError, WireError, repr_of
+from .._machine import ApplyContext
+from ..group import ROUND_SECONDS
+from ..replicated import NotYet, SortedDict, checked, command, logical_size, of_library, query
+from ._batches import check_write, name_bad_value, take_items, take_keys
+from ._collections import ChangesLostError, check_key, check_key_size, page_bytes_max, take_page
+from ._history import (
+    EXPIRY_TOPIC,
+    GAP_TOPIC,
+    KEY_TOPIC,
+    LEVEL,
+    Summary,
+    end_history,
+    read_page,
+    record,
+    trim,
+    version_at,
 )
-from ._collections import (
-    PAGE_BYTES,
-    PAGE_MAX,
-    Change,
-    ChangesLostError,
-    check_key,
-    check_key_size,
-    page_bytes_max,
-    take_page,
-)
-from ._quota import WithQuota, check_quota, check_room
-from ._values import Typed, Values, encoding, specialize
+from ._quota import WithQuota, check_room
+from ._values import Typed, encoding, specialize
+from ._watch import TypedWatch, Watch
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -53,14 +48,12 @@ V = TypeVar("V")
 
 EXPIRED_MAX: Final = 50
 """The maximum number of expired keys that one command removes."""
-CHANGES_MAX: Final = 4096
-CHANGES_BYTES_MAX: Final = 4 << 20
-"""Approximate limits on the change history that is retained for watchers."""
 
-_GAP: Final = ""
-"""The key of a record in the change history that skips versions. Its value is the version before
-it.
-"""
+_MISSING: Final[tuple[Any, int, float]] = (None, 0, -math.inf)
+"""An item that counts as expired."""
+
+_ADDED: Final = ("put_many", "write_if", "get_many", "find_many")
+"""The methods that a mixin of a released program may already have."""
 
 
 class Map(WithQuota, Generic[V]):
@@ -84,6 +77,14 @@ class Map(WithQuota, Generic[V]):
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (ChangesLostError, ConfigError)
     _trioraft_counted = ("_items",)
+    _trioraft_evicted: Summary | None = None
+
+    def __init_subclass__(cls, **arguments: Any) -> None:
+        for name in _ADDED:
+            first, *later = (vars(each)[name] for each in cls.__mro__ if name in vars(each))
+            if later and first is vars(Map)[name]:
+                setattr(cls, name, later[0])
+        super().__init_subclass__(**arguments)
 
     if not TYPE_CHECKING:
 
@@ -95,8 +96,8 @@ class Map(WithQuota, Generic[V]):
         """Value, version and expiry time, by key."""
         self._due: SortedDict[str, str] = SortedDict()
         """The keys with a TTL, sorted by expiry time."""
-        self._changes: SortedDict[int, tuple[str, V | None]] = SortedDict()
-        """The change history: key and value, by version."""
+        self._changes: SortedDict[int, tuple[Any, ...]] = SortedDict()
+        """The change history, by version."""
         self._changes_bytes = 0
         self._version = 0
         self._time = 0.0
@@ -153,11 +154,85 @@ class Map(WithQuota, Generic[V]):
         it, and readers and watchers call it when a key is due.
         """
         self._begin()
+        self._trioraft.notify(_context(self).index, EXPIRY_TOPIC)
         return self._time
+
+    async def put_many(self, items: Mapping[str, V], ttl: float | None = None) -> int:
+        """Store up to 1,000 keys atomically, and return the last version. The keys get consecutive
+        versions, in the order of `items`. After an error, none of them is stored.
+
+        Args:
+            ttl: see `put`. It applies to each key.
+
+        Raises:
+            ConfigError: a key, a value or `ttl` is invalid, or there are too many keys.
+            EntryTooLargeError: together, they exceed the group's `entry_bytes_max`.
+            QuotaExceededError: the map would exceed its quota.
+            VersionError: a member of the group runs a release of trioraft without this method.
+
+        *Cancellation:* the keys may still be stored, all or none.
+        """
+        return await _write(self, "Map.put_many", {}, take_items("items", items), [], ttl) or 0
+
+    async def write_if(
+        self,
+        expected: Mapping[str, int],
+        put: Mapping[str, V] | None = None,
+        delete: Iterable[str] = (),
+        ttl: float | None = None,
+    ) -> int | None:
+        """Compare and write: if all keys in `expected` have their versions, atomically store and
+        delete up to 1,000 keys. Return the map's version after that, or None if a version did not
+        match and nothing was written. `put_many` lists the errors.
+
+        Args:
+            expected: up to 1,000 keys with their versions. 0 means that the key must not exist.
+            put: the keys to store. They get their versions after the deleted ones.
+            delete: the keys to delete, none of which may be in `put`. Missing keys are ignored.
+            ttl: see `put`. It applies to each key in `put`.
+
+        *Cancellation:* the write may still happen, as a whole.
+        """
+        items = take_items("put", {} if put is None else put)
+        versions, keys = take_items("expected", expected), take_keys("delete", delete)
+        return await _write(self, "Map.write_if", versions, items, keys, ttl)
+
+    @of_library(LEVEL, is_operation=False)
+    @command
+    def _trioraft_write(
+        self, expected: dict[str, int], put: dict[str, Any], delete: list[str], ttl: float | None
+    ) -> int | None:
+        # Checked again, because any program can send this command.
+        expected, put = take_items("expected", expected), take_items("put", put)
+        delete = take_keys("delete", delete)
+        check_write(expected, put, delete, ttl)
+        self._begin()
+        if any(self._version_of(key) != version for key, version in expected.items()):
+            return None
+        delete = [key for key in dict.fromkeys(delete) if self._version_of(key)]
+        _check_room(self, put, delete)
+        items, index = self._items, _context(self).index
+        for key in delete:
+            self._forget_time(key)
+            del items[key]
+            record(self, key, None, index)
+        if self._due:
+            for key in put:
+                self._forget_time(key)
+        expires = math.inf if ttl is None else self._time + ttl
+        for key, value in put.items():
+            items[key] = value, record(self, key, value, index), expires
+        if ttl is not None:
+            for key in put:
+                _schedule(self, key, expires)
+        trim(self, max(1, len(put) + len(delete)))
+        return self._version
 
     def _begin(self) -> None:
         """Advance to the command's timestamp, and remove a batch of expired keys."""
-        self._time = self.context.time
+        self._time = _context(self).time
+        if not self._due:
+            return
         for _ in range(EXPIRED_MAX):
             first = self._due.first()
             if first is None or self._items[first[1]][2] > self._time:
@@ -177,12 +252,14 @@ class Map(WithQuota, Generic[V]):
         if ttl is not None and not 0 < ttl < math.inf:
             raise ConfigError(f"ttl is a number of seconds above 0, not {repr_of(ttl)}")
         expires = math.inf if ttl is None else self._time + ttl
-        check_room(self, self._items, key, (value, self._version, expires))
-        self._forget_time(key)
+        if self._trioraft.quota is not None:
+            check_room(self, self._items, key, (value, self._version, expires))
+        if self._due:
+            self._forget_time(key)
         version = self._note(key, value)
         self._items[key] = value, version, expires
         if ttl is not None:
-            self._due[_place(expires, key)] = key
+            _schedule(self, key, expires)
         return version
 
     def _remove(self, key: str) -> None:
@@ -197,17 +274,9 @@ class Map(WithQuota, Generic[V]):
 
     def _note(self, key: str, value: V | None) -> int:
         """Record a change for watchers, and return its version."""
-        self._version += 1
-        self._changes[self._version] = key, value
-        is_deep = limits_at(self._trioraft.level).weighs_sorted_dicts
-        self._changes_bytes += weigh((key, value), is_deep)
-        while len(self._changes) > CHANGES_MAX or (
-            self._changes_bytes > CHANGES_BYTES_MAX and len(self._changes) > 1
-        ):
-            oldest = self._changes.popitem()[1]
-            # A change from a lower feature level may have been added with less weight.
-            self._changes_bytes = max(0, self._changes_bytes - weigh(oldest, is_deep))
-        return self._version
+        version = record(self, key, value, _context(self).index)
+        trim(self)
+        return version
 
     def _trioraft_end_history(self, index: int, is_committed: bool) -> None:
         """Skip the versions that a lost history may have used. Called by the applier at the
@@ -217,13 +286,7 @@ class Map(WithQuota, Generic[V]):
             is_committed: whether the lost history certainly had the same changes so far. If not,
                 no earlier position is safe to resume from.
         """
-        last: Any = self._version
-        self._version = max(last, index - 1)
-        if is_committed:
-            self._note(_GAP, last)
-        else:
-            self._version += 1
-            self._changes, self._changes_bytes = SortedDict(), 0
+        end_history(self, index, is_committed)
 
     # --- reads ------------------------------------------------------------------------------------
 
@@ -235,6 +298,23 @@ class Map(WithQuota, Generic[V]):
     async def find(self, key: str) -> tuple[V, int] | None:
         """Return the value and version of a key, or None if it does not exist."""
         return await self._read(self._find, key)
+
+    async def get_many(self, keys: Iterable[str]) -> dict[str, V]:
+        """Return the values of up to 1,000 keys at one moment. Missing keys are left out.
+
+        Raises:
+            ConfigError: a key is invalid, there are too many, or together with their values they
+                exceed the group's `entry_bytes_max` (or 1 MiB, if that is more).
+            VersionError: a member of the group runs a release of trioraft without this method.
+
+        *Cancellation:* has no side effects.
+        """
+        found = await _find_many(self, "Map.get_many", keys)
+        return {key: value for key, (value, _) in found.items()}
+
+    async def find_many(self, keys: Iterable[str]) -> dict[str, tuple[V, int]]:
+        """Like `get_many`, but return each value with its version, for use with `write_if`."""
+        return await _find_many(self, "Map.find_many", keys)
 
     async def scan(
         self, prefix: str = "", after: str = "", limit: int = 100
@@ -272,10 +352,27 @@ class Map(WithQuota, Generic[V]):
 
     @query
     def _find(self, key: str) -> tuple[tuple[V, int] | None, float]:
-        if not self._version_of(key):
-            return None, math.inf
-        value, version, expires = self._items[key]
-        return (value, version), expires
+        check_key(key)
+        value, version, expires = self._items.get(key, _MISSING)
+        return ((value, version), expires) if expires > self._time else (None, math.inf)
+
+    @of_library(LEVEL, is_operation=False)
+    @query
+    def _trioraft_find(self, keys: list[str]) -> tuple[dict[str, tuple[Any, int]], float]:
+        found: dict[str, tuple[Any, int]] = {}
+        earliest, room = math.inf, page_bytes_max(self)
+        for key in dict.fromkeys(take_keys("keys", keys)):
+            value, version, expires = self._items.get(key, _MISSING)
+            if expires <= self._time:
+                continue
+            room -= logical_size((key, value, version))
+            if found and room < 0:
+                raise ConfigError(
+                    f"these keys and their values exceed {page_bytes_max(self)} bytes: read fewer"
+                    " of them in one call"
+                )
+            found[key], earliest = (value, version), min(earliest, expires)
+        return found, earliest
 
     @query
     def _scan(
@@ -308,13 +405,17 @@ class Map(WithQuota, Generic[V]):
 
         Args:
             prefix: report only keys with this prefix.
-            after: start after this version. None starts with the next change.
+            after: start after this version. With None, the watch starts at about the time of this
+                call. Await `Watch.start` if it must not miss a change that follows immediately.
 
-        Raises:
-            ChangesLostError: the watcher fell so far behind that the changes are no longer
-                retained, or a restore or forced recovery has undone the change at its position.
-            ConfigError: `after` is greater than the map's version.
-            RaftError: as for any query.
+        Iterating raises:
+
+        - ChangesLostError: changes under the prefix may no longer be retained, or a restore or
+          forced recovery has undone the change at the watcher's position.
+        - ConfigError: `after` is greater than the map's version.
+        - NotLeaderError: this member has had no leader for 10 seconds, or this client has found
+          none within its `patience`. No change is lost: iterate again to keep waiting.
+        - RaftError: as for any query.
         """
         return Watch(self, prefix, after)
 
@@ -325,90 +426,125 @@ class Map(WithQuota, Generic[V]):
         """Return a page of changes, the last version scanned, the map's version, and the next
         expiry time.
         """
-        self._check_position(version)
-        page: list[tuple[int, str, V | None]] = []
-        size, size_max = 0, page_bytes_max(self)
-        for count, (number, (key, value)) in enumerate(self._changes.items_from(version + 1), 1):
-            if key != _GAP and key.startswith(prefix):
-                size += logical_size((number, key, value))
-                if page and size > size_max:
-                    break
-                page.append((number, key, value))
-            version = number
-            if size >= PAGE_BYTES or count == PAGE_MAX:
-                break
-        due = self._due.first()
-        expires = math.inf if due is None else self._items[due[1]][2]
-        return page, version, self._version, expires
+        return *read_page(self, version, prefix), self._version, _next_expiry(self)
 
-    def _check_position(self, version: int) -> None:
-        """Raise `ChangesLostError` unless the history continues directly after `version`."""
-        if version >= self._version:
-            return
-        following = next(self._changes.items_from(version + 1), None)
-        number, (key, value) = following or (self._version + 1, (None, None))
-        if version != (value if key == _GAP else number - 1):
-            raise ChangesLostError(
-                f"the changes after version {version} are lost: the next one that is kept has"
-                f" version {number}. Read the map again, and watch it from the version that it had"
-                " before"
-            )
+    @of_library(LEVEL, is_operation=False)
+    @query(level="stale")
+    def _trioraft_changes(
+        self,
+        version: int,
+        prefix: str,
+        now: float | None,
+        expired_at: float,
+        trioraft_quiet: int | None,
+    ) -> tuple[list[tuple[int, str, Any]], int, float]:
+        """Wait for a page of changes. Return it, the last version scanned, and the next expiry
+        time.
+
+        Args:
+            now: the caller's estimate of log time, or None if it may not call `expire`.
+            expired_at: the log time of the caller's last `expire`, which this replica may lack.
+            trioraft_quiet: after a sleep, a version up to which nothing changed under the prefix.
+        """
+        page, scanned = read_page(self, max(version, trioraft_quiet or 0), prefix)
+        expires = _next_expiry(self) if self._time >= expired_at else math.inf
+        left = math.inf if now is None else expires - now
+        is_soon = left <= ROUND_SECONDS
+        # After a sleep, `now` is outdated, and the next round would not know the skipped versions.
+        has_news = trioraft_quiet is not None and (is_soon or scanned > version)
+        if page or scanned < self._version or left <= 0 or has_news:
+            return page, scanned, expires
+        raise NotYet(
+            GAP_TOPIC,
+            prefix=KEY_TOPIC + prefix,
+            line=None if now is None else EXPIRY_TOPIC,
+            timeout=max(left, 0.001) if is_soon else None,  # log time counts milliseconds
+        )
+
+    @of_library(LEVEL, is_operation=False)
+    @query
+    def _trioraft_version_at(self, version: int, index: int) -> int:
+        return version_at(self, version, index)
+
+    # --- typed values -----------------------------------------------------------------------------
+
+    def _trioraft_encode(self, items: dict[str, Any]) -> dict[str, Any]:
+        return items
+
+    def _trioraft_decode(self, found: dict[str, tuple[Any, int]]) -> dict[str, tuple[V, int]]:
+        return found
+
+
+def _context(store: Map[Any]) -> ApplyContext:
+    """Return `store.context`, without the cost of creating it."""
+    running = store._trioraft.running
+    return (running and running.context) or store.context
+
+
+async def _require_level(store: Map[Any], name: str) -> None:
+    """Check the feature level here, so that the error names the public method."""
+    calls = store._trioraft
+    if calls.level < LEVEL:
+        group = calls.check(name)
+        group.home.check(name)
+        await calls.require_level(group, LEVEL, name)
+
+
+async def _write(
+    store: Map[Any],
+    name: str,
+    expected: dict[str, int],
+    put: dict[str, Any],
+    delete: list[str],
+    ttl: float | None,
+) -> int | None:
+    check_write(expected, put, delete, ttl)
+    put = store._trioraft_encode(put)
+    await _require_level(store, name)
+    try:
+        return await store._trioraft_write(expected, put, delete, ttl)
+    except WireError:
+        name_bad_value(put)
+        raise
+
+
+async def _find_many(store: Map[V], name: str, keys: Iterable[str]) -> dict[str, tuple[V, int]]:
+    wanted = take_keys("keys", keys)
+    await _require_level(store, name)
+    return store._trioraft_decode(await store._read(store._trioraft_find, wanted))
+
+
+def _check_room(store: Map[Any], put: dict[str, Any], delete: list[str]) -> None:
+    """Like `check_room`, for the net growth of a write of several keys."""
+    limit, items = store._trioraft.quota, store._items
+    if limit is None:
+        return
+    growth = sum(items._growth(key, (value, 0, math.inf)) for key, value in put.items())
+    growth -= sum(logical_size(key) + logical_size(items[key]) for key in delete)
+    used = items._logical_bytes()
+    if growth > 0 and used + growth > limit:
+        raise QuotaExceededError(
+            f"group {store.context.group_id} uses {used} of the {limit} bytes of its quota, and"
+            f" this write needs {growth} more: make room, or raise the quota with set_quota()"
+        )
+
+
+def _schedule(store: Map[Any], key: str, expires: float) -> None:
+    """Add a key to the expiry index, and wake a watcher if it is the next to expire."""
+    place = _place(expires, key)
+    store._due[place] = key
+    if store._trioraft.parking is not None and store._due.first() == (place, key):
+        store._trioraft.notify(_context(store).index, EXPIRY_TOPIC)
+
+
+def _next_expiry(store: Map[Any]) -> float:
+    due = store._due.first()
+    return math.inf if due is None else store._items[due[1]][2]
 
 
 def _place(expires: float, key: str) -> str:
     """Return a key's sort key in the expiry index."""
     return f"{expires:015.3f}{key}"
-
-
-class Watch(Generic[V]):
-    """An asynchronous iterator over the changes of a `Map`, for a single task."""
-
-    def __init__(self, watched: Map[V], prefix: str, after: int | None) -> None:
-        self._map, self._prefix, self._after = watched, prefix, after
-        self._ready: deque[tuple[int, str, V | None]] = deque()
-        self._has_begun = False
-        self._newest = 0
-        """The map's version in the most recent response."""
-        self._shown = 0
-        """The log index that `wait_change` last returned."""
-        self._expires = math.inf
-        self._ahead = 0.0
-        """The estimated lead of the local clock over log time, in seconds."""
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Change[V]:
-        """Return the next change.
-
-        *Cancellation:* no change is lost: the next call returns it.
-        """
-        if self._after is None or not self._has_begun:
-            newest = await self._map.version()
-            if self._after is not None and self._after > newest:
-                text = f"the last change of the map has version {newest}"
-                raise ConfigError(f"{text}: cannot watch from version {self._after}")
-            self._after, self._has_begun = newest if self._after is None else self._after, True
-        while not self._ready:
-            if self._after >= self._newest:
-                await self._wait()
-            answer = await self._map._changes_after(self._after, self._prefix)
-            page, self._after, self._newest, self._expires = answer
-            self._ready.extend(page)
-        return Change(*self._ready.popleft())
-
-    async def _wait(self) -> None:
-        """Wait until the map may have changed, or until a key is due."""
-        clock = self._map._trioraft
-        with trio.move_on_after(max(0, self._expires - clock.time() + self._ahead)) as scope:
-            self._shown = await self._map.wait_change(self._shown)
-        if scope.cancelled_caught:
-            try:
-                log_time = await self._map.expire()
-                self._ahead = clock.time() - log_time
-            except NotAllowedError:
-                self._ahead = math.inf  # a read-only client leaves expiry to others
-            self._shown = await self._map.wait_change(self._shown)
 
 
 _REPAIR: Final = "Open the group as an untyped Map to read it, or put a value that fits"
@@ -434,104 +570,16 @@ class _TypedMap(Typed, Map[V]):
         return [(key, decode(plain, key, at, _REPAIR), at) for key, plain, at in rows], end
 
     def watch(self, prefix: str = "", after: int | None = None) -> Watch[V]:
-        return _TypedWatch(self, prefix, after, self._trioraft_values)
+        return TypedWatch(self, prefix, after, self._trioraft_values)
+
+    def _trioraft_encode(self, items: dict[str, Any]) -> dict[str, Any]:
+        encode = self._trioraft_values.encode
+        return {key: encode(value, f"items[{repr_of(key)}]") for key, value in items.items()}
+
+    def _trioraft_decode(self, found: dict[str, tuple[Any, int]]) -> dict[str, tuple[V, int]]:
+        decode = self._trioraft_values.decode
+        return {key: (decode(plain, key, at, _REPAIR), at) for key, (plain, at) in found.items()}
 
 
 for _name in ("find", "scan", "watch"):
     getattr(_TypedMap, _name).__doc__ = getattr(Map, _name).__doc__
-
-
-class _TypedWatch(Watch[V]):
-    """A watch that converts values. A change that does not fit is reported once, and skipped."""
-
-    def __init__(self, watched: Map[V], prefix: str, after: int | None, values: Values) -> None:
-        super().__init__(watched, prefix, after)
-        self._values = values
-
-    async def __anext__(self) -> Change[V]:
-        version, key, plain = await super().__anext__()
-        if plain is None:
-            return Change(version, key, None)
-        advice = f"To go on after this change, iterate again, or call watch(after={version})"
-        return Change(version, key, self._values.decode(plain, key, version, advice))
-
-
-class ShardedMap(Generic[V]):
-    """A map that is partitioned over several groups. They commit in parallel, and their leaders can
-    be on different nodes.
-
-    `Cluster.create_sharded_map` and `Cluster.open_sharded_map`, which managers have too, return one
-    over named groups. To use numbered groups, pass the shards:
-
-    .. code-block:: python
-
-        shards: list[Map[int]] = [Map() for _ in range(16)]
-        for group_id, shard in enumerate(shards, 100):
-            await manager.add_group(group_id, shard, members={1, 2, 3})
-        store = ShardedMap(shards)
-
-    A client passes proxies: ``ShardedMap([cluster.open(100 + n, Map) for n in range(16)])``. With
-    those of blocking code, the methods block too. For typed values, open each shard as a
-    ``Map[Order]``.
-
-    **Never change the number or order of the shards**: they determine where each key is stored.
-    Leaders and replicas may move freely. Each shard has its own versions, and changes in different
-    shards are not ordered.
-    """
-
-    def __init__(self, shards: Sequence[Map[V]]) -> None:
-        if not shards:
-            raise ConfigError("a sharded map needs at least one shard")
-        self.shards: Final = tuple(shards)
-        if adapt := getattr(self.shards[0], "_trioraft_adapt", None):  # a blocking proxy
-            adapt(self)
-
-    def shard(self, key: str) -> Map[V]:
-        """Return the shard that owns a key, for access to the full `Map` API."""
-        # NB: CRC32, because `hash` of a string differs between processes.
-        given: object = key
-        if not isinstance(given, str):
-            check_key(given)
-        return self.shards[crc32(key.encode(errors="replace")) % len(self.shards)]
-
-    async def get(self, key: str) -> V | None:
-        """See `Map.get`."""
-        return await self.shard(key).get(key)
-
-    async def put(self, key: str, value: V, ttl: float | None = None) -> int:
-        """See `Map.put`."""
-        return await self.shard(key).put(key, value, ttl)
-
-    async def delete(self, key: str) -> bool:
-        """See `Map.delete`."""
-        return await self.shard(key).delete(key)
-
-    async def set_quota(self, bytes_max: int | None) -> None:
-        """Give each shard an equal share of `bytes_max`; see `Map.set_quota`. A write is rejected
-        when its own shard is full, even if others have room.
-
-        *Cancellation:* some shards may have the new limit, as after an error. Call again.
-        """
-        check_quota(bytes_max)
-        count = len(self.shards)
-        for number, shard in enumerate(self.shards):
-            await shard.set_quota(None if bytes_max is None else (bytes_max + number) // count)
-
-    async def quota(self) -> dict[str, Any]:
-        """Add up all shards; see `Map.quota`. If a shard has no limit, it is None."""
-        quotas = [await shard.quota() for shard in self.shards]
-        limits = [each["limit"] for each in quotas]
-        used = sum(each["used"] for each in quotas)
-        return {"used": used, "limit": None if None in limits else sum(limits)}
-
-    async def scan(
-        self, prefix: str = "", after: str = "", limit: int = 100
-    ) -> tuple[list[tuple[str, V, int]], str | None]:
-        """Return a page of the keys of all shards; see `Map.scan`."""
-        # Sequential, because a nursery would not work on asyncio or in blocking code.
-        pages = [await shard.scan(prefix, after, limit) for shard in self.shards]
-        # Some shards may have more keys than they returned. Everything after the smallest cursor is
-        # left for the next page.
-        end = min((stop for _, stop in pages if stop is not None), default=None)
-        rows = sorted(row for page, _ in pages for row in page if end is None or row[0] <= end)
-        return (rows[:limit], rows[limit - 1][0]) if len(rows) > limit else (rows, end)

@@ -100,6 +100,7 @@ from ._results import (
     encode_failure as encode_failure,
     is_refusal as is_refusal,
     is_result as is_result,
+    is_waiting as is_waiting,
     open_answer as open_answer,
 )
 from ._state import (
@@ -115,5 +116,6 @@ from ._values import (
     pack as pack,
     unpack as unpack,
     weigh as weigh,
+    with_advice as with_advice,
 )
 from ._waiting import CommandContext as CommandContext, NotYet as NotYet
