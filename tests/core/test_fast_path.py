@@ -18,6 +18,8 @@ from trioraft.core import (
     AppendEntriesReply,
     Applied,
     Attach,
+    CommitNotice,
+    CommitRequest,
     Committed,
     Entry,
     EntryKind,
@@ -153,6 +155,9 @@ FOLLOWING: dict[str, tuple[bool, Sequence[Event]]] = {
     "a commit index beyond what is proven": (True, [append(4, 4, 9)]),
     "a commit index by the pulse": (True, [append(4, 5, 3), Committed(N2, N1, 1, 4)]),
     "a commit index of another term": (False, [Committed(N2, N1, 2, 3)]),
+    "a commit notice": (True, [append(4, 5, 3), CommitNotice(N2, N1, 1, 4)]),
+    "a commit notice of another term": (False, [CommitNotice(N2, N1, 2, 3)]),
+    "a commit request to a follower": (False, [CommitRequest(N3, N1, 1, 3)]),
     "no entries": (False, [append(4, 3, 3)]),
     "entries behind a gap": (False, [append(6, 7, 3)]),
     "the next entry behind a wrong position": (
@@ -174,6 +179,12 @@ LEADING: dict[str, tuple[bool, Sequence[Event]]] = {
     "an acknowledgement of what never was": (False, [acknowledge(N2, 99)]),
     "a rejection": (False, [acknowledge(N2, 0, rejected=1, hint=EntryId(0, 0))]),
     "a former replica": (False, [AppendEntriesReply(Member(2, EntryId(1, 1)), N1, 1, 1)]),
+    "a commit request": (True, [CommitRequest(N2, N1, 1, 1), CommitRequest(N3, N1, 1, 2)]),
+    "a commit request of another term": (False, [CommitRequest(N2, N1, 2, 1)]),
+    "a commit request of a former replica": (
+        False,
+        [CommitRequest(Member(2, EntryId(1, 1)), N1, 1, 1)],
+    ),
     "an answer of another term": (False, [AppendEntriesReply(N2, N1, 2, 1)]),
 }
 

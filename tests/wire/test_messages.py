@@ -202,6 +202,8 @@ GOLDEN = {
     "Heartbeat": HEARTBEAT,
     "HeartbeatReply": message(8, numbers(3, 6, 11, 5, 20, 21)),
     "Committed": message(15, numbers(3, 6)),
+    "CommitRequest": message(24, numbers(3, 7)),
+    "CommitNotice": message(25, numbers(3, 6)),
     "Attach": message(9, numbers(3)),
     "Detach, to a replaced replica": message(10 + 128, numbers(3) + REPLACED),
     "AttachRefused": message(11, numbers(5)),

@@ -20,6 +20,7 @@ As in etcd/raft, the caller steps the core with events, takes a `Ready`, and pro
    it. Step `Persisted(sequence)` when the write is durable.
 3. Send `messages` immediately, and `after_write` once this write and all earlier ones are durable.
    In each heartbeat interval, if `core.has_commit_to_tell`, send the result of `core.tell_commits`.
+   Optionally, while callers wait for entries to be applied, send `core.request_commit()`.
 4. Pass `restore` and then `committed` to the state machine. Step `Applied(index)` when it has
    applied them.
 5. Start `compaction`, `loads` and `send_snapshots`. Complete each load with one `EntriesLoaded`,
@@ -120,6 +121,7 @@ from ._fast_path import (
     is_steady as is_steady,
     note_applied as note_applied,
     persisted as persisted,
+    serve_commit_request as serve_commit_request,
     take as take,
     take_committed as take_committed,
     take_messages as take_messages,
@@ -133,6 +135,8 @@ from ._messages import (
     AppendEntriesReply as AppendEntriesReply,
     Attach as Attach,
     AttachRefused as AttachRefused,
+    CommitNotice as CommitNotice,
+    CommitRequest as CommitRequest,
     Committed as Committed,
     Delivery as Delivery,
     Detach as Detach,

@@ -27,6 +27,8 @@ from ._messages import (
     CONFIGURATION,
     AppendEntries,
     AppendEntriesReply,
+    CommitNotice,
+    CommitRequest,
     Committed,
     Entry,
     Message,
@@ -37,6 +39,7 @@ from ._replication import (
     acknowledged,
     check_leader,
     count_own_write,
+    on_commit_request,
     on_propose,
     send_appends,
 )
@@ -122,10 +125,18 @@ def take(replica: Replica, events: Sequence[Any], now: Millis) -> int:
             persisted(replica, event.sequence)
         elif kind is Applied:
             note_applied(replica, event.index, now)
-        elif kind is not Committed or not commit(replica, event, now):
+        elif not _take_commit_message(replica, event, now):
             return taken
         taken += 1
     return taken
+
+
+def _take_commit_message(replica: Replica, event: Any, now: Millis) -> bool:
+    """Handle a message about the commit index. Return False if the event needs the slow path."""
+    kind = type(event)
+    if kind is CommitRequest:
+        return serve_commit_request(replica, event, now)
+    return (kind is Committed or kind is CommitNotice) and commit(replica, event, now)
 
 
 def _propose_all(replica: Replica, state: Leader, events: Sequence[Any]) -> bool:
@@ -245,7 +256,22 @@ def persisted(replica: Replica, sequence: int) -> None:
         count_own_write(replica, state, replica.now)
 
 
-def commit(replica: Replica, message: Committed, now: Millis) -> bool:
+def serve_commit_request(replica: Replica, message: CommitRequest, now: Millis) -> bool:
+    """Handle a member's `CommitRequest`. Return False if the message needs the slow path."""
+    state = replica.state
+    if (
+        type(state) is not Leader
+        or state.find(message.source) is None
+        or message.target != replica.me
+        or message.term != replica.ballot.term
+    ):
+        return False
+    replica.now = now
+    on_commit_request(replica, state, message, now)
+    return True
+
+
+def commit(replica: Replica, message: Committed | CommitNotice, now: Millis) -> bool:
     """Advance the commit index, like `_following.on_committed`. Return False if the message needs
     the slow path.
     """

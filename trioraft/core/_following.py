@@ -29,6 +29,8 @@ from ._messages import (
     AppendEntries,
     AppendEntriesReply,
     Attach,
+    CommitNotice,
+    CommitRequest,
     Committed,
     Detach,
     Heartbeat,
@@ -115,13 +117,28 @@ def on_heartbeat(replica: Replica, state: RoleState, message: Heartbeat, now: Mi
     send_heartbeat_reply(replica, follower, message.source, message.round, binds)
 
 
-def on_committed(replica: Replica, state: RoleState, message: Committed, now: Millis) -> None:
+def on_committed(
+    replica: Replica, state: RoleState, message: Committed | CommitNotice, now: Millis
+) -> None:
     """Advance the commit index. It is at most what this replica acknowledged in this term.
 
     NB: node heartbeats retransmit this message, so it does not prove that the sender is still the
     leader.
     """
     replica.log.commit_to(message.index)
+
+
+def request_commit(replica: Replica, state: Follower) -> CommitRequest | None:
+    """See `Raft.request_commit`."""
+    last = replica.log.last_index
+    if (
+        state.leader is None
+        or last in (replica.log.commit_index, state.commit_requested)
+        or not replica.has_place
+    ):
+        return None
+    state.commit_requested = last
+    return CommitRequest(replica.me, state.leader, replica.ballot.term, last)
 
 
 def send_heartbeat_reply(

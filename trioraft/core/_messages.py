@@ -282,6 +282,31 @@ class Committed:
 
 
 @attrs.define
+class CommitRequest:
+    """Asks the leader for a `CommitNotice` whenever entries up to `index` commit, because callers
+    are waiting on the sender's node. Never retransmitted: `Committed` follows in any case.
+    """
+
+    source: Member
+    target: Member
+    term: Term
+    index: Index
+    """The last index of the sender's log."""
+
+
+@attrs.define
+class CommitNotice:
+    """The response to a `CommitRequest`. It means the same as `Committed`, but is sent immediately
+    and may be lost.
+    """
+
+    source: Member
+    target: Member
+    term: Term
+    index: Index
+
+
+@attrs.define
 class TimeoutNow:
     """Tells the target to start an election immediately (dissertation 3.10).
 
@@ -389,6 +414,8 @@ Message: TypeAlias = (
     | Heartbeat
     | HeartbeatReply
     | Committed
+    | CommitRequest
+    | CommitNotice
     | TimeoutNow
     | Removed
     | OtherGroup
@@ -408,6 +435,8 @@ DELIVERY: dict[type[Message], Delivery] = {
     Heartbeat: Delivery.VOTE,
     HeartbeatReply: Delivery.VOTE,
     Committed: Delivery.PULSE,
+    CommitRequest: Delivery.VOTE,
+    CommitNotice: Delivery.VOTE,
     TimeoutNow: Delivery.VOTE,
     Removed: Delivery.VOTE,
     OtherGroup: Delivery.VOTE,

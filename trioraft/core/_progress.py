@@ -166,6 +166,10 @@ class Progress:
     """The highest commit index sent to the member."""
     commit_known: Index = 0
     """The commit index that the member last reported."""
+    commit_requested: Index = 0
+    """The highest index in a `CommitRequest` from the member."""
+    commit_noticed: Index = 0
+    """The index in the last `CommitNotice`. It may be lost, so it is not part of `commit_sent`."""
     applied: Index = 0
     """The applied index that the member last reported."""
     round_heard: int = 0

@@ -7,6 +7,7 @@
 - The commit index is piggybacked on the next append. If there is none, the next node heartbeat
   carries it (`tell_commits`). One frame thus serves all groups, and a lightly loaded group needs no
   extra messages.
+- A member on which callers are waiting asks to be notified immediately (`CommitRequest`).
 - A leader steps down without an active quorum (CheckQuorum, dissertation 6.2). A member is active
   if it has recently sent a message, or if it is attached and its node is live.
 - Evicted entries are read from disk (`LoadEntries`) before they are sent.
@@ -29,6 +30,8 @@ from ._membership import continue_change, leave_committed_joint, notify_removed,
 from ._messages import (
     AppendEntries,
     AppendEntriesReply,
+    CommitNotice,
+    CommitRequest,
     Committed,
     Detach,
     Entry,
@@ -229,6 +232,8 @@ def acknowledged(
         if progress.commit_sent < match and progress.commit_sent < log.commit_index:
             # NB: a slow member missed the commit notification, because it lacked the entry then.
             replica.has_commit_to_tell = True
+            if progress.commit_requested > progress.commit_sent:
+                _send_commit_notice(replica, progress)
     if state.change is not None:
         continue_change(replica, state, now)
     progress.settle(now)
@@ -267,6 +272,9 @@ def advance_commit(replica: Replica, state: Leader, now: Millis) -> None:
         if state.reads:
             want_round(state)
         replica.has_commit_to_tell = True
+        if state.commit_requested > before:
+            for progress in state.members.values():
+                _send_commit_notice(replica, progress)
         if replica.configuration.outgoing:
             leave_committed_joint(replica, state, now)
             return
@@ -285,6 +293,27 @@ def count_own_write(replica: Replica, state: Leader, now: Millis) -> None:
     state.match[replica.me.node_id] = log.persisted_index
     if log.persisted_index > log.commit_index:
         advance_commit(replica, state, now)
+
+
+def on_commit_request(replica: Replica, state: Leader, message: CommitRequest, now: Millis) -> None:
+    progress = state.find(message.source)
+    if progress is None:
+        replica.drop("stranger")
+        return
+    progress.commit_requested = max(progress.commit_requested, message.index)
+    state.commit_requested = max(state.commit_requested, message.index)
+    _send_commit_notice(replica, progress)
+
+
+def _send_commit_notice(replica: Replica, progress: Progress) -> None:
+    """Send a member the commit index, capped at its match index, if it has an open request and has
+    not been sent that index.
+    """
+    sent = max(progress.commit_sent, progress.commit_noticed)
+    index = min(replica.log.commit_index, progress.match)
+    if sent < index and sent < progress.commit_requested:
+        progress.commit_noticed = index
+        replica.send(CommitNotice(replica.me, progress.member, replica.ballot.term, index))
 
 
 def tell_commits(replica: Replica, now: Millis) -> list[Committed]:

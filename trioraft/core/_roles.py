@@ -124,6 +124,8 @@ class Follower:
     """The follower is attached, but the leader's node is down, so the election timer is running."""
     applied_reported: Index = 0
     """The applied index last reported to the leader."""
+    commit_requested: Index = 0
+    """The index in the last `CommitRequest`."""
 
 
 @attrs.define(eq=False)
@@ -215,6 +217,8 @@ class Leader:
     """
     wants_append: bool = True
     """There may be entries to send."""
+    commit_requested: Index = 0
+    """The highest `Progress.commit_requested`, so that other commits skip the loop over members."""
     entry_bytes_max: int = 0
     """The smallest maximum command size that any member has reported."""
     reads: list[Any] = attrs.Factory(list)

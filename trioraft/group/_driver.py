@@ -78,6 +78,9 @@ from .snapshots._receiving import SnapshotReceiver
 from .snapshots._sending import SnapshotSender
 from .snapshots._taking import SnapshotTaker
 
+COMMIT_REQUEST_LEVEL: Final = 3
+"""The feature level from which a node understands `CommitRequest`."""
+
 MEMORY_STEP: Final = 4096
 """The log's memory use is reported to the node when it changes by this many bytes and by 1/8."""
 
@@ -329,6 +332,17 @@ class Driver:
         """
         self.requests.hand_over(kind, payload, token, forwarded=forwarded)
 
+    def request_commit(self) -> None:
+        """Ask the leader to report commits without waiting for its next node heartbeat, because a
+        caller waits for this replica to apply entries. Covers the entries that it has now.
+        """
+        if (
+            self._is_running
+            and self.core.role is Role.FOLLOWER
+            and self.leader_supports(COMMIT_REQUEST_LEVEL)
+        ):
+            self._stepper.request_commit()
+
     def receive_heartbeat(self, line: Message, now: Millis | None = None) -> None:
         """Handle this group's part of a node heartbeat.
 
@@ -558,6 +572,8 @@ class Driver:
             self._set_deadline(now + self._next_look)
         if core.has_commit_to_tell:
             self.host.due_at_pulse.add(self.id)
+        if log.last_index > log.commit_index and (applier.parking or applier.waiting):
+            self.request_commit()
         if not self._memory_low < log.memory_bytes < self._memory_high:
             self._report_memory()
         if (

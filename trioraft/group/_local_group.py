@@ -109,6 +109,8 @@ class LocalGroup:
             asked = [name, {**arguments, QUIET: quiet}] if is_marked else question
             read = await self._group.read(asked, level="stale")
             condition = self._machine._trioraft_condition(read.value)
+            if condition is not None:
+                driver.request_commit()  # for entries that arrived while nothing was parked
             return Attempt(read.value, read.applied_index, condition)
 
         parking = self.parking()

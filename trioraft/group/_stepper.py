@@ -26,6 +26,8 @@ from ..core import (
     AppendEntries,
     AppendEntriesReply,
     Applied,
+    CommitNotice,
+    CommitRequest,
     Committed,
     Compaction,
     EntriesLoaded,
@@ -50,6 +52,7 @@ from ..core import (
     is_steady,
     note_applied,
     persisted,
+    serve_commit_request,
     take,
     take_committed,
     take_messages,
@@ -254,7 +257,11 @@ class Stepper:
             if not is_open(core, now) or not acknowledge(core, message, now):
                 return False
             has_output = core.state.wants_append or core.messages  # type: ignore[union-attr]  # leader
-        elif type(message) is Committed:
+        elif type(message) is CommitRequest:
+            if not is_open(core, now) or not serve_commit_request(core, message, now):
+                return False
+            has_output = True
+        elif type(message) is Committed or type(message) is CommitNotice:
             if not core.is_steady or not commit(core, message, now):
                 return False
             has_output = False
@@ -279,6 +286,16 @@ class Stepper:
         if released := self._gate.durable(sequence):
             self._ports.send(released)
         return core.applying.handed_index < core.log.commit_index
+
+    def request_commit(self) -> None:
+        """Ask the leader to report as soon as this replica's uncommitted entries commit.
+
+        The leader cannot respond before they are acknowledged, so the request waits for their write
+        and shares a frame with the acknowledgement.
+        """
+        request = self._core.request_commit()
+        if request is not None and (released := self._gate.hold((request,))):
+            self._ports.send(released)
 
     @property
     def has_more(self) -> bool:

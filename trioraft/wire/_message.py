@@ -48,6 +48,8 @@ from ..core import (
     AppendEntriesReply,
     Attach,
     AttachRefused,
+    CommitNotice,
+    CommitRequest,
     Committed,
     Detach,
     Entry,
@@ -678,6 +680,8 @@ _KINDS: Final[dict[type[GroupMessage], _Kind]] = {
         tail=_Tail(_encode_faults, _decode_faults),
         is_between_members=False,
     ),
+    CommitRequest: _Kind(24, 2, attrgetter("term", "index"), CommitRequest),
+    CommitNotice: _Kind(25, 2, attrgetter("term", "index"), CommitNotice),
 }
 
 _REPLICAS: Final = struct.Struct("<4q")

@@ -73,6 +73,15 @@ def test_the_fast_path_and_the_slow_path_are_equivalent(seeds: int) -> None:
         compare_paths(seed, operations=60, duration=6000)
 
 
+@pytest.mark.parametrize("seed", [301, 303])
+def test_commit_notices_satisfy_every_property_on_both_paths(seed: int) -> None:
+    sizes = {"operations": 60, "duration": 6000}
+    trace = Trace(keep=None)
+    Simulator(Schedule.draw(seed, **sizes), trace=trace).run()
+    assert any("CommitNotice" in line for line in trace)
+    compare_paths(seed, **sizes)
+
+
 @pytest.mark.parametrize("seed", [376, 530])
 def test_both_paths_evict_entries_in_the_same_step(seed: int) -> None:
     """With these seeds, entries can be evicted from memory in a step that has no output."""

@@ -230,6 +230,9 @@ class SimulatedReplica:
                     self._watch_election()
                 has_ready = self.raft.has_ready or self.raft.is_steady
                 self._stepper.finish()
+            chance = schedule.commit_request_chance
+            if chance and self.node.simulator.ways.random() * 1000 < chance:
+                self._stepper.request_commit()
         except _CrashError:
             return
         except InvariantError as error:

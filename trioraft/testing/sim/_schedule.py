@@ -26,6 +26,8 @@ from ...core import (
     AppendEntriesReply,
     Attach,
     AttachRefused,
+    CommitNotice,
+    CommitRequest,
     Committed,
     Detach,
     Entry,
@@ -270,6 +272,8 @@ class Schedule:
     """The probability, per thousand steps, that the core may use its fast path
     (`core/_fast_path.py`).
     """
+    commit_request_chance: int = 0
+    """The probability, per thousand steps, that a caller waits on a follower (`CommitRequest`)."""
     has_former_lives: bool = False
     """Whether some nodes were members before, under other replica numbers whose messages still
     arrive.
@@ -339,6 +343,8 @@ class Schedule:
             trim_chance=draw.choice((0, 0, 20)),
             completions_first=draw.random() < 0.5,
             short_way=(1000, 500, 0, 1000)[seed % 4],
+            # NB: the injected bugs are calibrated to the first 300 seeds (`Plant.within`).
+            commit_request_chance=(0, 300, 0, 1000)[seed % 4] if seed >= 300 else 0,
             has_former_lives=has_former_lives,
             left_full=() if changes_voters or left_dead else _draw_dead(draw, voters),
         )
@@ -469,7 +475,7 @@ def _details(message: Message) -> str:
             return f"match {message.match}"
         case Heartbeat() | HeartbeatReply():
             return f"commit {message.commit}" + (f" round {message.round}" if message.round else "")
-        case Committed():
+        case Committed() | CommitRequest() | CommitNotice():
             return f"{message.index}"
         case InstallSnapshot():
             return f"{message.at} {message.configuration}"
