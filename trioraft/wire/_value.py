@@ -51,9 +51,10 @@ class _EveryTag(dict[int, Callable[..., Any]]):
 _EVERY_TAG: Final = _EveryTag()
 
 
-_idle: Final = defaultdict[int, list[cbor2.CBORDecoder]](list)
-"""A pool of idle decoders, by maximum depth. Creating one takes as long as decoding a small item. A
-decoder that has failed is not reused.
+_idle: Final = defaultdict[int, list[tuple[cbor2.CBORDecoder, BytesIO]]](list)
+"""A pool of idle decoders with their streams, by maximum depth. Creating a decoder, or giving it
+another stream, takes as long as decoding a small item. A decoder is reused only if it has consumed
+its input exactly, so it has nothing buffered.
 """
 
 _IDLE_BYTES_MAX: Final = 1 << 16
@@ -66,14 +67,15 @@ def decode_strict(data: bytes, *, depth_max: int) -> Any:
     Raises:
         WireError: `data` is not in the accepted subset of CBOR.
     """
-    stream, idle = BytesIO(data), _idle[depth_max]
+    idle = _idle[depth_max]
     # NB: another thread may take the last decoder at any time.
     try:
-        decoder = idle.pop()
+        decoder, stream = idle.pop()
     except IndexError:
+        stream = BytesIO(data)
         decoder = _open_decoder(stream, depth_max)
     else:
-        decoder.fp = stream
+        BytesIO.__init__(stream, data)  # replaces the contents, without a copy
     try:
         value = decoder.decode()
     except Exception as error:  # noqa: BLE001 - see _decode_error
@@ -81,7 +83,7 @@ def decode_strict(data: bytes, *, depth_max: int) -> Any:
     if stream.tell() != len(data):
         raise WireError(f"{len(data) - stream.tell()} bytes behind the end of the CBOR item")
     if len(data) <= _IDLE_BYTES_MAX:
-        idle.append(decoder)
+        idle.append((decoder, stream))
     return value
 
 
@@ -253,7 +255,15 @@ def _check(value: Any, depth: int) -> None:
             value = value.values()
         for item in value:
             kind = type(item)
-            if kind not in _SCALARS and not (kind is int and _INT_MIN <= item <= _INT_MAX):
+            if kind in _SCALARS or (kind is int and _INT_MIN <= item <= _INT_MAX):
+                continue
+            if kind is not list or depth == 1:
                 _check(item, depth - 1)
+                continue
+            # A snapshot record holds hundreds of short lists.
+            for part in item:
+                kind = type(part)
+                if kind not in _SCALARS and not (kind is int and _INT_MIN <= part <= _INT_MAX):
+                    _check(part, depth - 2)
     elif kind not in _SCALARS:
         raise WireError(f"not encodable as CBOR: {full_name(kind)}")
