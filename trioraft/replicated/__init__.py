@@ -41,6 +41,7 @@ Modules:
 - `_conversion`: reads annotations, and converts between values and their plain form.
 - `_fields`: keeps a new field or enum member out of the log until an upgrade.
 - `_state`: snapshot records and digests.
+- `_columns`: their fast paths, for the items of a large attribute.
 - `_waiting`: queries that wait for a command.
 - `_by_name`: calls from a program that does not have the class.
 - `_upgrade` and `_migrations`: the caller's and the replica's side of a version upgrade.

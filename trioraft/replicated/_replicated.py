@@ -42,6 +42,7 @@ from ._mistakes import stub_class, watch_plain_methods
 from ._results import condition_of, encode_unknown
 from ._state import (
     GONE,
+    StartedDigests,
     digest_attributes,
     freeze_attributes,
     from_records,
@@ -464,8 +465,10 @@ class Replicated(StateMachine):
             return PrefixedView([mark], self.save())
         # Records and digests share one copy, because copying blocks the event loop.
         frozen = _freeze(self)
-        digest = functools.partial(digest_attributes, frozen, type(self).__name__, type(self))
-        return PrefixedView([mark], _to_records(self, frozen), digest)
+        kind, started = type(self), StartedDigests()
+        digest = functools.partial(digest_attributes, frozen, kind.__name__, kind, started)
+        encoded = to_records(frozen, kind, self._trioraft.level, started)
+        return PrefixedView([mark], _to_records(self, frozen), digest, encoded)
 
     def restore(self, records: Iterator[Any]) -> None:
         """:meta private:"""

@@ -26,14 +26,15 @@ from enum import Enum, IntEnum
 from functools import cached_property, lru_cache
 from hashlib import blake2b
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from .._errors import VersionError, WireError
 from .._machine import StateMachine
 from ..group import GilYielder
-from ..wire import SNAPSHOT_RECORD_BYTES_MAX, decode_value, encode_value
+from ..wire import SNAPSHOT_RECORD_BYTES_MAX, EncodedRecord, decode_value, encode_value
 from ._annotated import attribute_converter, place_of
+from ._columns import ARRAY, MAP, encode_items, header, unpack_items
 from ._conversion import ANYTHING, Converter, Custom, Instance, Unsupported, converter_for
 from ._conversion._pydantic import is_model
 from ._instances import is_frozen, read_details, read_fields, rebuild
@@ -140,13 +141,21 @@ _PIECE_BYTES: Final = 64 << 10
 _PART_BYTES: Final = 1 << 20
 """The size of the parts of a record that is too large for a snapshot."""
 
-_DIGESTED_ITEMS: Final = 256
-"""How many items of a list or dict are hashed at once. NB: this affects the digest, so it must be
-equal on all nodes.
+_BATCH_ITEMS: Final = 256
+"""How many items of a list or dict are encoded and hashed at once. NB: this affects the digest, so
+it must be equal on all nodes.
 """
+
+_COLLECTIONS: Final = frozenset({dict, SortedDict, list, tuple})
+
+StartedDigests: TypeAlias = dict[str, tuple[blake2b, int]]
+"""By attribute: an unfinished digest, and the number of batches that it covers."""
 
 GONE: Final = object()
 """Marks a deleted attribute."""
+
+_Weighed: TypeAlias = Iterator[tuple[Any, int]]
+"""Records, each with the approximate size of its items, or 0 if it is known to be small."""
 
 
 class _Form(IntEnum):
@@ -251,17 +260,17 @@ class _Attribute:
             )
         return packed
 
-    def items(self, value: list[Any] | tuple[Any, ...]) -> Iterator[tuple[Any]]:
-        """Yield the packed items of a list or tuple."""
-        for index, item in enumerate(value):
+    def items(self, value: Iterable[Any], first: int = 0) -> Iterator[tuple[Any]]:
+        """Yield the packed items of a list or tuple, or of a slice that starts at `first`."""
+        for index, item in enumerate(value, first):
             try:
                 yield (pack(item, self._where, STORED_DEPTH_MAX, 1),)
             except WireError:
                 yield (self.pack([item], index)[1],)
 
-    def pairs(self, value: dict[Any, Any] | SortedDict[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    def pairs(self, pairs: Iterable[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
         """Yield the packed keys and values of a dict."""
-        for key, item in _pairs(value):
+        for key, item in pairs:
             if not is_scalar(key):
                 yield tuple(self.pack({key: item})[2:])
                 continue
@@ -293,7 +302,7 @@ def unpack_attributes(packed: dict[str, Any], kind: type | None) -> dict[str, An
     attributes = {}
     for name, value in packed.items():
         try:
-            attributes[name] = unpack(value)
+            attributes[name] = _unpack(value)
         except WireError:
             try:
                 attributes[name] = unpack_typed(value, attribute_converter(kind, name), name)
@@ -305,14 +314,33 @@ def unpack_attributes(packed: dict[str, Any], kind: type | None) -> dict[str, An
     return attributes
 
 
-def to_records(frozen: dict[str, Any], kind: type, level: int) -> Iterator[Any]:
+def _unpack(packed: Any) -> Any:
+    """Like `unpack`, but faster for a large `SortedDict`."""
+    if type(packed) is not list or packed[:1] != [SORTED] or len(packed) % 2 == 0:
+        return unpack(packed)
+    step = 2 * _BATCH_ITEMS
+    parts = (packed[first : first + step] for first in range(1, len(packed), step))
+    return SortedDict(
+        chain.from_iterable(
+            zip(unpack_items(part[::2]), unpack_items(part[1::2]), strict=True) for part in parts
+        )
+    )
+
+
+def to_records(
+    frozen: dict[str, Any], kind: type, level: int, started: StartedDigests | None = None
+) -> Iterator[Any]:
     """Yield the snapshot records of a frozen state, at a feature level. Runs in a worker thread.
+
+    Args:
+        started: enables the fast path, whose records are of the type `EncodedRecord`. It hashes
+            the same bytes for the digests, and stores its progress here for `digest_attributes`.
 
     Raises:
         WireError: an attribute cannot be stored. The message names it.
     """
     may_split = limits_at(level).splits_records
-    for record, size in _records(frozen, kind, level):
+    for record, size in _records(frozen, kind, level, started):
         # `weigh` counts characters, and UTF-8 needs up to four bytes for each.
         if may_split and size > SNAPSHOT_RECORD_BYTES_MAX // 8:
             data = encode_value(record)
@@ -324,23 +352,78 @@ def to_records(frozen: dict[str, Any], kind: type, level: int) -> Iterator[Any]:
         yield record
 
 
-def _records(frozen: dict[str, Any], owner: type, level: int) -> Iterator[tuple[list[Any], int]]:
-    """Yield each record with the approximate size of its items."""
+def _records(
+    frozen: dict[str, Any], owner: type, level: int, started: StartedDigests | None
+) -> _Weighed:
+    """Yield the records of all attributes."""
     for name, value in frozen.items():
         attribute, kind = _Attribute(name, owner.__name__, owner, level), type(value)
         if value is GONE:
             yield [name, _Form.GONE.value, []], 0
-        elif kind is SortedDict:
-            yield from _pieces(name, _Form.SORTED, attribute.pairs(value))
-        elif kind is dict:
-            form = _Form.DICT if all(map(is_scalar, value)) else _Form.PAIRS
-            yield from _pieces(name, form, attribute.pairs(value))
+        elif started is not None and kind in _COLLECTIONS and len(value) > _BATCH_ITEMS:
+            yield from _encoded_records(name, value, attribute, started)
+        elif kind is SortedDict or kind is dict:
+            yield from _pieces(name, _form_of(value), attribute.pairs(_pairs(value)))
         elif kind is list or kind is tuple:
-            tag = TUPLE if kind is tuple else LIST
-            yield from _pieces(name, _Form.LIST, chain([(tag,)], attribute.items(value)))
+            yield from _pieces(name, _Form.LIST, chain([(_tag(kind),)], attribute.items(value)))
         else:
             packed = attribute.pack(value)
             yield [name, _Form.VALUE.value, [packed]], weigh(packed)
+
+
+def _encoded_records(
+    name: str, value: Any, attribute: _Attribute, started: StartedDigests
+) -> _Weighed:
+    """Yield the records of a collection batch by batch, encoded where the fast path applies."""
+    form, digest, hashed = _form_of(value), _new_digest(value), 0
+    is_list = form is _Form.LIST
+    if is_list:
+        yield [name, form.value, [_tag(type(value))]], 0
+    items = iter(value if is_list else _pairs(value))
+    for number, batch in enumerate(iter(lambda: list(islice(items, _BATCH_ITEMS)), [])):
+        part = type(value)(batch) if is_list else _as_dict(batch)
+        data = _encode_items(part) if len(part) == len(batch) else None
+        if data is None:
+            first = number * _BATCH_ITEMS
+            packed = attribute.items(batch, first) if is_list else attribute.pairs(batch)
+            yield from _pieces(name, form, packed)
+            continue
+        if hashed == number:
+            digest.update(_start_of(part) + data)
+            hashed += 1
+        start = header(ARRAY, 3) + encode_value(name) + encode_value(form.value)
+        yield EncodedRecord(start + header(ARRAY, len(part) * (1 if is_list else 2)) + data), 0
+    started[name] = digest, hashed
+
+
+def _as_dict(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
+    """Return a dict of `pairs`, with fewer items if keys are duplicate or unhashable."""
+    try:
+        return dict(pairs)
+    except TypeError:
+        return {}
+
+
+def _encode_items(part: Any) -> bytes | None:
+    """Encode the items of a dict, list or tuple, or return None if they need the slow path."""
+    return encode_items([*part.values()], [*part]) if type(part) is dict else encode_items(part)
+
+
+def _start_of(part: Any) -> bytes:
+    """Return what precedes the items in the encoding of a packed dict, list or tuple."""
+    if type(part) is dict:
+        return header(MAP, len(part))
+    return header(ARRAY, 1 + len(part)) + encode_value(_tag(type(part)))
+
+
+def _tag(kind: type) -> int:
+    return TUPLE if kind is tuple else LIST
+
+
+def _form_of(collection: Any) -> _Form:
+    if type(collection) is dict:
+        return _Form.DICT if all(map(is_scalar, collection)) else _Form.PAIRS
+    return _Form.SORTED if type(collection) is SortedDict else _Form.LIST
 
 
 def _pairs(value: dict[Any, Any] | SortedDict[Any, Any]) -> Iterable[tuple[Any, Any]]:
@@ -348,7 +431,10 @@ def _pairs(value: dict[Any, Any] | SortedDict[Any, Any]) -> Iterable[tuple[Any, 
 
 
 def digest_attributes(
-    frozen: dict[str, Any], owner: str, kind: type | None = None
+    frozen: dict[str, Any],
+    owner: str,
+    kind: type | None = None,
+    started: StartedDigests | None = None,
 ) -> dict[str, bytes]:
     """Return one digest per attribute of a frozen state. Runs in a worker thread.
 
@@ -358,42 +444,53 @@ def digest_attributes(
 
     Args:
         kind: the class whose annotations describe typed values.
+        started: what `to_records` has already hashed of the same state.
 
     Raises:
         WireError: an attribute is not serializable. The message names it.
     """
     breather = GilYielder()
-    return {
-        name: _digest(value, _Attribute(name, owner, kind, TYPED_LEVEL, is_digest=True), breather)
-        for name, value in frozen.items()
-    }
+    digests = {}
+    for name, value in frozen.items():
+        attribute = _Attribute(name, owner, kind, TYPED_LEVEL, is_digest=True)
+        digests[name] = _digest(value, attribute, breather, (started or {}).get(name))
+    return digests
 
 
-def _digest(value: Any, attribute: _Attribute, breather: GilYielder) -> bytes:
+def _new_digest(value: Any) -> blake2b:
+    kind = type(value)
+    is_serializable = kind in UNCHANGING or kind in _COLLECTIONS
+    return blake2b(kind.__name__.encode() if is_serializable else b"", digest_size=16)
+
+
+def _digest(
+    value: Any, attribute: _Attribute, breather: GilYielder, start: tuple[blake2b, int] | None
+) -> bytes:
     if value is GONE:
         return b"gone"
     kind = type(value)
-    is_serializable = kind in UNCHANGING or kind in (dict, SortedDict, list, tuple)
-    digest = blake2b(kind.__name__.encode() if is_serializable else b"", digest_size=16)
+    digest, hashed = (_new_digest(value), 0) if start is None else (start[0].copy(), start[1])
     if kind is dict or kind is SortedDict:
         items = iter(_pairs(value))
-        parts: Iterator[Any] = iter(lambda: dict(islice(items, _DIGESTED_ITEMS)), {})
+        parts: Iterator[Any] = iter(lambda: dict(islice(items, _BATCH_ITEMS)), {})
     elif kind is list or kind is tuple:
         parts = (
-            value[first : first + _DIGESTED_ITEMS]
-            for first in range(0, len(value), _DIGESTED_ITEMS)
+            value[first : first + _BATCH_ITEMS] for first in range(0, len(value), _BATCH_ITEMS)
         )
     else:
         parts = iter((value,))
     for number, part in enumerate(parts):
-        digest.update(encode_value(attribute.pack(part, number * _DIGESTED_ITEMS)))
+        if number < hashed:
+            pass
+        elif kind in _COLLECTIONS and (data := _encode_items(part)):
+            digest.update(_start_of(part) + data)
+        else:
+            digest.update(encode_value(attribute.pack(part, number * _BATCH_ITEMS)))
         breather.breathe()
     return digest.digest()
 
 
-def _pieces(
-    name: str, form: _Form, parts: Iterator[tuple[Any, ...]]
-) -> Iterator[tuple[list[Any], int]]:
+def _pieces(name: str, form: _Form, parts: Iterator[tuple[Any, ...]]) -> _Weighed:
     """Split the items of a list or dict into records."""
     items: list[Any] = []
     size = 0

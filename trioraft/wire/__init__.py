@@ -141,6 +141,7 @@ from ._snapshot_file import (
     SNAPSHOT_RECORD_BYTES_MAX as SNAPSHOT_RECORD_BYTES_MAX,
     SNAPSHOT_TAIL_BYTES as SNAPSHOT_TAIL_BYTES,
     Compression as Compression,
+    EncodedRecord as EncodedRecord,
     SnapshotBytesError as SnapshotBytesError,
     SnapshotDecoder as SnapshotDecoder,
     SnapshotEncoder as SnapshotEncoder,

@@ -388,6 +388,13 @@ _PREFIX_SIZE: Final = _PREFIX.size + _CRC.size
 _HEADER_SIZE: Final = _HEADER.size + _CRC.size
 
 
+@attrs.frozen
+class EncodedRecord:
+    """A record that the library has already checked and encoded, as `encode_value` would."""
+
+    data: bytes
+
+
 class SnapshotEncoder:
     """Encodes a snapshot file incrementally. It may move between threads, but is not thread-safe.
 
@@ -432,7 +439,7 @@ class SnapshotEncoder:
         """
         if self._manifest is not None:
             raise InvariantError("a record after the end of a snapshot")
-        data = encode_value(record)
+        data = record.data if type(record) is EncodedRecord else encode_value(record)
         size = len(data)
         if size > SNAPSHOT_RECORD_BYTES_MAX:
             raise WireError(

@@ -95,9 +95,17 @@ class PrefixedView:
     """A user's view of the state (`StateMachine.snapshot`), preceded by the library's records."""
 
     def __init__(
-        self, records: Iterable[Any], view: Iterable[Any], digest: MadeDigest = None
+        self,
+        records: Iterable[Any],
+        view: Iterable[Any],
+        digest: MadeDigest = None,
+        encoded: Iterable[Any] | None = None,
     ) -> None:
-        self._records, self._view = records, view
+        """
+        Args:
+            encoded: a faster equivalent of `view`, in which a record may be an `EncodedRecord`.
+        """
+        self._records, self._view, self._encoded = records, view, encoded
         self.digest: Final = digest
         """The digest of the same state."""
 
@@ -105,11 +113,21 @@ class PrefixedView:
         yield from self._records
         yield from self._view
 
+    def for_file(self) -> Iterator[Any]:
+        """Yield the records for a `SnapshotEncoder`. Use this instead of iterating."""
+        yield from self._records
+        yield from records_for_file(self._view) if self._encoded is None else self._encoded
+
     def close(self) -> None:
         """Close the user's view, for when iteration has not started."""
         close = getattr(self._view, "close", None)
         if close is not None:
             close()
+
+
+def records_for_file(view: Iterable[Any]) -> Iterable[Any]:
+    """Return the records of a view, in the form that a `SnapshotEncoder` takes fastest."""
+    return view.for_file() if isinstance(view, PrefixedView) else view
 
 
 def as_exception(error: BaseException) -> Exception:

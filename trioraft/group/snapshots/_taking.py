@@ -47,7 +47,7 @@ from ...wire import (
     default_compression,
 )
 from .._context import Shared
-from ._restoring import GilYielder, defines, refuse_generator, run_in_thread
+from ._restoring import GilYielder, defines, records_for_file, refuse_generator, run_in_thread
 
 
 @attrs.frozen
@@ -181,7 +181,7 @@ class ViewEncoder:
         if self._is_closed:
             raise InvariantError("a closed view must not be read")
         if self._records is None:
-            self._records = iter(self._view)
+            self._records = iter(records_for_file(self._view))
         deadline = time.monotonic() + _SLICE_SECONDS
         finished, size = list[bytes](), 0
         for record in self._records:
