@@ -40,6 +40,7 @@ Modules:
 - `_typed`, `_instances` and `_annotated`: packing of all other values, by their annotations.
 - `_conversion`: reads annotations, and converts between values and their plain form.
 - `_fields`: keeps a new field or enum member out of the log until an upgrade.
+- `_freezing`: point-in-time copies of the state.
 - `_state`: snapshot records and digests.
 - `_columns`: their fast paths, for the items of a large attribute.
 - `_waiting`: queries that wait for a command.
@@ -59,6 +60,7 @@ from ._conversion import (
     converter_for as converter_for,
     register_type as register_type,
 )
+from ._freezing import freeze_attributes as freeze_attributes
 from ._limits import (
     DEPTH_MAX as DEPTH_MAX,
     STORED_DEPTH_MAX as STORED_DEPTH_MAX,
@@ -106,7 +108,6 @@ from ._results import (
 )
 from ._state import (
     digest_attributes as digest_attributes,
-    freeze_attributes as freeze_attributes,
     read_attributes as read_attributes,
 )
 from ._typed import to_plain_form as to_plain_form

@@ -25,6 +25,7 @@ from ._annotated import Annotations
 from ._by_name import PREPARE, prepare
 from ._calls import Calls, ObjectGroup, Running
 from ._fields import EXTEND, FIELDS, FieldTable, check_table, first_unused
+from ._freezing import freeze_attributes
 from ._methods import (
     LIBRARY_PREFIX,
     TRIAL,
@@ -44,7 +45,6 @@ from ._state import (
     GONE,
     StartedDigests,
     digest_attributes,
-    freeze_attributes,
     from_records,
     pack_attributes,
     read_attributes,

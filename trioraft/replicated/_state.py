@@ -1,12 +1,7 @@
-"""Serialization of a replicated object's state: copies, snapshot records and digests.
+"""Serialization of a replicated object's state: snapshot records and digests.
 
-- An attribute is packed by `_values` if it is serializable, and otherwise by `_typed`, following
-  its annotation in the class.
-- A mutable value must not be referenced twice. A restored replica would have two independent
-  copies, and would diverge.
-- Packing a large state is slow, so it runs in a thread, after `freeze` has copied what is mutable.
-  Freezing blocks the event loop at every snapshot and every replica comparison. A dict is copied
-  key by key, and a `SortedDict` leaf by leaf.
+An attribute is packed by `_values` if it is serializable, and otherwise by `_typed`, following its
+annotation in the class. Packing runs in a thread, on a copy that `_freezing` has made.
 
 **Snapshot records** have the shape ``[attribute, form, items]``, and those of one attribute are
 consecutive. A list or tuple is split into records of packed items, and a dict into records of
@@ -17,17 +12,12 @@ size limit is encoded, and its bytes are split over ``PART`` records.
 
 from __future__ import annotations
 
-import copy
-from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Iterator
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
-from enum import Enum, IntEnum
-from functools import cached_property, lru_cache
+from enum import IntEnum
+from functools import cached_property
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Any, Final, TypeAlias
-from uuid import UUID
 
 from .._errors import VersionError, WireError
 from .._machine import StateMachine
@@ -35,9 +25,7 @@ from ..group import GilYielder
 from ..wire import SNAPSHOT_RECORD_BYTES_MAX, EncodedRecord, decode_value, encode_value
 from ._annotated import attribute_converter, place_of
 from ._columns import ARRAY, MAP, encode_items, header, unpack_items
-from ._conversion import ANYTHING, Converter, Custom, Instance, Unsupported, converter_for
-from ._conversion._pydantic import is_model
-from ._instances import is_frozen, read_details, read_fields, rebuild
+from ._conversion import ANYTHING, Converter
 from ._limits import STORED_DEPTH_MAX, limits_at
 from ._typed import PAIRS, TYPED_LEVEL, MismatchError, Packer, unpack_typed
 from ._values import (
@@ -52,88 +40,6 @@ from ._values import (
     weigh,
     with_advice,
 )
-
-_IMMUTABLE: Final = UNCHANGING | {Decimal, UUID, date, datetime, time, timedelta}
-
-
-def freeze(value: Any, where: str, seen: set[int], depth: int = STORED_DEPTH_MAX) -> Any:
-    """Copy what is mutable in a value. Unsupported values are left for packing to reject.
-
-    Args:
-        seen: the `id` of every mutable value visited so far.
-
-    Raises:
-        WireError: a mutable value is referenced twice. The message starts with `where`.
-    """
-    # NB: a large state is mostly scalars in one dict. For that case, the event loop pays only for
-    # one type scan and one `dict.copy`.
-    kind = type(value)
-    if kind is dict or kind is list:
-        if id(value) in seen:
-            raise _shared(value, where)
-        seen.add(id(value))
-    if kind is dict:
-        if depth == 0 or _IMMUTABLE.issuperset(map(type, value.values())):
-            return value.copy()
-        return {key: freeze(item, where, seen, depth - 1) for key, item in value.items()}
-    if kind is list or kind is tuple:
-        if depth == 0 or _IMMUTABLE.issuperset(map(type, value)):
-            return value if kind is tuple else value.copy()
-        return kind([freeze(item, where, seen, depth - 1) for item in value])
-    if kind in _IMMUTABLE or depth == 0:
-        return value
-    return value.copy() if kind is SortedDict else _freeze_typed(value, where, seen, depth - 1)
-
-
-def _freeze_typed(value: Any, where: str, seen: set[int], depth: int) -> Any:
-    kind: type = type(value)
-    converter, is_mutable = _nature(kind)
-    if is_mutable:
-        if id(value) in seen:
-            raise _shared(value, where)
-        seen.add(id(value))
-    if isinstance(converter, Instance):
-        fields, details = read_fields(converter, value), read_details(converter, value)
-        if not (is_mutable or details) and all(map(_is_immutable, map(type, fields.values()))):
-            return value
-        fields = {name: freeze(item, where, seen, depth) for name, item in fields.items()}
-        # NB: a detail may be a temporary list, whose id is soon reused.
-        details = {name: freeze(item, where, set(), depth) for name, item in details.items()}
-        return rebuild(converter, fields, details)
-    if kind is set:
-        return value.copy()
-    if kind is deque:
-        return deque([freeze(item, where, seen, depth) for item in value], value.maxlen)
-    if kind is OrderedDict or kind is Counter:
-        return kind({key: freeze(item, where, seen, depth) for key, item in value.items()})
-    return copy.deepcopy(value) if isinstance(converter, Custom) else value
-
-
-@lru_cache(maxsize=1024)
-def _is_immutable(kind: type) -> bool:
-    return kind in _IMMUTABLE or issubclass(kind, Enum)
-
-
-@lru_cache(maxsize=1024)
-def _nature(kind: type) -> tuple[Converter, bool]:
-    """Return the converter for a class, and whether its instances are known to be mutable."""
-    converter = converter_for(kind)
-    if isinstance(converter, Unsupported) and not is_model(kind):
-        # A registered type covers its subclasses, as `Path` does.
-        bases = map(converter_for, kind.__mro__)
-        converter = next((each for each in bases if isinstance(each, Custom)), converter)
-    if isinstance(converter, Instance):
-        return converter, not is_frozen(converter)
-    is_hashable = getattr(kind, "__hash__", None) is not None
-    return converter, not is_hashable and not isinstance(converter, Unsupported)
-
-
-def _shared(value: Any, where: str) -> WireError:
-    text = f"a {type(value).__name__} that is in the state twice would be two after a restart"
-    return WireError(f"{where}: {text}: keep it in one place, and its key in the other")
-
-
-# --- attributes -----------------------------------------------------------------------------------
 
 _PIECE_BYTES: Final = 64 << 10
 """The approximate size of a record."""
@@ -207,19 +113,6 @@ def _slots(kind: type, library: type) -> set[str]:
                 hidden = name.startswith("__") and not name.endswith("__")
                 found.add(f"_{base.__name__.lstrip('_')}{name}" if hidden else name)
     return found
-
-
-def freeze_attributes(attributes: dict[str, Any], owner: str) -> dict[str, Any]:
-    """Return a point-in-time copy of a state.
-
-    Raises:
-        WireError: a mutable value is referenced twice. The message names the attribute.
-    """
-    seen: set[int] = set()
-    return {
-        name: freeze(value, f"attribute {name!r} of {owner}", seen)
-        for name, value in attributes.items()
-    }
 
 
 class _Attribute:
