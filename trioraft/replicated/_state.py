@@ -363,6 +363,8 @@ def _digest(
         return b"gone"
     kind = type(value)
     digest, hashed = (_new_digest(value), 0) if start is None else (start[0].copy(), start[1])
+    if hashed and hashed * _BATCH_ITEMS >= len(value):
+        return digest.digest()
     if kind is dict or kind is SortedDict:
         items = iter(_pairs(value))
         parts: Iterator[Any] = iter(lambda: dict(islice(items, _BATCH_ITEMS)), {})
