@@ -67,8 +67,9 @@ class LocalGroup:
     def log_end(self) -> tuple[int, Index] | None:
         """Return the term and index of the last log entry, if it is from the current leader."""
         core = self._driver.core
-        is_current = self._driver.leadership.believed is not None and core.last.term == core.term
-        return (core.term, core.last.index) if is_current else None
+        last = core.log.last
+        is_current = self._driver.leadership.believed is not None and last.term == core.term
+        return (last.term, last.index) if is_current else None
 
     def parking(self) -> Parking:
         """Return the replica's parked queries, and start recording notifications for them."""

@@ -73,8 +73,7 @@ def trim(store: Map[Any], kept: int = 1) -> None:
         return
     is_deep = limits_at(level).weighs_sorted_dicts
     while count > kept and (count > CHANGES_MAX or size > CHANGES_BYTES_MAX):
-        version, change = changes.first() or (0, ())
-        del changes[version]
+        version, change = changes.popitem()
         count -= 1
         key = change[0]
         # A change from a lower feature level may have been added with less weight.
