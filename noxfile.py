@@ -209,11 +209,12 @@ def docs(session: nox.Session) -> None:
 @nox.session
 def bench(session: nox.Session) -> None:
     """Measure real processes: ``nox -s bench``, or ``-- --scenario years``,
-    ``groups``, ``snapshot`` or ``clients``; with ``-- --peers`` other systems beside this library.
+    ``groups``, ``snapshot``, ``clients`` or ``objects``; with ``-- --peers`` other systems beside
+    this library.
     """
     session.install("-c", CONSTRAINTS, "-e", ".[examples]")
     if any("peers" in word or "clients" in word for word in session.posargs):
-        install(session, "peers", project=False)
+        install(session, "peers", "peer-clients", project=False)
     session.run("python", "examples/bench.py", *session.posargs, **GRACEFUL_STOP)
 
 

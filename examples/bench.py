@@ -11,10 +11,12 @@ Each scenario is a module in ``benchmarks/``:
 - ``scale``: elections, idle cost and fairness with thousands of groups on three nodes;
 - ``snapshot``: speed, memory and event loop lag while a large snapshot is transferred;
 - ``tls``: throughput with and without TLS;
-- ``clients``: writes from client processes, compared with the leader's process and with etcd.
+- ``clients``: writes from client processes, compared with the leader's process and with etcd;
+- ``objects``: calls of maps, locks and queues, and the cost of waiters, as a Markdown table.
 
-``--peers`` compares trioraft with other systems, and then runs ``scale``. See docs/performance.md
-for results and running times.
+``--peers`` runs ``objects`` beside etcd and NATS, compares raw proposals with other systems, and
+then runs ``scale``. With ``--scenario objects`` it stops after the first part. See
+docs/performance.md for results and running times.
 """
 
 import sys

@@ -26,12 +26,17 @@ _END_SECONDS = 10
 class Child:
     """A child process: a dotted module name in this package, or the path of an executable."""
 
-    def __init__(self, program: str, *arguments: str) -> None:
+    def __init__(self, program: str, *arguments: str, library: Path | None = None) -> None:
+        """
+        Args:
+            library: a directory to import trioraft from, instead of the installed one.
+        """
         self._program = Path(program).name
         command = [program, *arguments]
         if program.startswith("benchmarks."):
             command = [sys.executable, "-P", "-m", *command]
-        path = os.pathsep.join(filter(None, [_EXAMPLES, os.environ.get("PYTHONPATH")]))
+        folders = [library, _EXAMPLES, os.environ.get("PYTHONPATH")]
+        path = os.pathsep.join(str(folder) for folder in folders if folder)
         self.process = subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
@@ -111,6 +116,8 @@ class NodeDirectory:
     limits: LogLimits = attrs.Factory(LogLimits)
     certificates: Path | None = None
     """The output directory of `trioraft certificates`, or None for plaintext."""
+    library: Path | None = None
+    """See `Child`."""
 
     @property
     def path(self) -> Path:
@@ -129,7 +136,8 @@ class NodeDirectory:
         ]
         machine = ["--machine", self.machine, "--machine-size", str(self.machine_size)]
         tls = [] if self.certificates is None else ["--certificates", str(self.certificates)]
-        return Child("benchmarks.node", *where, *node, *machine, *tls, *self.limits.arguments())
+        arguments = [*where, *node, *machine, *tls, *self.limits.arguments()]
+        return Child("benchmarks.node", *arguments, library=self.library)
 
     def measure(self) -> DirectoryUse:
         """Return the size of the node's directory."""

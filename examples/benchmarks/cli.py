@@ -16,11 +16,14 @@ from rich.table import Table
 from benchmarks import peers, reads, scale, throughput
 from benchmarks.clients import run_clients
 from benchmarks.groups import run_groups
+from benchmarks.objects import scenario as objects
+from benchmarks.objects.rows import sections
+from benchmarks.page import PARTS, Page
 from benchmarks.snapshot import run_snapshot
 from benchmarks.tls import run_tls
 from benchmarks.years import run_years
 
-SCENARIOS = ("throughput", "years", "groups", "scale", "snapshot", "tls", "clients")
+SCENARIOS = ("throughput", "years", "groups", "scale", "snapshot", "tls", "clients", "objects")
 LIMITS = {
     "seconds": (1, 600),
     "proposals": (1_000, 1_000_000_000),
@@ -44,6 +47,19 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
         const="",
         metavar="PAGE",
         help="compare with other systems; optionally write the results into this docs page",
+    )
+    parser.add_argument(
+        "--before",
+        metavar="COMMIT",
+        help="in objects, also measure this commit of the library, in the same rounds",
+    )
+    parser.add_argument(
+        "--rows",
+        nargs="+",
+        choices=sections(),
+        default=[],
+        metavar="NAME",
+        help="in objects, measure only these rows: %(choices)s",
     )
     parser.add_argument(
         "--seconds",
@@ -84,15 +100,20 @@ def parse_arguments(arguments: Sequence[str] | None = None) -> argparse.Namespac
     for name, (low, high) in LIMITS.items():
         if not low <= getattr(given, name) <= high:
             parser.error(f"--{name} must be from {low} to {high}")
+    if (given.before or given.rows) and given.peers is None and given.scenario != "objects":
+        parser.error("--before and --rows need --scenario objects or --peers")
     return given
 
 
 def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
     """Run one scenario or the comparison, and return its results, including ``targets``."""
+    page = typed_path(given.peers) if given.peers else None
+    if given.scenario == "objects":
+        return _run_objects(given, data_dir, page and Page(page, ["objects"]))
     if given.peers is not None:
-        return peers.run_peers(
-            given.seconds, given.groups, data_dir, typed_path(given.peers) if given.peers else None
-        )
+        calls = _run_objects(given, data_dir, page and Page(page, PARTS))
+        result = peers.run_peers(given.seconds, given.groups, data_dir, page)
+        return result | {"targets": calls.pop("targets") | result["targets"], "objects": calls}
     match given.scenario:
         case "years":
             return run_years(given.proposals, data_dir)
@@ -107,6 +128,19 @@ def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
         case "clients":
             return run_clients(given.seconds, data_dir)
     return throughput.run_throughput(given.seconds, data_dir)
+
+
+def _run_objects(given: argparse.Namespace, data_dir: Path, page: Page | None) -> dict[str, Any]:
+    result = objects.run_objects(
+        given.seconds,
+        data_dir,
+        names=given.rows,
+        before=given.before,
+        with_peers=given.peers is not None,
+    )
+    if page is not None and page.has("objects"):
+        page.replace(objects=objects.table(result))
+    return result
 
 
 def draw(result: dict[str, Any]) -> Table:
@@ -143,7 +177,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(json.dumps(result))
     else:
         console = Console(highlight=False)
-        if given.peers is not None:
+        if given.scenario == "objects":
+            print(objects.table(result), end="\n\n")
+        elif given.peers is not None:
+            print(objects.table(result["objects"]), end="\n\n")
             console.print(peers.draw(result), scale.draw(result["scale"]))
         elif given.scenario == "scale":
             console.print(scale.draw(result))

@@ -212,7 +212,7 @@ async def run(given: argparse.Namespace, limits: LogLimits) -> None:
         # like that, the writes of the third would fail.
         async with trio.lowlevel.FdStream(os.dup(1)) as stdout, trio.open_nursery() as nursery:
             node = BenchNode(manager, nursery, events, set(addresses))
-            async for request in _requests():
+            async for request in read_requests():
                 await stdout.send_all(json.dumps(await node.dispatch(request)).encode() + b"\n")
             nursery.cancel_scope.cancel()
 
@@ -233,7 +233,8 @@ async def _add_groups(manager: MultiRaftManager, group_ids: list[int], members: 
         gc.freeze()
 
 
-async def _requests() -> AsyncIterator[dict[str, Any]]:
+async def read_requests() -> AsyncIterator[dict[str, Any]]:
+    """Yield the requests on stdin."""
     buffer = b""
     async with trio.lowlevel.FdStream(os.dup(0)) as stdin:
         while data := await stdin.receive_some(_RECEIVE_BYTES):

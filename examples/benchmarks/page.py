@@ -27,23 +27,31 @@ _MILLISECONDS = (0.1, 1000.0)
 class Page:
     """A Markdown page with generated sections."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, parts: Sequence[str] = PARTS) -> None:
         self._path = path
-        text = path.read_text()
-        for part in PARTS:
-            if not 0 <= text.find(_begin(part)) < text.find(_end(part)):
+        for part in parts:
+            if not self.has(part):
                 raise SystemExit(f"error: {path} lacks the markers {_begin(part)} {_end(part)}")
+
+    def has(self, part: str) -> bool:
+        """Return whether the page has the markers of a section."""
+        text = self._path.read_text()
+        return 0 <= text.find(_begin(part)) < text.find(_end(part))
 
     def write(self, result: dict[str, Any], **parts: str) -> None:
         """Replace the generated sections, and write the plots next to the page."""
+        self.replace(**parts)
+        for name, plot in (("writes", draw_writes(result)), ("latency", draw_latency(result))):
+            self._path.with_name(f"{self._path.stem}_{name}.svg").write_text(plot)
+
+    def replace(self, **parts: str) -> None:
+        """Replace generated sections."""
         text = self._path.read_text()
         for part, content in parts.items():
             before, _, rest = text.partition(_begin(part))
             after = rest.partition(_end(part))[2]
             text = f"{before}{_begin(part)}\n\n{content.strip()}\n\n{_end(part)}{after}"
         self._path.write_text(text)
-        for name, plot in (("writes", draw_writes(result)), ("latency", draw_latency(result))):
-            self._path.with_name(f"{self._path.stem}_{name}.svg").write_text(plot)
 
 
 def _begin(part: str) -> str:

@@ -73,7 +73,9 @@ class Peer:
     is_server: bool = False
 
 
-def _package(name: str) -> Find:
+def package(name: str) -> Find:
+    """Return a function that finds a Python package."""
+
     def find(_folder: Path) -> str:
         try:
             return importlib.metadata.version(name)
@@ -83,10 +85,10 @@ def _package(name: str) -> Find:
     return find
 
 
-def _program(name: str, package: str) -> Find:
+def _program(name: str, debian_package: str) -> Find:
     def find(_folder: Path) -> str:
         if (path := find_program(name)) is None:
-            raise Missing(f"{name} not found: apt-get install {package}")
+            raise Missing(f"{name} not found: apt-get install {debian_package}")
         output = subprocess.run([path, "--version"], capture_output=True, text=True, check=False)
         version = re.search(r"\d+(\.\d+)+", output.stdout)
         return version[0] if version else "of unknown version"
@@ -147,7 +149,8 @@ find_etcd = _program("etcd", "etcd-server")
 _find_nats = _program("nats-server", "nats-server")
 
 
-def _find_synced_nats(folder: Path) -> str:
+def find_synced_nats(folder: Path) -> str:
+    """Find a NATS server that can sync every write."""
     version = _find_nats(folder)
     if [int(part) for part in version.split(".")[:2]] < [2, 10]:
         raise Missing(f"version {version} cannot sync every write; 2.10 (Debian 13) can")
@@ -155,7 +158,7 @@ def _find_synced_nats(folder: Path) -> str:
 
 
 PEERS = (
-    Peer("trioraft", _package("trioraft"), _start_trioraft, is_synced=True, setting="default"),
+    Peer("trioraft", package("trioraft"), _start_trioraft, is_synced=True, setting="default"),
     Peer(
         "etcd",
         find_etcd,
@@ -175,7 +178,7 @@ PEERS = (
     ),
     Peer(
         "NATS, synced",
-        _find_synced_nats,
+        find_synced_nats,
         _servers("nats", "--synced"),
         is_synced=True,
         setting="`sync_interval: always`",
@@ -192,7 +195,7 @@ PEERS = (
     ),
     Peer(
         "PySyncObj",
-        _package("pysyncobj"),
+        package("pysyncobj"),
         _start_pysyncobj,
         is_synced=False,
         setting="default: log in memory",
@@ -308,9 +311,7 @@ class Comparison:
             if any(name == peer.name for name, _ in self._rounds)
         ]
         return {
-            "machine": f"{os.cpu_count()} cores, Linux {platform.release().partition('-')[0]}",
-            "python": platform.python_version(),
-            "date": time.strftime("%Y-%m-%d"),
+            **environment(),
             "rounds": ROUNDS,
             "seconds": self._seconds,
             "systems": [
@@ -332,6 +333,15 @@ class Comparison:
                     "client_cores": round(self._cores[name, load.name], 2),
                 }
         return found
+
+
+def environment() -> dict[str, str]:
+    """Return where and when the benchmark runs."""
+    return {
+        "machine": f"{os.cpu_count()} cores, Linux {platform.release().partition('-')[0]}",
+        "python": platform.python_version(),
+        "date": time.strftime("%Y-%m-%d"),
+    }
 
 
 def run_peers(seconds: float, groups: int, folder: Path, page: Path | None) -> dict[str, Any]:

@@ -85,7 +85,7 @@ class Servers:
     def __init__(self, data_dir: Path, groups: int, *, is_synced: bool) -> None:
         self._data_dir, self._groups, self._is_synced = data_dir, groups, is_synced
         ports = free_ports(2 * len(SERVERS))
-        self._ports, self._peer_ports = ports[: len(SERVERS)], ports[len(SERVERS) :]
+        self.ports, self._peer_ports = ports[: len(SERVERS)], ports[len(SERVERS) :]
         self._processes: list[subprocess.Popen[bytes]] = []
 
     def command(self, server: int, directory: Path) -> list[str]:
@@ -221,7 +221,7 @@ class Etcd(Servers):
 
     def command(self, server: int, directory: Path) -> list[str]:
         client, peer = (
-            f"http://{HOST}:{ports[server - 1]}" for ports in (self._ports, self._peer_ports)
+            f"http://{HOST}:{ports[server - 1]}" for ports in (self.ports, self._peer_ports)
         )
         cluster = (
             f"{each}=http://{HOST}:{port}"
@@ -248,7 +248,7 @@ class Etcd(Servers):
 
     def _find_leader(self) -> int | None:
         """Return the client port of the leader, if there is one."""
-        for port in self._ports:
+        for port in self.ports:
             connection = http.client.HTTPConnection(HOST, port, timeout=RESPONSE_SECONDS)
             try:
                 connection.request("POST", "/v3/maintenance/status", b"{}")
@@ -348,7 +348,7 @@ class Nats(Servers):
     def command(self, server: int, directory: Path) -> list[str]:
         settings = {
             "server_name": str(server),
-            "listen": f"{HOST}:{self._ports[server - 1]}",
+            "listen": f"{HOST}:{self.ports[server - 1]}",
             "jetstream": {
                 "store_dir": str(directory),
                 **({"sync_interval": "always"} if self._is_synced else {}),
@@ -368,7 +368,7 @@ class Nats(Servers):
         self._connections: dict[str, NatsConnection] = {}
         while len(self._connections) < len(SERVERS):
             try:
-                for server, port in zip(SERVERS, self._ports, strict=True):
+                for server, port in zip(SERVERS, self.ports, strict=True):
                     self._connections[str(server)] = NatsConnection(port)
             except ConnectionRefusedError:
                 self.wait_before_retry(end)

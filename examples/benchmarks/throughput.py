@@ -66,9 +66,10 @@ class Round:
 class Throughput:
     """Measures three nodes, and the three processes of the baseline."""
 
-    def __init__(self, nodes: Sequence[Child], baseline: Child, seconds: float) -> None:
+    def __init__(self, nodes: Sequence[Child], baseline: Child | None, seconds: float) -> None:
         """
         Args:
+            baseline: None if only the nodes are measured.
             seconds: the duration of each load in each round, excluding warm-up.
         """
         self._nodes, self._baseline, self._seconds = nodes, baseline, seconds
@@ -112,6 +113,8 @@ class Throughput:
 
     def measure_baseline(self, load: Clients) -> Round:
         """Replicate batches with one command per client."""
+        if self._baseline is None:
+            raise ValueError("no baseline was started")
         self._baseline.send({"bytes": COMMAND_BYTES * load.clients, "seconds": self._seconds / 3})
         took = self._baseline.receive()
         return summarise(took, len(took) * load.clients, sum(took) / 1e6)

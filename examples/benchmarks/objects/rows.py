@@ -1,0 +1,118 @@
+"""The rows of the table, and their targets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Literal
+
+import attrs
+
+from benchmarks.objects.loads import Calls, Load, Proposals, Snapshot, WatchDelay, WithWaiters
+from benchmarks.objects.process import BATCH_KEYS
+from benchmarks.throughput import LOADS
+
+OWN, BEFORE = "trioraft", "before"
+FEW, MANY, PROCESSES, KEYS = 10, 1_000, 20, 1_000_000
+
+
+@attrs.frozen
+class Row:
+    """A load, and the target for its ratio to another figure."""
+
+    text: str
+    unit: Literal["/s", "ms", "s"]
+    load: Load
+    target: float
+    """The lowest acceptable ratio of rates, or the highest of times."""
+    against: str = BEFORE
+    """The system whose figure is the divisor. For `OWN`, that is the figure of `base`."""
+    base: Load | None = None
+    """The load of the divisor, if it differs."""
+    peers: tuple[str, ...] = ()
+
+    def loads(self, system: str) -> tuple[Load, ...]:
+        """Return the loads in a system's cell."""
+        if system not in (OWN, BEFORE, *self.peers):
+            return ()
+        if self.base is not None and self.against == OWN:
+            return self.load, self.base
+        return (self.base if self.base is not None and system == self.against else self.load,)
+
+    def result(self, medians: Mapping[tuple[str, Load], float]) -> dict[str, Any]:
+        """Return the row's figures by system, and its ratio if both figures were measured."""
+        figures = {
+            system: [medians[system, load] for load in self.loads(system)]
+            for system in (OWN, BEFORE, *self.peers)
+            if all((system, load) in medians for load in self.loads(system))
+        }
+        ratio = is_reached = None
+        if OWN in figures and self.against in figures:
+            ratio = figures[OWN][0] / figures[self.against][-1]
+            is_reached = ratio >= self.target if self.unit == "/s" else ratio <= self.target
+        return {
+            "load": self.text,
+            "unit": self.unit,
+            "figures": figures,
+            "ratio": ratio,
+            "against": self.against,
+            "target": f"{'at least' if self.unit == '/s' else 'at most'} {self.target:.2g}",
+            "is_reached": is_reached,
+        }
+
+
+def _waiter_rows(processes: int) -> Iterator[Row]:
+    where = f"in {processes} clients" if processes else "on the leader"
+    for kind, text, waiters in (
+        ("write", "write", "watchers"),
+        ("job", "job", "workers"),
+        ("hold", "lock hold", "waiters"),
+    ):
+        many, few = (WithWaiters(kind, count, processes) for count in (MANY, FEW))
+        yield Row(f"{text} with {MANY:,} / {FEW} {waiters} {where}", "ms", many, 1.5, OWN, few)
+
+
+def sections() -> dict[str, list[Row]]:
+    """Return the rows by the names that ``--rows`` takes. The rows of a name share a cluster."""
+    put, both = Calls("leader", "put", 500), ("etcd", "NATS")
+
+    def client(text: str, load: Calls, target: float, peers: tuple[str, ...] = both) -> Row:
+        unit = "/s" if load.figure == "per_second" else "ms"
+        return Row(f"asyncio client: {text}", unit, load, target, "etcd", peers=peers)
+
+    def delay(watcher: Literal["follower", "client"]) -> Row:
+        text = f"write until a watcher sees it on a {watcher} / the leader"
+        return Row(text, "ms", WatchDelay(watcher), 3, OWN, WatchDelay("leader"))
+
+    return {
+        "asyncio": [
+            client("put, 500 in flight", Calls("asyncio", "put", 500), 2.3),
+            client("get, 500 in flight", Calls("asyncio", "get", 500), 1.6),
+            client("64 uncontended locks", Calls("asyncio", "hold", 64), 1.3, ("etcd",)),
+            client("one put at a time, p50", Calls("asyncio", "put", 1, "p50_ms"), 1),
+            client("one get at a time, p50", Calls("asyncio", "get", 1, "p50_ms"), 1),
+        ],
+        "leader": [
+            Row("`Map.put` on the leader, 500 in flight", "/s", put, 1.5),
+            Row("`Map.get` on the leader, 500 in flight", "/s", Calls("leader", "get", 500), 3),
+            Row(
+                f"keys by `put_many`, 20 calls of {BATCH_KEYS} in flight (before: by `put`)",
+                "/s",
+                Calls("leader", "put_many", 20),
+                5,
+                base=put,
+            ),
+        ],
+        "waiters": [*_waiter_rows(0)],
+        "spread": [*_waiter_rows(PROCESSES)],
+        "watch": [
+            delay("follower"),
+            delay("client"),
+            Row("`Map.put` in sequence, without watchers", "/s", Calls("leader", "put", 1), 1),
+        ],
+        "snapshot": [Row(f"snapshot of a map with {KEYS:,} keys", "s", Snapshot(KEYS), 1 / 3)],
+        "propose": [
+            Row(f"raw `propose`, {load.name}", "/s", Proposals(load), 0.9)
+            for load in LOADS
+            if load.clients != 64
+        ],
+    }
