@@ -160,6 +160,8 @@ async def test_a_steady_load_counts_acknowledgements_and_retries_rejections(
         (["--groups", "1"], "--groups must be from"),
         (["--bytes", "1"], "--bytes must be from"),
         (["--seconds", "0"], "--seconds must be from"),
+        (["--scenario", "objects", "--rows", "all"], "invalid choice"),
+        (["--before", "HEAD"], "need --scenario objects or --peers"),
     ],
 )
 def test_the_benchmark_rejects_invalid_arguments(

@@ -13,6 +13,7 @@ from xml.etree import ElementTree as ET
 import attrs
 import pytest
 from benchmarks import cli, peers, scale, throughput
+from benchmarks.objects import scenario
 from benchmarks.page import PARTS, Page
 from benchmarks.servers import Connection, EtcdConnection, NatsConnection
 
@@ -163,7 +164,7 @@ def test_a_page_without_markers_is_rejected_before_measuring(tmp_path: Path) -> 
 
 
 def test_the_performance_page_has_all_markers() -> None:
-    Page(ROOT / "docs" / "performance.md")
+    Page(ROOT / "docs" / "performance.md", [*PARTS, "objects"])
 
 
 def test_the_table_shows_settings_and_caveats() -> None:
@@ -219,8 +220,10 @@ def test_a_short_round(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFi
     monkeypatch.setattr(throughput, "WARM_UP_SECONDS", 0.1)
     monkeypatch.setattr(scale, "ROUNDS", 1)
     monkeypatch.setattr(scale, "SETTLE_SECONDS", 0)
-    assert cli.main(["--peers", "--seconds", "1", "--groups", "10"]) == 0
+    monkeypatch.setattr(scenario, "ROUNDS", 1)
+    assert cli.main(["--peers", "--seconds", "1", "--groups", "10", "--rows", "leader"]) == 0
     output = capsys.readouterr()
+    assert re.search(r"`Map.put` on the leader, 500 in flight \| [\d,]+/s", output.out)
     assert re.search(r"trioraft .* yes ", output.out)
     assert "PySyncObj" in output.out  # reported as skipped if it loses its leader on a busy host
     assert "broken is skipped" in output.err

@@ -149,9 +149,10 @@ def table(result: dict[str, Any]) -> str:
         missed = ", missed" if row["is_reached"] is False else ""
         cells.append([row["load"], *figures, ratio, f"{row['target']}×{missed}"])
     systems = "; ".join(f"{name}: {version}" for name, version in versions.items())
+    where = f"{result['machine']}, Python {result['python']}, {result['date']}."
+    how = f"Medians of {result['rounds']} alternating rounds of {result['seconds']:g} s per load."
     notes = [
-        f"{result['machine']}, Python {result['python']}, {result['date']}. Medians of"
-        f" {result['rounds']} alternating rounds of {result['seconds']:g} s per load.\n{systems}.",
+        f"{where} {how}\n{systems}.",
         *(f"{name}: {count:,} calls failed." for name, count in result["errors"].items()),
         *(f"Skipped: {reason}" for reason in result["left_out"]),
     ]
