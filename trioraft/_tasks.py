@@ -1,11 +1,26 @@
-"""Runs a background task for the duration of an ``async with`` block."""
+"""Helpers for ``async with`` blocks: a background task, and who is inside the block."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from typing import Final
 
 import trio
+
+_acting_for: Final = ContextVar[tuple[object, object]]("trioraft.acting_for", default=(None, None))
+
+
+def act_for(caller: object) -> None:
+    """Declare that the current task stands in for an asyncio task or a thread."""
+    _acting_for.set((trio.lowlevel.current_task(), caller))
+
+
+def current_caller() -> object:
+    """Return the current task, or what it stands in for."""
+    task, (stand_in, caller) = trio.lowlevel.current_task(), _acting_for.get()
+    return caller if stand_in is task else task  # child tasks inherit the variable
 
 
 @asynccontextmanager

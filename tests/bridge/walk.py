@@ -18,7 +18,17 @@ import pytest
 import trioraft
 from examples.launcher.ports import free_ports
 from trioraft import objects
-from trioraft.objects import Counter, Election, Lock, Map, Queue, Semaphore, Set
+from trioraft.objects import (
+    AcquireTimeoutError,
+    Counter,
+    Election,
+    Lock,
+    Map,
+    Queue,
+    ReentryError,
+    Semaphore,
+    Set,
+)
 
 from .things import Customer, Notes, Order, Shop, State
 
@@ -283,8 +293,15 @@ async def set_(online):
 async def locks(mode, lock, semaphore, election):
     async with lock.hold("printer") as token:
         assert [*await lock.holders("printer")] == [token]
+        assert await lock.waiters("printer") == []
         with pytest.raises(TimeoutError):
-            async with mode.timeout(0.02), lock.hold("printer"):
+            async with mode.timeout(0.02), lock.hold("printer", timeout=60):
+                pytest.fail("the lock has two holders")
+        with pytest.raises(AcquireTimeoutError):
+            async with lock.hold("printer", timeout=0):
+                pytest.fail("the lock has two holders")
+        with pytest.raises(ReentryError):
+            async with lock.hold("printer"):
                 pytest.fail("the lock has two holders")
     async with semaphore.hold() as one, semaphore.hold() as other:
         assert {one.place, other.place} == {0, 1}

@@ -18,7 +18,7 @@ from tests.replicated.kit import OneLog
 from trioraft import ConfigError, GroupStoppedError, Replicated
 from trioraft._tasks import beside
 from trioraft.manager._clock import NodeClock
-from trioraft.objects import Election, Grant, LeaseLostError, Lock, Semaphore, _lock
+from trioraft.objects import Election, Grant, LeaseLostError, Lock, Semaphore, _places
 from trioraft.objects._leases import keep_lease
 from trioraft.testing import UNKNOWN, TimedCall, find_violation
 
@@ -214,11 +214,12 @@ async def test_a_lock_that_was_renewed_is_not_taken_over() -> None:
     lock = Lock()
     OneLog(lock)
     assert await lock._take("x", "Ada", 1, TTL, []) == (1, 0)
+    assert await lock._take("x", "Bob", 2, TTL, []) is None
     ((*seen, _),) = await lock._in_the_way("x")
     assert await lock._renew("x", 1)
     assert await lock._take("x", "Bob", 2, TTL, [tuple(seen)]) is None
     ((*seen, _),) = await lock._in_the_way("x")
-    assert await lock._take("x", "Bob", 2, TTL, [tuple(seen)]) == (4, 0)
+    assert await lock._take("x", "Bob", 2, TTL, [tuple(seen)]) == (5, 0)
     assert not await lock._renew("x", 1)
 
 
@@ -303,7 +304,7 @@ async def test_a_client_keeps_its_lock_while_leaders_fail(
 async def test_names_of_crashed_holders_are_reclaimed(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_lock, "NAMES_MAX", 5)
+    monkeypatch.setattr(_places, "NAMES_MAX", 5)
     async with locks() as (cluster, lock):
         for number in range(4):
             await lock._take(f"left {number}", "", number, 5.0, [])

@@ -833,14 +833,14 @@ MUTANTS: Final = (
     Mutant(
         "lock-taken-over-too-early",
         "a partitioned holder continues while another process has the lock",
-        "objects/_lock.py",
-        "_EVICTION_FACTOR: Final = 1.25",
-        "_EVICTION_FACTOR: Final = 0.5",
+        "objects/_places.py",
+        "EVICTION_FACTOR: Final = 1.25",
+        "EVICTION_FACTOR: Final = 0.5",
     ),
     Mutant(
         "lock-taken-over-although-renewed",
         "a holder that renewed at the last moment loses the lock, and continues",
-        "objects/_lock.py",
+        "objects/_places.py",
         "if holder is not None and Holder(*holder).stamp == stamp:",
         "if holder is not None:",
     ),

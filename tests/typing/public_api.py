@@ -338,7 +338,8 @@ async def replicate(manager: trioraft.MultiRaftManager) -> None:
 async def take_turns(lock: Lock, semaphore: Semaphore, election: Election) -> None:
     async with lock.hold("printer", ttl=5.0, owner="Ada") as token:
         assert_type(token, int)
-    async with semaphore.hold() as grant:
+    assert_type(await lock.waiters("printer"), list[str])
+    async with semaphore.hold(timeout=0) as grant:
         assert_type(grant, Grant)
         assert_type(grant.place, int)
     async with election.lead("reports") as term:

@@ -181,12 +181,13 @@ class _Block:
         self._cancelling = 0
 
     async def enter(self) -> Any:
+        task = asyncio.current_task()
         try:
-            value = await self._gateway.call(partial(self._held.enter, self._gateway.bridge))
+            value = await self._gateway.call(partial(self._held.enter, self._gateway.bridge, task))
         except asyncio.CancelledError:
             self._gateway.bridge.post(self._held.abandon)
             raise
-        self._task = asyncio.current_task()
+        self._task = task
         if self._task is not None:
             self._cancelling = self._task.cancelling()
         if self._must_end:

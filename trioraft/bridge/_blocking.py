@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import math
+import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
@@ -25,6 +26,20 @@ B = TypeVar("B", bound=Blocking)
 
 _deadline: Final = ContextVar("trioraft.blocking.timeout", default=math.inf)
 """When the enclosing `timeout` blocks expire, on the clock of `time.monotonic`."""
+
+_identity: Final = ContextVar[tuple[object, object]](
+    "trioraft.blocking.caller", default=(None, None)
+)
+"""A thread, and the object that identifies it in this context."""
+
+
+def _caller() -> object:
+    """Identify the calling thread within its context. A web framework's pool thread may enter a
+    block for one request, and then serve another request in another context.
+    """
+    if _identity.get()[0] is not threading.current_thread():
+        _identity.set((threading.current_thread(), object()))
+    return _identity.get()[1]
 
 
 @contextmanager
@@ -111,7 +126,7 @@ class BlockingRemote(Remote):
         seconds = self._time_left()
         held = self._held = HostedContext(self._target, None)
         try:
-            return self._wait(partial(held.enter, self._bridge), seconds)
+            return self._wait(partial(held.enter, self._bridge, _caller()), seconds)
         except BaseException:
             self._held = None
             self._bridge.post(held.abandon)

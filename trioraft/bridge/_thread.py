@@ -30,6 +30,7 @@ import trio
 
 from .._errors import BusyError, OutcomeUnknownError, TransportError, explain
 from .._fairness import yielding_gil
+from .._tasks import act_for
 
 _log = logging.getLogger("trioraft.bridge")
 
@@ -411,9 +412,9 @@ class HostedContext:
         self._traceback: TracebackType | None = None
         self._error: BaseException | None = None
 
-    async def enter(self, bridge: Bridge) -> Any:
-        """Enter the context manager, and return its value."""
-        bridge.nursery.start_soon(self._run)
+    async def enter(self, bridge: Bridge, caller: object) -> Any:
+        """Enter the context manager for a task or thread, and return its value."""
+        bridge.nursery.start_soon(self._run, caller)
         try:
             await self._has_begun.wait()
         except trio.Cancelled:
@@ -465,7 +466,8 @@ class HostedContext:
         finally:
             del error  # avoid a reference cycle through the traceback
 
-    async def _run(self) -> None:
+    async def _run(self, caller: object) -> None:
+        act_for(caller)
         try:
             with self._scope:
                 async with self._manager as self._value:

@@ -2,7 +2,9 @@
 
 - `_map`: `Map`, with `_batches`, `_history` and `_watch`. `_sharded_map`: `ShardedMap`.
 - `_set` and `_counter`: `Set` and `Counter`.
-- `_lock`: `Lock`, `Semaphore` and `Election`, and the lease handling they share with `Queue`.
+- `_lock`: `Lock`, `Semaphore` and `Election`. Their state machine is in `_places` and `_lines`,
+  and the caller's side in `_acquiring`.
+- `_leases`: the lease handling that the locks share with `Queue`.
 - `_queue`: `Queue`. `_dispatch`: when its workers ask for a job.
 - `_database`: `ReplicatedDatabase`. The SQLite layer below it is in `_sqlite`.
 - `_values`: typed values, as in ``Map[Order]``.
@@ -46,13 +48,17 @@ from ..replicated import (
     unpack as unpack,
     upgrade_to as upgrade_to,
 )
+from ._acquiring import (
+    AcquireTimeoutError as AcquireTimeoutError,
+    Grant as Grant,
+    ReentryError as ReentryError,
+)
 from ._collections import Change as Change, ChangesLostError as ChangesLostError
 from ._counter import Counter as Counter
 from ._database import ReplicatedDatabase as ReplicatedDatabase, place_database as place_database
 from ._leases import LeaseLostError as LeaseLostError
 from ._lock import (
     Election as Election,
-    Grant as Grant,
     Lock as Lock,
     Semaphore as Semaphore,
 )

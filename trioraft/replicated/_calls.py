@@ -142,6 +142,10 @@ class Calls:
         self._fields_lock: trio.Lock | None = None
         self.parking: Parking | None = None
         """The parked queries of this replica. Most groups never have any."""
+        self.clock: Callable[[], float] | None = None
+        """The monotonic clock of this replica's event loop. It works in any thread."""
+        self.local: Any = None
+        """What a built-in type keeps on this replica only. It is not part of the state."""
         self._rounds: Rounds | None = None
         self.plain_calls: Final = Counter[str]()
         """How often `_mistakes` has checked each plain method."""

@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, ClassVar, Final, TypeVar, cast
 
+import trio
+
 from .._errors import BusyError, ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import GroupId, Index, NodeId
@@ -760,6 +762,8 @@ def join_group(machine: StateMachine, group: ObjectGroup) -> None:
     """Bind a replicated object to the group that serves its calls. Ignore other state machines."""
     if isinstance(machine, Replicated):
         machine._trioraft.group = group
+        if isinstance(group, LocalGroup):
+            machine._trioraft.clock = trio.lowlevel.current_clock().current_time
         # In a thread, a command may already be running when the first query is parked.
         if machine.blocking and isinstance(group, LocalGroup):
             group.parking()
