@@ -151,7 +151,7 @@ async def test_work_backs_off_exponentially(options: dict[str, float], delays: l
 
 
 def test_the_backoff_has_jitter_and_a_limit() -> None:
-    delays = {Job("a", None, 1000, 1, 1).backoff(1e8) for _ in range(20)}
+    delays = {Job("a", None, 1000, token, 1).backoff(1e8) for token in range(20)}
     assert len(delays) == 20
     assert 300 <= min(delays) < max(delays) <= 600
 

@@ -91,7 +91,6 @@ _FAN_OUT: Final = 2
 """How many workers per replica are woken by one that leaves due jobs behind."""
 
 _KEYS: Final = random.SystemRandom()
-_JITTER: Final = random.Random()
 
 # These are kept outside the objects, whose attributes are replicated state.
 _clocks: Final[WeakKeyDictionary[Calls, tuple[object, LogClock]]] = WeakKeyDictionary()
@@ -126,7 +125,8 @@ class Job(NamedTuple, Generic[V]):
         """
         check_seconds("first", first, 0, DELAY_MAX)
         check_seconds("limit", limit, 0, DELAY_MAX)
-        return min(first * 2.0 ** (self.attempt - 1), limit) * _JITTER.uniform(0.5, 1)
+        jitter = random.Random(self.token).uniform(0.5, 1)  # seeded, so that simulations replay
+        return min(first * 2.0 ** (self.attempt - 1), limit) * jitter
 
 
 class Record(NamedTuple):

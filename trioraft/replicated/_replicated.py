@@ -659,12 +659,16 @@ def _prefer_mixins(cls: type[Replicated]) -> None:
     """Keep methods that the library added to a released class from shadowing those of a user's
     mixin that comes later in the MRO.
     """
-    ours = [base for base in cls.__mro__ if "_trioraft_taken" in vars(base)]
-    for base in ours[:-1]:  # the last one is `Replicated`
-        for name in vars(base).keys() - vars(base)["_trioraft_taken"] - _OVERRIDABLE_OF_BASES:
-            first, *later = (each for each in cls.__mro__ if name in vars(each))
-            if not name.startswith("_") and first is base and later and later[0] not in ours:
-                setattr(cls, name, vars(later[0])[name])
+    ours = [base for base in cls.__mro__ if base.__module__.startswith("trioraft.")]
+    added = {name for base in ours for name, value in vars(base).items() if _is_of_library(value)}
+    bases = [base for base in ours if "_trioraft_taken" in vars(base)]
+    for base in bases[:-1]:  # the last one is `Replicated`
+        added |= vars(base).keys() - vars(base)["_trioraft_taken"] - _OVERRIDABLE_OF_BASES
+    for name in sorted(added):
+        owners = [each for each in cls.__mro__ if name in vars(each)]
+        theirs = [each for each in owners if each not in ours]
+        if not name.startswith("_") and theirs and owners[0] in ours:
+            setattr(cls, name, vars(theirs[0])[name])
 
 
 def _is_of_library(value: object) -> bool:
