@@ -5,5 +5,5 @@
 - ``systems`` starts the measured processes: ``process`` is a node or a Trio client, and
   ``asyncio_client`` is a client of trioraft, etcd or NATS. Both use ``timing``.
 
-The measured processes also run on earlier commits, so they use only the public API.
+The measured processes also run on earlier commits, so they must not import newer names.
 """

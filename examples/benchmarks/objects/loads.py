@@ -15,7 +15,7 @@ import attrs
 from benchmarks.child import Child
 from benchmarks.objects.process import BATCH_KEYS
 from benchmarks.objects.systems import Peer, Trioraft, call_all
-from benchmarks.throughput import Clients, Throughput
+from benchmarks.throughput import MANY_GROUPS, Clients, Throughput
 
 _SETTLE_SECONDS = 0.1
 _SETTLE_SECONDS_PER_WAITER = 0.0005
@@ -143,7 +143,7 @@ class Proposals:
 
     def __call__(self, system: Trioraft, seconds: float) -> float:
         cluster = Throughput(system.raw_nodes, None, seconds)
-        cluster.wait_leaders(self.clients.groups)
+        cluster.wait_leaders(range(1, MANY_GROUPS + 1))  # or elections would disturb the load
         figures, errors = cluster.measure_nodes(self.clients)
         system.errors += errors
         return figures.per_second

@@ -36,7 +36,7 @@ class FillableMap(Map):
     @trioraft.command
     def fill(self, start: int, end: int) -> None:
         for number in range(start, end):
-            self.put(key_of(number), b"%0128d" % number)
+            self._store(key_of(number), b"%0128d" % number, None)
 
 
 MAP, QUEUE, LOCK, LARGE_MAP = 1, 2, 3, 4
@@ -52,6 +52,7 @@ class Waiters:
         self._scope, self._stopped = trio.CancelScope(), trio.Event()
         self._holds = self._errors = 0
         self._delays: list[float] = []
+        self._version = 0
 
     async def library(self) -> str:
         """Return the file that trioraft was imported from."""
@@ -73,6 +74,8 @@ class Waiters:
         }[kind]
         self._scope, self._stopped = trio.CancelScope(), trio.Event()
         self._errors, self._delays = 0, []
+        if kind == "delay":  # the watcher must not miss a write, however late it starts
+            self._version = await self._open(MAP).version()
 
         async def repeat(number: int) -> None:
             while True:
@@ -122,7 +125,7 @@ class Waiters:
             self._holds += 1
 
     async def _time_changes(self, name: str, _number: int) -> None:
-        async for change in self._open(MAP).watch(name):
+        async for change in self._open(MAP).watch(name, self._version):
             self._delays.append(time.monotonic() - change.value)  # one clock for the whole host
 
 
