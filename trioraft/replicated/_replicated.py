@@ -276,6 +276,8 @@ class Replicated(StateMachine):
     async def wait_change(self, after: Index) -> Index:
         """Wait until an entry after index `after` is applied, and return the applied index.
 
+        Every entry wakes every caller. A query that raises `NotYet` is cheaper if many wait.
+
         From then on, the caller's ``stale`` queries see that state or a later one. To follow an
         object, call it in a loop, starting with 0:
 
