@@ -10,7 +10,7 @@ level  adds
 0      the behavior of releases that announce no level
 1      client session owners, quotas, and the current rules of `ReplicatedDatabase`
 2      typed values in calls, results and snapshots; logs that continue above a token floor
-3      waiting in line for locks, the backoff of queues, and writes of several keys of a map
+3      waiting in line for locks and jobs, `Queue.put_new`, and operations on several keys of a map
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.
