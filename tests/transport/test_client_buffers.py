@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 from trio.testing import lockstep_stream_pair, wait_all_tasks_blocked
 
@@ -48,3 +49,34 @@ async def test_a_client_that_does_not_read_holds_the_budget_until_it_is_closed(a
     assert (other.can_buffer(MIB), other.can_buffer(1000)) == (False, True)
     assert (await stalled.run()).kind == "write-timeout"
     assert (buffers.outgoing, other.can_buffer(MIB)) == (0, True)
+
+
+@pytest.mark.parametrize("at_once", [True, False])
+async def test_frames_stay_in_order_when_the_socket_takes_only_a_part(at_once):
+    ours, theirs = map(trio.SocketStream, trio.socket.socketpair())
+    link = CallLink(ours, frame_bytes_max=16 * MIB, read_timeout=30, write_timeout=30)
+    frames = [b"first", bytes(range(256)) * (16 << 10), b"second", b"third"]
+    received = bytearray()
+    with trio.fail_after(20):
+        async with theirs, trio.open_nursery() as nursery:
+            link.put(frames[0], at_once)
+            assert link.waiting_bytes == (0 if at_once else 5)
+            link.put(frames[1], at_once)
+            received += await theirs.receive_some() if at_once else b""  # makes room
+            link.put(frames[2], at_once)
+            nursery.start_soon(link.run)
+            received += await theirs.receive_some()
+            link.put(frames[3], at_once)
+            while len(received) < sum(map(len, frames)):
+                received += await theirs.receive_some()
+            nursery.cancel_scope.cancel()
+    assert received == b"".join(frames)
+
+
+async def test_a_frame_for_a_broken_socket_ends_the_connection():
+    ours, theirs = map(trio.SocketStream, trio.socket.socketpair())
+    link = CallLink(ours, frame_bytes_max=MIB, read_timeout=30, write_timeout=30)
+    await theirs.aclose()
+    link.put(b"frame", at_once=True)
+    with trio.fail_after(20):
+        assert (await link.run()).kind == "broken"

@@ -271,6 +271,8 @@ class Connection:
         self._replies: dict[int, Reply] = {}
         """The receivers of pending responses, by request number."""
         self._newest = 0
+        self._is_alone = False
+        """Whether no other request was in flight when the newest one was sent."""
         self.ended: Final = trio.Event()
 
     async def call(self, method: str, *arguments: Any) -> Any:
@@ -369,7 +371,9 @@ class Connection:
             text = f"the request is {size} bytes, but node {self.node_id} accepts at most"
             raise EntryTooLargeError(f"{text} {link.frame_bytes_max}")
         self._newest += 1
-        link.put(frame)
+        # The first request of a burst is also alone, but should be sent with the others.
+        was_alone, self._is_alone = self._is_alone, not self._replies
+        link.put(frame, was_alone and self._is_alone)
         self._replies[self._newest] = reply
 
     async def run(self, ping_interval: float) -> None:

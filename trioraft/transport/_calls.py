@@ -62,6 +62,7 @@ from ..wire import (
 )
 from ._config import RpcServerConfig
 from ._contract import Caller, Service
+from ._tcp import quick_receive, quick_send
 from ._tls import TlsError
 
 logger = logging.getLogger("trioraft.transport")
@@ -74,6 +75,7 @@ _FRAMES_PER_CHECKPOINT: Final = 256
 """
 _TASKS_PER_CHECKPOINT: Final = 32
 """Request tasks started between checkpoints, approximately."""
+_QUERY: Final = RequestKind.QUERY  # looking up an enum member is slow
 _PING_BODY: Final = PING[FRAME_HEADER_SIZE:]
 _PONG_BODY: Final = PONG[FRAME_HEADER_SIZE:]
 _ALLOWANCE: Final = 64 << 10
@@ -119,6 +121,7 @@ class CallLink:
         self.frame_bytes_max: Final = frame_bytes_max
         """The largest body in both directions."""
         self._stream = stream
+        self._receive_some, self._send_some = quick_receive(stream), quick_send(stream)
         self._frames = FrameReader(frame_bytes_max)
         self._taken = 0  # frames since the last checkpoint of `receive`
         self._read_timeout, self._write_timeout = read_timeout, write_timeout
@@ -175,9 +178,15 @@ class CallLink:
 
     # Writing.
 
-    def put(self, frame: bytes) -> None:
-        """Queue a frame. It is dropped if the connection ends first."""
-        if self.end is None:
+    def put(self, frame: bytes, at_once: bool = False) -> None:
+        """Queue a frame. It is dropped if the connection ends first.
+
+        Args:
+            at_once: no other frame is expected soon, so do not wait for the writer to batch it.
+        """
+        if at_once and not self._size and self.end is None:
+            frame = frame[self._send_some(frame) :]
+        if frame and self.end is None:
             self._queue.append(frame)
             self._size += len(frame)
             self._buffers.outgoing += len(frame)
@@ -208,10 +217,11 @@ class CallLink:
             await self._wakeup.wait()
             while self._queue:
                 data = self._take()
-                with trio.move_on_after(self._write_timeout) as scope:
-                    await self._stream.send_all(data)
-                if scope.cancelled_caught:
-                    raise TransportError("write-timeout", None, "the other end does not read")
+                if (sent := self._send_some(data)) < len(data):
+                    with trio.move_on_after(self._write_timeout) as scope:
+                        await self._stream.send_all(memoryview(data)[sent:] if sent else data)
+                    if scope.cancelled_caught:
+                        raise TransportError("write-timeout", None, "the other end does not read")
                 self._size -= len(data)
                 self._buffers.outgoing -= len(data)
                 self._drained.set()
@@ -219,6 +229,10 @@ class CallLink:
     def _take(self) -> bytes:
         """Remove and return the frames for one write."""
         queue = self._queue
+        if self._size <= _QUEUE_BYTES:
+            data = b"".join(queue)
+            queue.clear()
+            return data
         frames = [queue.popleft()]
         size = len(frames[0])
         while queue and size + len(queue[0]) <= _QUEUE_BYTES:
@@ -274,7 +288,7 @@ class CallLink:
     async def _fill(self) -> bool:
         """Read from the stream once. Return False if it has ended between two frames."""
         with trio.move_on_after(self._read_timeout) as scope:
-            data = await self._stream.receive_some(_RECEIVE_BYTES)
+            data = await self._receive_some(_RECEIVE_BYTES)
         if scope.cancelled_caught:
             text = f"no data from the other end for {self._read_timeout:g} s"
             raise TransportError("read-timeout", None, text)
@@ -430,7 +444,7 @@ class InboundCalls:
             return
         self._load(1, size)
         reply = _Reply(self, request.number, size)
-        if request.kind is RequestKind.QUERY:
+        if request.kind is _QUERY:
             self._queries[request.number] = reply
         self._service.ask(self._caller, request, reply)
 
@@ -438,7 +452,7 @@ class InboundCalls:
         """Send the result of a request that was `size` bytes long."""
         self._queries.pop(number, None)
         try:
-            frame = encode_call(Answer(number, result))
+            frame = encode_call(tuple.__new__(Answer, (number, result)))
             self._check_size(frame, "the result")
             if self._link.waiting_bytes > self._config.client_bytes_max // self._share:
                 raise OutcomeUnknownError(
@@ -449,7 +463,7 @@ class InboundCalls:
             self.send_error(number, size, error)
             return
         self._load(-1, -size)
-        self._link.put(frame)
+        self._link.put(frame, not self._own.requests)
 
     def send_error(self, number: int, size: int, error: Exception) -> None:
         """Send an error response."""
@@ -460,8 +474,11 @@ class InboundCalls:
         self._link.put(encode_call(Failure(number, error)))
 
     def _load(self, requests: int, size: int) -> None:
-        self._own.add(requests, size)
-        self._total.add(requests, size)
+        own, total = self._own, self._total  # `Load.add`, inlined
+        own.requests += requests
+        own.size += size
+        total.requests += requests
+        total.size += size
 
     def _note_number(self, number: int) -> None:
         if number <= self._newest:

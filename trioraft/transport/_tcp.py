@@ -263,6 +263,23 @@ def quick_receive(
     return receive_some
 
 
+def quick_send(stream: trio.abc.SendStream) -> Callable[[bytes], int]:
+    """Return a function that sends what a plain socket accepts at once, and returns the number of
+    bytes. Pass the rest to `send_all`, which also reports any error.
+    """
+    if type(stream) is not trio.SocketStream or not hasattr(stream.socket, "_sock"):
+        return lambda _: 0
+    carrier: socket.socket = stream.socket._sock
+
+    def send_some(data: bytes) -> int:
+        try:
+            return carrier.send(data)
+        except OSError:
+            return 0
+
+    return send_some
+
+
 async def open_tcp(address: Address, *, nodelay: bool, keepalive: bool) -> trio.SocketStream:
     """Connect over TCP. A host name is resolved on every call, and its IP addresses are tried in
     order.
