@@ -71,6 +71,7 @@ RETRY_SECONDS: Final = 1.0
 _PACE_UNKNOWN: Final = 0.001
 
 _COMMAND: Final = EntryKind.COMMAND  # needed per entry, and an enum lookup is slow
+_SESSION: Final = EntryKind.SESSION
 
 _new: Final = tuple.__new__
 """Creates a named tuple in half the time of calling its class."""
@@ -524,7 +525,7 @@ class Applier:
     def _apply(self, entry: Entry) -> Result:
         if entry.kind is _COMMAND:
             return self._run_command(entry, entry.payload)
-        if entry.kind is EntryKind.SESSION:
+        if entry.kind is _SESSION:
             if is_of_renumbering(entry.payload):
                 return self._apply_renumbering(entry)
             level = self._sessions.level

@@ -60,6 +60,7 @@ from ._levels import Levels
 # Aliases for the per-command path: looking up an enum member is slow.
 COMMAND: Final = RequestKind.COMMAND
 _QUERY: Final = RequestKind.QUERY
+_READ_INDEX: Final = RequestKind.READ_INDEX
 _ENTRY_KINDS: Final = {COMMAND: EntryKind.COMMAND, RequestKind.SESSION: EntryKind.SESSION}
 
 LEADER_WAIT_TIMEOUTS: Final = 2
@@ -229,17 +230,16 @@ class Requests:
 
     def _put_other(self, kind: RequestKind, payload: bytes, token: Token) -> None:
         """Queue a request other than a proposal."""
-        match kind:
-            case RequestKind.READ_INDEX:
-                self._put_read(token)
-            case RequestKind.QUERY:
-                question = Question(decode_value(payload), token, self._applier.queries.ask)
-                when_left(token, question.abandon)
-                self._put_read(question)
-            case RequestKind.CHANGE_MEMBERS:
-                self._put_request(self._change(decode_value(payload), token))
-            case RequestKind.TRANSFER:
-                self._put_request(TransferLeadership(token, _node_or_none(decode_value(payload))))
+        if kind == _READ_INDEX:
+            self._put_read(token)
+        elif kind == _QUERY:
+            question = Question(decode_value(payload), token, self._applier.queries.ask)
+            when_left(token, question.abandon)
+            self._put_read(question)
+        elif kind == RequestKind.CHANGE_MEMBERS:
+            self._put_request(self._change(decode_value(payload), token))
+        elif kind == RequestKind.TRANSFER:
+            self._put_request(TransferLeadership(token, _node_or_none(decode_value(payload))))
 
     def _put_read(self, token: Token) -> None:
         if not self._inbox.put_read(token):

@@ -37,7 +37,7 @@ from ..group import Parking, ReadLevel
 from ..sessions import LoopGuard, Session
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
 from ._limits import limits_at
-from ._methods import UPGRADE, Body, Call, Command, Query, fields_in_code
+from ._methods import UPGRADE, Body, Call, Command, Query, fields_in_code, has_typed
 from ._results import (
     Outcome,
     copy_or_encode,
@@ -53,7 +53,7 @@ from ._results import (
     open_answer,
     version_of,
 )
-from ._typed import TYPED_LEVEL, MismatchError, is_typed
+from ._typed import TYPED_LEVEL, MismatchError
 from ._values import pack
 from ._waiting import NotYet, Rounds
 
@@ -283,7 +283,7 @@ class Calls:
                 f"{text} version {method.newest}: call upgrade() when all nodes run this code."
                 " Nothing is in the log"
             )
-        if any(map(is_typed, call.arguments.values())):
+        if has_typed(call.arguments):
             await self._admit(group, call, method.body.name)
         answer = await self.carry_out(group, call)
         while call.version < method.newest and is_unknown(answer):
@@ -293,7 +293,7 @@ class Calls:
             if newer is None or newer.version == call.version:
                 break
             call = newer
-            if any(map(is_typed, call.arguments.values())):
+            if has_typed(call.arguments):
                 await self._admit(group, call, method.body.name)
             answer = await self.carry_out(group, call)
         declared, body = self._machine.declared_errors, method.bodies[call.version]
@@ -449,7 +449,7 @@ class Calls:
         arguments = method.body.pack(args, kwargs)
         if method.feature_level > self.level:
             await self.require_level(group, method.feature_level, method.body.name)
-        if self.level < TYPED_LEVEL and any(map(is_typed, arguments.values())):
+        if self.level < TYPED_LEVEL and has_typed(arguments):
             await self.require_level(group, TYPED_LEVEL, method.body.name, " with typed arguments")
         try:
             answer = await self.read(group, [method.name, arguments], method.level)

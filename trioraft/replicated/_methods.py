@@ -468,6 +468,12 @@ class Call(NamedTuple):
     arguments: dict[str, Any]
 
 
+def has_typed(arguments: dict[str, Any]) -> bool:
+    """Whether any packed argument has typed parts."""
+    values = arguments.values()
+    return list in map(type, values) and any(map(is_typed, values))  # most calls have no list
+
+
 class CallCodec:
     """Encodes calls, the only commands in the log of a replicated object."""
 

@@ -39,6 +39,7 @@ from ._methods import (
     Method,
     Query,
     fields_in_code,
+    has_typed,
 )
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
 from ._mistakes import stub_class, watch_plain_methods
@@ -54,7 +55,7 @@ from ._state import (
     unpack_attributes,
     write_attributes,
 )
-from ._typed import TYPED_LEVEL, is_typed
+from ._typed import TYPED_LEVEL
 from ._unknown import unknown_attributes
 from ._upgrade import FORCE, check_code_versions, upgrade_to
 from ._values import SortedDict
@@ -850,7 +851,8 @@ def check_call(
     """
     call = CallCodec().decode(command)
     is_fields = call.name == UPGRADE and FIELDS in call.arguments
-    if is_fields or any(map(is_typed, call.arguments.values())):
+    is_typed_call = has_typed(call.arguments)
+    if is_fields or is_typed_call:
         _check_level(machine, TYPED_LEVEL)
     if is_fields and records_fields(machine, call) and call.arguments[EXTEND] is False:
         return None
@@ -875,7 +877,7 @@ def check_call(
             f"version {call.version} of {type(machine).__name__} is not in use yet on the"
             " contacted node"
         )
-    if (unused := first_unused(call.arguments, machine._trioraft.fields)) is not None:
+    if is_typed_call and (unused := first_unused(call.arguments, machine._trioraft.fields)):
         raise BusyError(f"{unused} is not in use yet on the contacted node")
     method = machine._trioraft_methods[call.name]
     _check_level(machine, method.feature_level)

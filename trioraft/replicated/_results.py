@@ -73,6 +73,9 @@ class Copied(NamedTuple):
 Outcome: TypeAlias = bytes | Copied
 """What a query returned or raised."""
 
+_RESULT_HEAD: Final = encode_value([_Kind.RESULT, None]).removesuffix(encode_value(None))
+"""The bytes before an encoded return value."""
+
 _ADDRESS: Final = re.compile(r"\b0x[0-9a-fA-F]{6,}")
 """Matches a memory address in a default `repr`, which differs between replicas."""
 
@@ -115,6 +118,8 @@ def encode_result(
         body: supplies the annotation for a typed value. None rejects such a value.
     """
     try:
+        if is_scalar(value):  # the encoder is much slower for a list
+            return _RESULT_HEAD + encode_value(value)
         return encode_value(_pack_result(value, method, depth_max, body))
     except WireError as error:
         if not is_result(error, is_process_local_error):  # from the function of a registered type

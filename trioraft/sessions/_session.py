@@ -253,7 +253,7 @@ class Session:
         self._in_flight.discard(sequence)
         self._reproposed.discard(sequence)
         self._maybe_logged.discard(sequence)
-        if self._waiting:
+        if self._waiting.present:
             self._wake_window()
 
     def _give_up(self, sequence: int) -> None:
