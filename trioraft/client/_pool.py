@@ -115,12 +115,12 @@ class ConnectionPool(abc.ABC):
 
     async def run(self) -> None:
         """Host the connection tasks until cancelled."""
-        try:
-            async with trio.open_nursery() as self._nursery:
-                self._is_running.set()
+        async with trio.open_nursery() as self._nursery:
+            self._is_running.set()
+            try:
                 await self._maintain()
-        finally:
-            self._nursery = None
+            finally:
+                self._nursery = None  # before it closes, after which `start_soon` would raise
 
     async def _maintain(self) -> None:
         await trio.sleep_forever()
