@@ -267,6 +267,7 @@ def test_both_paths_report_the_same_error(make: Any, bad: Any, is_alone: bool) -
 def test_the_deepest_values_take_the_fast_path() -> None:
     rows = [nested(STORED_DEPTH_MAX - 1)] * 16
     assert encode_items(rows) == b"".join(map(exact, rows))
+    assert encode_items([[row] for row in rows]) is None
 
 
 def test_a_view_has_encoded_records_only_for_a_file() -> None:
