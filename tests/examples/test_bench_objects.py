@@ -46,7 +46,7 @@ def test_rounds_alternate_and_the_table_shows_medians(
     rate = Row("put", "/s", load(9000, 1000, 900, 2000, 1, 5000), 1.5)
     cost = Row("write", "ms", load(4, 60, 60, 4, 4, 60), 1.5, OWN, load(*[2] * 6))
     batch = Row("batch", "/s", load(6000, 6000, 6000), 5, base=rate.load)
-    peer = Row("client", "/s", load(*[7] * 6), 1, "etcd", peers=("etcd",))
+    peer = Row("client", "/s", load(*[7] * 6), 1, "etcd", others=(BEFORE, "etcd"))
     result = run(monkeypatch, tmp_path, rate, cost, batch, peer)
     assert scenario.table(result).splitlines()[2:6] == [
         "| put | 2,000/s | 1,000/s | 2.00× before | at least 1.5× |",
@@ -78,12 +78,12 @@ def test_a_tiny_run(
     name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(scenario, "ROUNDS", 1)
-    for constant, value in (("MANY", 20), ("PROCESSES", 2), ("KEYS", 3000)):
+    for constant, value in (("MANY", 20), ("PROCESSES", 2), ("KEYS", 25_000)):
         monkeypatch.setattr(rows, constant, value)
     arguments = ["--scenario", "objects", "--rows", name, "--before", "HEAD", "--seconds", "1"]
     assert cli.main([*arguments, "--json", "--data-dir", str(tmp_path)]) == 0
     result = json.loads(capsys.readouterr().out)
     assert result["left_out"] == []
-    assert len(result["rows"]) == len(rows.sections()[name])
-    for row in result["rows"]:
-        assert min(*row["figures"][OWN], *row["figures"][BEFORE]) > 0
+    for row, measured in zip(rows.sections()[name], result["rows"], strict=True):
+        assert set(measured["figures"]) == {OWN, *row.others} - set(scenario.PEERS)
+        assert min(map(min, measured["figures"].values())) > 0

@@ -20,6 +20,8 @@ from benchmarks.throughput import MANY_GROUPS, Clients, Throughput
 _SETTLE_SECONDS = 0.1
 _SETTLE_SECONDS_PER_WAITER = 0.0005
 """The time for new waiters to make their first calls, which are not measured."""
+_WARM_UP_HOLDS = 3
+_POLL_SECONDS = 0.05
 _IDLE_SECONDS, _IDLE_TICKS, _IDLE_TRIES = 0.25, 5, 120
 
 
@@ -75,6 +77,7 @@ class WithWaiters:
                 rate = _holds_per_second(homes, seconds)
             else:
                 operation = "put" if self.kind == "write" else "job"
+                leader.call("measure", operation=operation, tasks=1, seconds=0)  # warm-up
                 result = leader.call("measure", operation=operation, tasks=1, seconds=seconds)
                 rate = result["per_second"]
         return 1000 / rate
@@ -82,7 +85,13 @@ class WithWaiters:
 
 def _holds_per_second(homes: Sequence[Child], seconds: float) -> float:
     """Count for `seconds`, or for a multiple of it if there was no hold."""
-    first, rate = call_all(homes, "holds"), 0.0
+    # The first holds compete with the other waiters' first calls.
+    first = call_all(homes, "holds")
+    warm = sum(holds for holds, _ in first) + _WARM_UP_HOLDS
+    while sum(holds for holds, _ in first) < warm:
+        time.sleep(_POLL_SECONDS)
+        first = call_all(homes, "holds")
+    rate = 0.0
     while not rate:
         time.sleep(seconds)
         pairs = zip(first, call_all(homes, "holds"), strict=True)

@@ -6,6 +6,7 @@ import argparse
 import gc
 import json
 import logging
+import math
 import time
 from collections.abc import Callable
 from functools import cache
@@ -21,7 +22,9 @@ from benchmarks.objects.timing import VALUE, Operation, Timing, key_of
 from trioraft.objects import Lock, Map, Queue
 
 BATCH_KEYS = 100
-_FILL_KEYS = 2_000
+_FILL_KEYS = 5_000
+_HISTORY_KEYS = 20_000
+"""More changes than a map keeps for watchers."""
 _RETRY_SECONDS = 0.05
 _PAUSE_SECONDS = 0.127
 """Longer than a heartbeat interval, and not a multiple of it. After a shorter pause, the next write
@@ -34,9 +37,14 @@ class FillableMap(Map):
     """A map that generates its own keys, which is much faster than sending them."""
 
     @trioraft.command
-    def fill(self, start: int, end: int) -> None:
+    def fill(self, start: int, end: int, total: int) -> None:
         for number in range(start, end):
-            self._store(key_of(number), b"%0128d" % number, None)
+            key, value = key_of(number), b"%0128d" % number
+            if number >= total - _HISTORY_KEYS:
+                self._store(key, value, None)
+            else:  # the change history costs most of the time, and would drop this key again
+                self._version += 1
+                self._items[key] = value, self._version, math.inf
 
 
 MAP, QUEUE, LOCK, LARGE_MAP = 1, 2, 3, 4
@@ -186,7 +194,7 @@ class Member(Waiters):
     async def fill(self, keys: int) -> int:
         """Fill the large map; return its size."""
         for start in range(0, keys, _FILL_KEYS):
-            await self._open(LARGE_MAP).fill(start, min(start + _FILL_KEYS, keys))
+            await self._open(LARGE_MAP).fill(start, min(start + _FILL_KEYS, keys), keys)
         return await self._open(LARGE_MAP).count()
 
     async def snapshot(self) -> float:

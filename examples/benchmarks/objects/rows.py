@@ -28,11 +28,12 @@ class Row:
     """The system whose figure is the divisor. For `OWN`, that is the figure of `base`."""
     base: Load | None = None
     """The load of the divisor, if it differs."""
-    peers: tuple[str, ...] = ()
+    others: tuple[str, ...] = (BEFORE,)
+    """The other systems that are measured, if they are available."""
 
     def loads(self, system: str) -> tuple[Load, ...]:
         """Return the loads in a system's cell."""
-        if system not in (OWN, BEFORE, *self.peers):
+        if system not in (OWN, *self.others):
             return ()
         if self.base is not None and self.against == OWN:
             return self.load, self.base
@@ -42,7 +43,7 @@ class Row:
         """Return the row's figures by system, and its ratio if both figures were measured."""
         figures = {
             system: [medians[system, load] for load in self.loads(system)]
-            for system in (OWN, BEFORE, *self.peers)
+            for system in (OWN, *self.others)
             if all((system, load) in medians for load in self.loads(system))
         }
         ratio = is_reached = None
@@ -62,13 +63,16 @@ class Row:
 
 def _waiter_rows(processes: int) -> Iterator[Row]:
     where = f"in {processes} clients" if processes else "on the leader"
+    # No target refers to the earlier commit, and its clients would add over a minute.
+    others = () if processes else (BEFORE,)
     for kind, text, waiters in (
         ("write", "write", "watchers"),
         ("job", "job", "workers"),
         ("hold", "lock hold", "waiters"),
     ):
         many, few = (WithWaiters(kind, count, processes) for count in (MANY, FEW))
-        yield Row(f"{text} with {MANY:,} / {FEW} {waiters} {where}", "ms", many, 1.5, OWN, few)
+        label = f"{text} with {MANY:,} / {FEW} {waiters} {where}"
+        yield Row(label, "ms", many, 1.5, OWN, few, others)
 
 
 def sections() -> dict[str, list[Row]]:
@@ -77,7 +81,7 @@ def sections() -> dict[str, list[Row]]:
 
     def client(text: str, load: Calls, target: float, peers: tuple[str, ...] = both) -> Row:
         unit = "/s" if load.figure == "per_second" else "ms"
-        return Row(f"asyncio client: {text}", unit, load, target, "etcd", peers=peers)
+        return Row(f"asyncio client: {text}", unit, load, target, "etcd", others=(BEFORE, *peers))
 
     def delay(watcher: Literal["follower", "client"]) -> Row:
         text = f"write until a watcher sees it on a {watcher} / the leader"
