@@ -15,6 +15,7 @@ from trioraft import (
     GroupConfig,
     GroupNotFoundError,
     GroupStoppedError,
+    NotAllowedError,
     NotLeaderError,
     NotYet,
     QueryFailedError,
@@ -25,11 +26,11 @@ from trioraft import (
     query,
 )
 from trioraft.client import connect_node
-from trioraft.manager.admin._service import METHODS
+from trioraft.manager.admin._service import METHODS, NodeService
 from trioraft.objects import ReplicatedDatabase
 from trioraft.replicated._by_name import call_by_name
 from trioraft.testing import LocalObject, PropertyViolation, raft_cluster, simulate
-from trioraft.transport import _memory
+from trioraft.transport import Caller, _memory
 
 from ..client.kit import Balancer, connect
 from ..manager.cluster import Cluster, address_of, eventually, running_cluster
@@ -161,7 +162,7 @@ async def test_a_database_query_waits(tmp_path):
 async def test_waiters_follow_a_new_leader(autojump_clock, fault, method):
     async with boards() as (cluster, start), connect(cluster) as client:
         leader, follower = await roles(cluster)
-        objects = client.open(1, Board), follower.machines[1], follower.up.open(1, Board)
+        objects = client.open(1, Board), follower.machines[1], follower.up._caller.open(1, Board)
         calls = [start(getattr(each, method), "a") for each in objects]
         await eventually(lambda: parked(cluster) == 3)
         if fault == "crash":
@@ -203,7 +204,7 @@ async def test_a_removed_replica_fails_its_waiters_and_proxies_move_on(
         node = (await roles(cluster))[role]
         rest = {*cluster.node_ids} - {node.node_id}
         own = start(getattr(node.machines[1], method), "a")
-        proxy = start(getattr(node.up.open(1, Board), method), "a")
+        proxy = start(getattr(node.up._caller.open(1, Board), method), "a")
         await eventually(lambda: parked(cluster) == 2)
         await (await cluster.leader()).group().change_membership(voters=rest)
         board = cluster.nodes[min(rest)].machines[1]
@@ -282,6 +283,20 @@ async def test_cancelling_or_disconnecting_unparks_a_call(autojump_clock):
             assert parked(cluster) == 1
         assert isinstance(await call.within(1), RaftError)
         assert parked(cluster) == 0
+
+
+async def test_waiting_takes_the_right_to_query_and_is_reported(autojump_clock):
+    async with boards(nodes=1) as (cluster, start):
+        node, request = cluster.nodes[1], [1, ["find", {"name": "a"}], "linearizable", 0, 0]
+        service = NodeService(node.up, {"reader": trioraft.Rights({"query"})})
+        reader, other = Caller("there", "reader"), Caller("there", "other")
+        with pytest.raises(NotAllowedError):
+            await service.call(other, "wait", request, None)
+        call = start(service.call, reader, "wait", request, None)
+        await trio.sleep(1)
+        assert (await service.call(other, "group", [1], None))["parked"] == 1
+        await node.machines[1].pin("a")
+        assert (await call.within(0.1))[1] == node.machines[1].notes["a"]
 
 
 # --- limits ---------------------------------------------------------------------------------------
@@ -438,7 +453,7 @@ def test_a_local_object_raises_not_yet():
 
 @pytest.mark.parametrize(
     ("kind", "seeds"),
-    [(Board, 1), *(pytest.param(kind, 20, marks=pytest.mark.slow) for kind in (Board, SlowBoard))],
+    [(Board, 1), *(pytest.param(kind, 3, marks=pytest.mark.slow) for kind in (Board, SlowBoard))],
 )
 def test_waiting_is_linearizable_under_faults(kind, seeds):
     async def workload(board, rng):

@@ -294,8 +294,16 @@ class Shelf(trioraft.Replicated):
     @trioraft.command
     def put(self, title: str, *, pages: int = 0) -> int:
         self.books[title] = (pages, b"")
-        assert_type(self.context, trioraft.ApplyContext)
-        return self.context.index
+        assert_type(self.context, trioraft.CommandContext)
+        context: trioraft.ApplyContext = self.context
+        self.context.notify(title)
+        return context.index
+
+    @trioraft.query
+    def pages_of(self, title: str) -> int:
+        if title not in self.books:
+            raise trioraft.NotYet(title, timeout=5)
+        return self.books[title][0]
 
     @trioraft.command(version=2)
     def burn(self, title: str, reason: str = "") -> bool:

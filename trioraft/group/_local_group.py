@@ -125,7 +125,7 @@ class LocalGroup:
         if attempt is None and driver.core.is_removed:
             await pause(driver.host)
             text = f"node {driver.host.node_id} was removed from group {self.id}"
-            raise NotLeaderError(None, f"{text}: call the object through manager.open() instead")
+            raise NotLeaderError(None, f"{text}: wait on a member, or through a client")
         is_overdue = attempt is not None and attempt.is_overdue and QUIET not in arguments
         if is_overdue and name not in parking.overdue:
             parking.overdue[name] = (
