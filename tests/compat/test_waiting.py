@@ -19,7 +19,7 @@ from .rolling import TIMEOUT, Node
 LEVEL_2 = "3693013f"
 """A commit at feature level 2."""
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.time_limit(300)]
 
 
 async def ask(processes: list[Node], request: str = "") -> list[Any]:

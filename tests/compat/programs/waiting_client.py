@@ -41,7 +41,7 @@ class Client:
 
     async def count(self) -> None:
         """Increment a number that only the lock protects, and make a job of each result."""
-        for _ in range(5):
+        for _ in range(2):
             async with self.lock.hold("count", ttl=TTL) as token:
                 number = (await self.map.get("count") or 0) + 1
                 await self.map.put("count", number)

@@ -38,7 +38,7 @@ async def main(node_id: int, directory: str, addresses: dict[int, str]) -> None:
         server=tr.RpcServerConfig(bind_addr=addresses[node_id]),
         addresses=addresses,
         # Followers that were away need a snapshot, from a leader of either release.
-        group_config=tr.GroupConfig(snapshot_entries=15, keep_entries=2),
+        group_config=tr.GroupConfig(snapshot_entries=10, keep_entries=2),
     ) as manager:
         groups = [
             await manager.add_group(group_id, kind(), members=addresses)
