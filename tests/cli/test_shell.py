@@ -340,6 +340,7 @@ def test_lock_excludes_others_and_forwards_signals(nodes: Nodes, tmp_path: Path)
     script = "trap 'exit 7' TERM; echo held; read _"
     with nodes.start("lock", "b", "--", "sh", "-c", script) as holder:
         assert holder.stdout.readline() == b"held\n"
+        assert nodes.run("lock", "b", "--timeout=0", "--", "true").code == 124
         assert nodes.run("lock", "b", "--timeout=0.5", "--", "touch", tmp_path / "x").code == 124
         assert not (tmp_path / "x").exists()
         holder.terminate()

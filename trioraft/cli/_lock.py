@@ -6,7 +6,6 @@ quarter of `ttl` later. The command gets half of that margin to exit, and is the
 
 from __future__ import annotations
 
-import math
 import sys
 from argparse import Namespace
 from typing import Final
@@ -14,7 +13,7 @@ from typing import Final
 import trio
 
 from .._errors import ConfigError, RaftError
-from ..objects import LeaseLostError, Lock
+from ..objects import AcquireTimeoutError, LeaseLostError, Lock
 from ._arguments import timeout, utf8
 from ._client import TIMEOUT, open_object
 from ._connect import with_advice
@@ -35,20 +34,26 @@ _PATIENCE_MIN: Final = 3.0
 
 async def run(options: Namespace) -> int:
     words, token, status = _command_of(options), None, None
-    waiting = trio.CancelScope(relative_deadline=options.timeout or math.inf)
     try:
-        seconds = min(TIMEOUT, max(options.timeout or TIMEOUT, _PATIENCE_MIN))
-        async with open_object(options, Lock, seconds=seconds, default=DEFAULT_LOCKS) as lock:
-            with waiting:
-                async with lock.hold(options.name, ttl=options.ttl, owner=options.owner) as token:
-                    await trio.lowlevel.checkpoint()  # do not start the command if it is too late
-                    waiting.deadline = math.inf
-                    status = await run_command(
-                        words,
-                        {TOKEN_VARIABLE: str(token)},
-                        grace=options.ttl * _GRACE_SHARE,
-                        stdout=sys.stderr.fileno() if options.json else None,
-                    )
+        seconds = TIMEOUT
+        if options.timeout is not None:
+            seconds = min(TIMEOUT, max(options.timeout, _PATIENCE_MIN))
+        async with (
+            open_object(options, Lock, seconds=seconds, default=DEFAULT_LOCKS) as lock,
+            lock.hold(
+                options.name, ttl=options.ttl, owner=options.owner, timeout=options.timeout
+            ) as token,
+        ):
+            await trio.lowlevel.checkpoint()  # do not start the command if it is too late
+            status = await run_command(
+                words,
+                {TOKEN_VARIABLE: str(token)},
+                grace=options.ttl * _GRACE_SHARE,
+                stdout=sys.stderr.fileno() if options.json else None,
+            )
+    except AcquireTimeoutError as error:
+        print_error(str(error))
+        outcome, code = "timeout", EXIT_BUSY
     except LeaseLostError as error:
         ending = "was stopped" if status is None else "has exited"
         print_error(f"{error}. The command {ending}", error)
@@ -60,9 +65,7 @@ async def run(options: Namespace) -> int:
         print_error(with_advice(error), error)
         outcome, code = "failed", EXIT_FAILED
     else:
-        if status is None:
-            print_error(f"lock {options.name!r} was not acquired within {options.timeout:g} s")
-        outcome, code = ("timeout", EXIT_BUSY) if status is None else ("finished", status)
+        outcome, code = "finished", status
     document = {"name": options.name, "outcome": outcome, "token": token, "status": status}
     return finish(options, document, [], code)
 
@@ -96,9 +99,9 @@ def add_commands(commands: Commands) -> None:
     )
     parser.add_argument(
         "--timeout",
-        type=timeout,
+        type=_wait,
         metavar="SECONDS",
-        help="the longest wait for the lock (default: as long as the cluster responds)",
+        help="the longest wait for the lock, or 0 (default: as long as the cluster responds)",
     )
     parser.add_argument(
         "--owner", type=utf8, default="", help="the holder's label (default: host and process id)"
@@ -107,3 +110,7 @@ def add_commands(commands: Commands) -> None:
 
 def _ttl(text: str) -> float:
     return timeout(text, shortest=1)
+
+
+def _wait(text: str) -> float:
+    return timeout(text, shortest=0)
