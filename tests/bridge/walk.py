@@ -259,6 +259,7 @@ async def map_(mode, users):
         break
     assert changes.position == 3
     changes = users.watch("b")
+    assert await changes.start() == changes.position == 3
     assert await users.put_many({"a": 1, "b": 2}) == 5
     assert await anext(changes) == objects.Change(5, "b", 2)
     assert await users.write_if({"a": 4}, {"c": 3}, delete=["a"]) == 7

@@ -147,13 +147,11 @@ async def scan(options: Namespace) -> int:
 
 async def watch(options: Namespace) -> int:
     async with _open(options) as store, beside(_notice_closed_pipe):
-        after = options.after
-        if after is None:
-            with bounded(options.timeout):
-                after = await store.version()
+        changes = store.watch(options.prefix, options.after)
+        with bounded(options.timeout):
+            after = await changes.start()
         if sys.stderr.isatty():
             print_stderr(f"watching after version {after}; Ctrl-C stops")
-        changes = store.watch(options.prefix, after)
         for _ in range(options.limit) if options.limit else count_from():
             change = await _next_change(store, changes, options.timeout)
             event = "delete" if change.value is None else "put"

@@ -121,7 +121,7 @@ class Watch(Generic[V]):
             group = calls.check("watch")
             if not calls.level:
                 await group.insist(group.read_barrier)
-            # The leader answers a stale read at once, so a write that follows cannot overtake it.
+            # A stale read needs no quorum, so a write that follows rarely overtakes it.
             if calls.level >= LEVEL and not isinstance(group, LocalGroup):
                 self._after = await self._ask("version", {})
             if self._after is None:
