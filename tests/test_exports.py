@@ -250,4 +250,6 @@ def test_each_error_derives_from_raft_error() -> None:
         if inspect.isclass(value := getattr(trioraft, name)) and issubclass(value, BaseException)
     ]
     assert errors
-    assert [error for error in errors if not issubclass(error, trioraft.RaftError)] == []
+    # `NotYet` is a signal that users raise, which their `except RaftError` must not catch.
+    others = [error for error in errors if not issubclass(error, trioraft.RaftError)]
+    assert others == [trioraft.NotYet]

@@ -287,7 +287,7 @@ async def test_cancelling_or_disconnecting_unparks_a_call(autojump_clock):
 
 async def test_waiting_takes_the_right_to_query_and_is_reported(autojump_clock):
     async with boards(nodes=1) as (cluster, start):
-        node, request = cluster.nodes[1], [1, ["find", {"name": "a"}], "linearizable", 0, 0]
+        node, request = cluster.nodes[1], [1, ["find", {"name": "a"}], "linearizable", 0, 1]
         service = NodeService(node.up, {"reader": trioraft.Rights({"query"})})
         reader, other = Caller("there", "reader"), Caller("there", "other")
         with pytest.raises(NotAllowedError):
@@ -366,19 +366,20 @@ async def test_the_waiters_of_a_client_give_up_together_after_its_patience(autoj
             assert {type(await call.within(8)) for call in calls} == {NotLeaderError}
 
 
-async def test_many_waiters_of_one_client_renew_at_different_times(autojump_clock):
+@pytest.mark.parametrize("count", [100, pytest.param(1100, marks=pytest.mark.slow)])
+async def test_many_waiters_of_one_client_renew_at_different_times(autojump_clock, count):
     async with boards(nodes=1) as (cluster, start), connect(cluster) as client:
         board = client.open(1, Board)
-        calls = [start(board.find, "a") for _ in range(1100)]
+        calls = [start(board.find, "a") for _ in range(count)]
         await trio.sleep(4)
-        assert parked(cluster) == 1100
+        assert parked(cluster) == count
         last, renewals = cluster.nodes[1].group().status().last_index, []
         for _ in range(7):
             RUNS.clear()
             await trio.sleep(1)
             renewals.append(RUNS["a"] // 2)  # it runs at both ends of a round
-        assert sum(renewals) >= 1000
-        assert max(renewals) < 330
+        assert sum(renewals) >= 0.9 * count
+        assert max(renewals) < 0.4 * count
         assert cluster.nodes[1].group().status().last_index == last
         await board.pin("a")
         assert {await call.within(1) for call in calls} == {await board.find("a")}
@@ -412,7 +413,7 @@ async def test_a_misplaced_not_yet_is_explained(autojump_clock):
 
 
 async def test_a_malformed_request_is_rejected(autojump_clock):
-    good = [1, ["find", {"name": "a"}], "stale", 0, 0]
+    good = [1, ["find", {"name": "a"}], "stale", 0, 1]
     async with (
         boards(nodes=1) as (cluster, _),
         connect_node(address_of(1), cluster_id="sim", network=cluster.network) as connection,

@@ -81,7 +81,7 @@ class Desk:
         await trio.lowlevel.checkpoint()
         return value
 
-    async def wait(self, key: Any) -> Any:
+    async def block(self, key: Any) -> Any:
         await self.gates.setdefault(key, trio.Event()).wait()
         return key
 
@@ -144,7 +144,7 @@ async def test_responses_arrive_in_any_order(autojump_clock: object, office: Off
     answers: list[Any] = []
 
     async def ask(key: int) -> None:
-        answers.append(await connection.call("wait", key))
+        answers.append(await connection.call("block", key))
 
     async with calling() as connection, trio.open_nursery() as nursery:
         assert connection.node_id == 1
@@ -163,7 +163,7 @@ async def test_an_error_ends_its_own_call_only(
     autojump_clock: object, office: Office, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with calling() as connection, trio.open_nursery() as nursery:
-        nursery.start_soon(connection.call, "wait", "x")
+        nursery.start_soon(connection.call, "block", "x")
         with pytest.raises(ChangeRefusedError, match="who is that") as caught:
             await connection.call("refuse")
         assert caught.value.kind == "unknown_node"
@@ -181,7 +181,7 @@ async def test_an_error_ends_its_own_call_only(
 async def test_a_cancelled_call_ends_its_work(autojump_clock: object, office: Office) -> None:
     async with calling() as connection:
         with trio.move_on_after(1):
-            await connection.call("wait", "x")
+            await connection.call("block", "x")
         await wait_all_tasks_blocked()
         assert office.desk.cancelled == ["x"]
         assert office.server._client_load.requests == 0
@@ -191,7 +191,7 @@ async def test_a_cancelled_call_ends_its_work(autojump_clock: object, office: Of
 async def test_response_may_race_with_cancellation(autojump_clock: object, office: Office) -> None:
     async with calling() as connection:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(connection.call, "wait", "x")
+            nursery.start_soon(connection.call, "block", "x")
             await wait_all_tasks_blocked()
             # The response is in flight when the caller is cancelled.
             office.desk.gates["x"].set()
@@ -207,7 +207,7 @@ async def test_the_node_ends_its_work_when_the_caller_is_gone(
     async def program() -> None:
         async with calling() as connection, trio.open_nursery() as calls:
             for key in range(3):
-                calls.start_soon(connection.call, "wait", key)
+                calls.start_soon(connection.call, "block", key)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(program)
@@ -245,7 +245,7 @@ async def test_a_lost_connection_fails_the_calls_at_once(
 
     async def ask() -> None:
         with pytest.raises(OutcomeUnknownError, match="was closed while the request") as caught:
-            await connection.call("wait", 1)
+            await connection.call("block", 1)
         errors.append(caught.value)
 
     async with calling() as connection, trio.open_nursery() as nursery:
@@ -274,7 +274,7 @@ async def test_unresponsive_node_counts_as_lost(autojump_clock: object, office: 
         begun = trio.current_time()
         lose_what_is_sent(office.ends[0][1])
         with pytest.raises(OutcomeUnknownError, match="no data from the other end for 30 s"):
-            await connection.call("wait", 1)
+            await connection.call("block", 1)
         assert trio.current_time() - begun <= 40
 
 
@@ -328,7 +328,7 @@ async def test_one_client_gets_at_most_a_quarter_of_the_request_slots(
 ) -> None:
     async with calling() as one, calling() as two, trio.open_nursery() as nursery:
         for key in range(4):
-            nursery.start_soon(one.call, "wait", key)
+            nursery.start_soon(one.call, "block", key)
         await wait_all_tasks_blocked()
         with pytest.raises(BusyError, match="this client has 4 requests in flight at node 1"):
             await one.call("echo", 1)
@@ -345,7 +345,7 @@ async def test_all_callers_together_are_bounded(autojump_clock: object, office: 
         async with trio.open_nursery() as nursery:
             for number, caller in enumerate(others):
                 for key in range(4):
-                    nursery.start_soon(caller.call, "wait", f"{number} {key}")
+                    nursery.start_soon(caller.call, "block", f"{number} {key}")
             await wait_all_tasks_blocked()
             with pytest.raises(BusyError, match="clients have 16 requests in flight at node 1"):
                 await last.call("echo", 1)
@@ -356,7 +356,7 @@ async def test_bytes_in_flight_are_bounded(autojump_clock: object, office: Offic
     async with calling() as connection, trio.open_nursery() as nursery:
         # A single request may exceed the client's share.
         assert len(await connection.call("echo", bytes(400_000))) == 400_000
-        nursery.start_soon(connection.call, "wait", bytes(200_000))
+        nursery.start_soon(connection.call, "block", bytes(200_000))
         await wait_all_tasks_blocked()
         with pytest.raises(BusyError, match=r"this client has 2000\d\d bytes in flight"):
             await connection.call("echo", bytes(100_000))
@@ -452,7 +452,7 @@ async def raw(office: Office, **fields: Any) -> Any:
         ([encode_frame([b"what?"])], "the body ends inside its header"),
         ([encode_call(Answer(1, 1))], "a client must not send responses"),
         ([encode_call(Request(2, "echo", [1]))] * 2, "request 2 follows request 2"),
-        ([encode_call(Request(1, "wait", [1]))[:-1]], "in the middle of a frame"),
+        ([encode_call(Request(1, "block", [1]))[:-1]], "in the middle of a frame"),
     ],
     ids=["length", "head", "answer", "number", "cut"],
 )
@@ -494,7 +494,7 @@ async def test_silent_client_is_disconnected(autojump_clock: object, office: Off
 @pytest.mark.parametrize(
     "make, count, most",
     [
-        (lambda n: Request(n, "wait", [n]), 1000, 500),
+        (lambda n: Request(n, "block", [n]), 1000, 500),
         (lambda n: Ask(n, GroupKey(1), RequestKind.QUERY, b""), 6000, 4000),
     ],
     ids=["calls", "asks"],

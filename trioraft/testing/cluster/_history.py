@@ -164,9 +164,12 @@ class History:
         self._time = trio.lowlevel.current_clock().current_time
 
         def run_and_note(
-            body: Body, arguments: dict[str, Any], context: ApplyContext | None, *rest: bool
+            body: Body,
+            arguments: dict[str, Any],
+            context: ApplyContext | None,
+            is_local: bool = False,
         ) -> Any:
-            answer = run(body, arguments, context, *rest)
+            answer = run(body, arguments, context, is_local)
             if context is not None:
                 self._note(node_id, Call(*bodies[body], arguments), comparable(answer), context)
             return answer
