@@ -160,6 +160,13 @@ def stack(session: nox.Session) -> None:
 
 
 @nox.session
+def models(session: nox.Session) -> None:
+    """Check Lock, Queue and Map against sequential models under faults, for many seeds."""
+    install(session, "test")
+    session.run("python", "-m", "tests.tools.models", *session.posargs)
+
+
+@nox.session
 def lint(session: nox.Session) -> None:
     """Check style, formatting, misuse of Trio, and spelling."""
     install(session, "lint", project=False)

@@ -197,3 +197,26 @@ async def test_a_subclass_keeps_its_own_put_new() -> None:
     OneLog(mails := Mails())
     assert await mails.put_new("ada") == "ADA"
     assert Mixed().put_new() == TypedMixed().put_new() == "mine"
+
+
+async def test_a_worker_joins_the_line_when_the_feature_level_rises(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with monkeypatch.context() as old:
+        old.setattr("trioraft._features.FEATURE_LEVEL", 2)
+        async with raft_cluster(Queue) as cluster:
+            async with workers([cluster.object] * 2) as times:
+                await cluster.object.put("x", delay=1.0)
+                await trio.sleep(1.5)
+                assert len(times) == 1
+                old.undo()
+                for node in cluster.node_ids:
+                    await cluster.crash(node)
+                    await cluster.start(node)
+                await trio.sleep(12)
+                await cluster.object.put("y")
+                await trio.sleep(0.1)
+                assert len(times) == 2
+            names = [entry.call.name for entry in cluster.history.applied.values()]
+            assert "_take" in names
+            assert names[-1] == "trioraft._trioraft_take"

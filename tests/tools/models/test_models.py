@@ -1,0 +1,96 @@
+"""Runs the models on the built-in types, and on variants with planted bugs."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
+
+import pytest
+import trio
+
+from trioraft import command
+from trioraft.group import Parking
+from trioraft.objects import AcquireTimeoutError, Lock, Map, Queue
+from trioraft.testing import PropertyViolation
+
+from . import queues
+from .run import main, run_seed
+
+
+@pytest.mark.parametrize(
+    "model, event",
+    [("lock", "pairs of waiters served in order"), ("queue", "jobs"), ("map", "watches resumed")],
+)
+def test_a_history_fits_the_model(model: str, event: str) -> None:
+    totals = run_seed(model, 1)
+    assert totals["faults"]
+    assert totals[event]
+
+
+@pytest.mark.slow
+def test_the_command_prints_totals(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--model", "lock", "--first", "2", "--seeds", "2", "--jobs", "2"]) == 0
+    assert "lock: 2 of 2 seeds passed" in capsys.readouterr().out
+
+
+class PollingLock(Lock):
+    """Whoever asks first after a release gets the lock."""
+
+    @asynccontextmanager
+    async def hold(self, *, timeout: float | None, **options: Any) -> AsyncIterator[int]:
+        while True:
+            try:
+                async with super().hold(timeout=0, **options) as token:
+                    yield token
+                    return
+            except AcquireTimeoutError:
+                if timeout is not None:
+                    raise
+            await trio.sleep(0.5)
+
+
+class TwoStepMap(Map[int]):
+    """Compares in one call, and writes in another."""
+
+    async def write_if(self, expected: dict[str, int], put: Any, delete: Any) -> int | None:
+        if await super().write_if(expected) is None:
+            return None
+        await trio.sleep(0.3)
+        return await super().write_if({}, put, delete)
+
+
+class ForgetfulQueue(Queue[int]):
+    @command
+    def done(self, key: int) -> None:
+        self._remove(self._find(key))
+
+
+def run_until_found(model: str, make: Callable[[], Any] | None = None) -> None:
+    for seed in range(1, 6):
+        run_seed(model, seed, make)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "model, make, name",
+    [
+        ("lock", PollingLock, "first come, first served"),
+        ("map", TwoStepMap, "linearizability"),
+        ("queue", partial(ForgetfulQueue, attempts=queues.ATTEMPTS), "queue results"),
+    ],
+)
+def test_a_planted_bug_is_found(model: str, make: Callable[[], Any], name: str) -> None:
+    with pytest.raises(PropertyViolation) as caught:
+        run_until_found(model, make)
+    assert caught.value.name == name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", ["queue", "map"])
+def test_a_lost_notification_is_found(model: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Parking, "notify", lambda *_: None)
+    with pytest.raises(PropertyViolation) as caught:
+        run_until_found(model)
+    assert caught.value.name in {"wake-ups", "liveness"}
