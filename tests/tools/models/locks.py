@@ -96,6 +96,10 @@ class Workload:
             pass
 
     def was_connected(self, process: Process, began: float, ended: float) -> bool:
+        # One lost message stalls its call for seconds, while later queries succeed.
+        losses = [each for each in self.world.cluster.incidents if each.kind == "lossy-network"]
+        if any(each.began < ended and began < each.ended for each in losses):
+            return False
         times = self.contacts[process]
         after = next((time for time in times if time >= ended), math.inf)
         between = [began, *(time for time in times if began < time < ended), after]
@@ -139,7 +143,9 @@ def check(workload: Workload, places: int) -> None:
             f"{visit} overtook {waiting}",
         )
         totals["pairs of waiters served in order"] += sum(
-            other.in_line < visit.called < other.entered <= now for other in served
+            other.in_line < visit.called < other.entered <= now
+            and workload.was_connected(other.process, other.called, other.entered)
+            for other in served
         )
     totals["grants"] += len(served)
     totals["waits given up"] += len(workload.visits) - len(served)
