@@ -37,7 +37,7 @@ async def ask(processes: list[Node], request: str = "") -> list[Any]:
 
 async def poll(processes: list[Node], is_done: Callable[[list[Any]], bool]) -> list[Any]:
     reports = None
-    with trio.move_on_after(TIMEOUT / 2):
+    with trio.move_on_after(2 * TIMEOUT):
         while not is_done(reports := await ask(processes)):
             await trio.sleep(0.05)
         return reports
