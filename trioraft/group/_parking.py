@@ -172,7 +172,7 @@ class Parking:
                     self._subscribe(parked, condition)
                     if attempt.applied_index < applied_index():
                         continue
-                await self._sleep(parked, condition.timeout)
+                await self._sleep(parked, condition)
                 if parked.condition is not None and condition[2:] == (None, None):
                     parked.unnotified_at = applied_index()
                 self._wake(parked, self._applied_mark)  # does nothing if it was notified
@@ -181,8 +181,8 @@ class Parking:
             self._unsubscribe(parked)
             self._leave_line(parked)
 
-    async def _sleep(self, parked: _Parked, timeout: float | None) -> None:
-        deadline = min(parked.end, parked.due)
+    async def _sleep(self, parked: _Parked, condition: Condition) -> None:
+        deadline, timeout = min(parked.end, parked.due), condition.timeout
         if timeout is not None and (parked.line is None or self._first(parked.line) is parked):
             deadline = min(deadline, trio.current_time() + max(timeout, _TIMEOUT_MIN))
         with trio.CancelScope(deadline=deadline) as parked.scope:
