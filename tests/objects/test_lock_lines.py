@@ -26,6 +26,7 @@ from trioraft.objects import (
     calls_of,
 )
 from trioraft.objects._acquiring import _Request
+from trioraft.testing import raft_cluster
 
 from .kit import NodeKilledError, ObjectCluster
 from .test_lock import locks
@@ -255,6 +256,12 @@ async def test_callers_beyond_the_limit_of_tickets_still_get_the_lock(
             await trio.sleep(0.2)
             assert len(await lock.waiters()) == 2
         assert len(order) == 6
+
+
+async def test_an_eviction_passes_the_checks_of_the_test_cluster() -> None:
+    async with raft_cluster(Lock) as cluster:
+        assert await cluster.object._take("", "dead", 1, 1.0, [])
+        assert await is_free(cluster.object, timeout=2)
 
 
 async def test_a_subclass_keeps_its_own_name_waiters() -> None:

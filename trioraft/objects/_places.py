@@ -31,7 +31,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice, takewhile
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from .._errors import check_whole
 from ..replicated import NotYet, checked, command, of_library, query
@@ -79,6 +79,9 @@ _check_owner: Final = partial(check_text, "an owner")
 
 class _Places(WithLines):
     """The state machine behind `Lock`, `Semaphore` and `Election`: names with slots."""
+
+    _trioraft_timed: ClassVar = frozenset({"_in_the_way", "trioraft._trioraft_turn"})
+    """The queries that depend on a replica's `Ages`, so that a test kit cannot replay them."""
 
     def __init__(self, places: int) -> None:
         check_whole("places", places, 1, PLACES_MAX)

@@ -204,6 +204,8 @@ class History:
 
         async def query(group: Any, question: list[Any], level: ReadLevel) -> Outcome:
             name, arguments = question
+            if name in getattr(type(machine), "_trioraft_timed", ()):
+                return await read(group, question, level)
             asked = RecordedCall(name, arguments, self._now(), level=level)
             return await self._note_answer(asked, read(group, question, level))
 
