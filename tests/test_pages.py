@@ -338,7 +338,12 @@ async def test_builtin_types(
             beside=put,
         )
         assert "admin/bob" in capsys.readouterr().out
-        assert names["copy"].keys() == {"admin/bob"}
+        assert names["copy"] == {
+        "ada": {"name": "Ada"},
+        "admin/bob": 0,
+        "question/1": {"text": "Who is there?"},
+        "rob": {"name": "Bob"},
+    }
         assert await names["store"].get("ada") == {"name": "Ada"}
         assert ({"to": "ada@example.com"},) in done
         assert [what[1] for what in done if len(what) == 2] == ["a page"] * 2
