@@ -233,7 +233,8 @@ async def typed_values(node, place, first):
     assert (await anext(orders.watch(after=0))).value == order
     await orders.put_many({"b": order})
     assert await orders.get_many(["b"]) == {"b": order}
-    await jobs.put(order)
+    await jobs.put(order, id="a")
+    assert await jobs.put_new(order, id="a") is None
     async with jobs.work() as job:
         assert job.body == order
     assert await jobs.dead_letters() == []

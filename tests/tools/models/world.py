@@ -96,7 +96,11 @@ class World:
             addresses = [f"node-{node}:1" for node in self.cluster.node_ids]
             with trio.CancelScope(shield=True):  # `end` cancels the program before its connections
                 async with connect(
-                    addresses, cluster_id="test", network=self.cluster.network, patience=120
+                    addresses,
+                    cluster_id="test",
+                    network=self.cluster.network,
+                    patience=120,
+                    wait=120,
                 ) as client:
                     process.object = client.open(1, self._kind)
                     with process.scope:
