@@ -23,20 +23,27 @@ def current_caller() -> object:
     return caller if stand_in is task else task  # child tasks inherit the variable
 
 
+async def _run_within(scope: trio.CancelScope, task: Callable[[], Awaitable[None]]) -> None:
+    with scope:
+        await task()
+
+
 @asynccontextmanager
 async def beside(task: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
     """Run `task` in the background and cancel it when the block exits. An exception from the block
     propagates unwrapped, not as an exception group.
     """
     error: BaseException | None = None
+    # NB: cancelling the nursery instead would build and split an exception group for each block.
+    scope = trio.CancelScope()
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(task)
+            nursery.start_soon(_run_within, scope, task)
             try:
                 yield
             except BaseException as raised:  # noqa: BLE001, ASYNC103  # re-raised below, outside of the nursery
                 error = raised
-            nursery.cancel_scope.cancel()
+            scope.cancel()
     except BaseExceptionGroup as group:
         # Ctrl-C may have hit the task, in which case the block was only cancelled.
         failure: BaseException | None = group.split(trio.Cancelled)[1]
