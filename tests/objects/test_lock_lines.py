@@ -129,13 +129,16 @@ async def test_dead_waiters_cost_one_period_and_live_ones_keep_their_order(
     order: list[str] = []
     async with locks() as (cluster, _), trio.open_nursery() as nursery:
         lock = cluster.object(3)
+        for node_id in (1, 2, 3):
+            assert await is_free(cluster.object(node_id))  # opens the session
         if not holder_dies:
             nursery.start_soon(use, lock, "holder", [], 1.0)
             await trio.sleep(0.1)
         async with dying(cluster, 20):
             for number in range(10):
                 nursery.start_soon(use, cluster.object(2 + number % 2), str(number), order)
-                await trio.sleep(0.03)
+                while str(number) not in await lock.waiters():
+                    await trio.sleep(0.01)
         before = await entries(cluster)
         await trio.sleep(1.25 * TTL)
         assert order, "the first live waiter has the lock"
@@ -180,15 +183,14 @@ async def test_a_jump_of_the_wall_clock_frees_nothing(monkeypatch: pytest.Monkey
         def now(self) -> float:
             return self.context.time
 
-    async with locks(Dated) as (cluster, lock), trio.open_nursery() as nursery:
-        async with lock.hold(ttl=60):
-            nursery.start_soon(use, cluster.object(3), "waiter", order := [])
-            before = await lock.now()
-            monkeypatch.setattr(NodeClock, "follow_wall_clock", jump)
-            await trio.sleep(2)
-            assert await lock.now() > before + 10**5
-            assert not await is_free(cluster.object(2))
-            assert (order, await lock.waiters()) == ([], ["waiter"])
+    async with locks(Dated) as (cluster, lock), trio.open_nursery() as nursery, lock.hold(ttl=60):
+        nursery.start_soon(use, cluster.object(3), "waiter", order := [])
+        before = await lock.now()
+        monkeypatch.setattr(NodeClock, "follow_wall_clock", jump)
+        await trio.sleep(2)
+        assert await lock.now() > before + 10**5
+        assert not await is_free(cluster.object(2))
+        assert (order, await lock.waiters()) == ([], ["waiter"])
 
 
 async def test_ages_start_again_when_a_snapshot_is_restored() -> None:
@@ -208,6 +210,7 @@ async def test_ages_start_again_when_a_snapshot_is_restored() -> None:
 
 async def test_a_timeout_limits_the_wait_but_not_the_block() -> None:
     async with locks() as (cluster, lock), cluster.object(2).hold(timeout=0.5):
+        assert not await is_free(lock)  # opens the session
         for timeout in (0, 0.5, 3):
             began = trio.current_time()
             with pytest.raises(AcquireTimeoutError, match=f"within {timeout} s: others hold it"):
