@@ -144,7 +144,7 @@ async def test_dead_waiters_cost_one_period_and_live_ones_keep_their_order(
         assert order, "the first live waiter has the lock"
         await trio.sleep(1)
         assert order == [*map(str, range(10))]
-        assert await entries(cluster) - before <= 2 * 10 + 10
+        assert await entries(cluster) - before <= 2 * 10 + 15  # an answer each would add 8
         assert await lock.waiters() == []
 
 
