@@ -7,6 +7,7 @@ import pytest
 
 import trioraft.blocking
 from trioraft import RaftError
+from trioraft.objects import Map, Watch
 
 from ..replicated.test_waiting import Board
 from .test_node import node
@@ -59,3 +60,27 @@ def test_an_asyncio_call_waits_is_cancelled_and_ends_with_its_client(served):
 
     asyncio.run(asyncio.wait_for(main(), 20))
     until_parked(0)
+
+
+def test_a_cancelled_iteration_does_not_advance_a_watch(monkeypatch):
+    wait_for_page = Watch._wait_for_page
+
+    async def main():
+        async def cancel_on_arrival(watch):
+            await wait_for_page(watch)
+            if watch._ready and not taking.done():
+                taking.get_loop().call_soon_threadsafe(taking.cancel)
+
+        monkeypatch.setattr(Watch, "_wait_for_page", cancel_on_arrival)
+        async with trioraft.open_manager(**node()) as manager:
+            await manager.add_group(1, Map(), members={1})
+            store = manager.open(1, Map)
+            await store.put_many({"a": 1, "b": 2})
+            watch = store.watch(after=0)
+            taking = asyncio.ensure_future(anext(watch))
+            await asyncio.wait([taking])
+            assert taking.cancelled()
+            assert watch.position == await watch.start() == 0
+            assert (await anext(watch), watch.position) == ((1, "a", 1), 1)
+
+    asyncio.run(asyncio.wait_for(main(), 20))

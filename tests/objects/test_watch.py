@@ -11,6 +11,7 @@ import trio
 from tests.objects.test_map import changes_of
 from tests.replicated.kit import OneLog, through_bytes
 from trioraft import NotLeaderError
+from trioraft.client._group import RemoteGroup
 from trioraft.objects import ChangesLostError, Map, _history, calls_of
 from trioraft.testing import raft_cluster
 
@@ -136,3 +137,24 @@ async def test_a_member_that_is_cut_off_reports_it(is_leader: bool) -> None:
             await other.put("a", 1)
         cluster.network.heal_all()
         assert await anext(lonely) == (2, "a", 1)
+
+
+@pytest.mark.parametrize("outage", [0, 12])
+async def test_a_client_does_not_overtake_its_own_watch(
+    monkeypatch: pytest.MonkeyPatch, outage: float
+) -> None:
+    wait = RemoteGroup.wait
+
+    async def slow_wait(*arguments: Any) -> bytes | None:
+        await trio.sleep(0.1 + outage)
+        return await wait(*arguments)
+
+    monkeypatch.setattr(RemoteGroup, "wait", slow_wait)
+    async with raft_cluster(Map, nodes=1) as cluster:
+        store = cluster.object
+        await store.put("a", 0)
+        watch = store.watch()
+        await store.put("a", 1)
+        assert await watch.start() == 1
+        assert await anext(watch) == (2, "a", 1)
+        assert not calls_of(store).prior_reads

@@ -274,9 +274,7 @@ class AsyncioRemote(Remote):
         return self._begin_items()
 
     async def __anext__(self) -> Any:
-        item = await self._gateway.call(self._take_item())
-        self._number += 1
-        return self._wrap(item)
+        return self._deliver(await self._gateway.call(self._take_item()))
 
     @classmethod
     def _additions(cls, kind: type) -> dict[str, Any]:

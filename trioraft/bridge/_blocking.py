@@ -161,8 +161,7 @@ class BlockingRemote(Remote):
             item = self._wait(self._take_item(), _check_deadline())
         except StopAsyncIteration:
             raise StopIteration from None
-        self._number += 1
-        return self._wrap(item)
+        return self._deliver(item)
 
     def _trioraft_adapt(self, store: ShardedMap[Any]) -> None:
         """Make the methods of a `ShardedMap` block, because this proxy is one of its shards."""

@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Final, NoReturn, Self, TypeVar, cast
 
 import attrs
 
+from ..objects import Watch
 from ..replicated import Method, Replicated
 from ._thread import Bridge, HostedIterator
 
@@ -151,9 +152,20 @@ class Remote:
         """Return a function that fetches the next item. After a cancelled fetch, it returns the
         same item again.
         """
+        if isinstance(self._target, Watch):
+            return self._target._fill
         if self._items is None:
             self._begin_items()
         return partial(cast(HostedIterator, self._items).take, self._number)
+
+    def _deliver(self, item: Any) -> Any:
+        """Return the item whose fetch has succeeded. A watch advances only now, so that its
+        `position` never includes a change that the caller has not received.
+        """
+        if isinstance(self._target, Watch):
+            return self._target._pop()
+        self._number += 1
+        return self._wrap(item)
 
     def __del__(self) -> None:
         if self._items is not None:

@@ -406,7 +406,8 @@ class Map(WithQuota, Generic[V]):
         Args:
             prefix: report only keys with this prefix.
             after: start after this version. With None, the watch starts at about the time of this
-                call. Await `Watch.start` if it must not miss a change that follows immediately.
+                call, and before later writes through this object. Await `Watch.start` if it must
+                not miss another caller's change that follows immediately.
 
         Iterating raises:
 

@@ -63,7 +63,10 @@ class Watch(Generic[V]):
         have been returned. While the iterator waits, it also advances over the changes of other
         keys, at least every 10 seconds. None until a watch without `after` has started.
         """
-        return self._ready[0][0] - 1 if self._ready else self._after
+        try:
+            return self._ready[0][0] - 1  # NB: `_pop` may run in another thread
+        except IndexError:
+            return self._after
 
     async def start(self) -> int:
         """Fix the starting point, and return `position`. The watch reports every change that is
@@ -88,6 +91,11 @@ class Watch(Generic[V]):
 
         *Cancellation:* no change is lost: the next call returns it.
         """
+        await self._fill()
+        return self._pop()
+
+    async def _fill(self) -> None:
+        """Wait until a change is ready."""
         if not self._has_begun:
             await self._with_leader(self._begin)
         while not self._ready:
@@ -95,6 +103,11 @@ class Watch(Generic[V]):
                 await self._wait_for_page()
             else:
                 await self._poll()
+
+    def _pop(self) -> Change[V]:
+        """Consume a change that is ready. The bridge calls this in the caller's own thread, where
+        no cancellation can come between this and the delivery.
+        """
         return Change(*self._ready.popleft())
 
     # --- the starting point -----------------------------------------------------------------------
@@ -110,23 +123,28 @@ class Watch(Generic[V]):
             return
         with suppress(RuntimeError):  # called outside the event loop
             calls.group.home.check()
-            trio.lowlevel.spawn_system_task(self._ask_origin, asked := trio.Event())
-            self._asked = asked
+            task = trio.lowlevel.spawn_system_task(self._ask_origin, asked := trio.Event())
+            self._asked = calls.prior_reads[task] = asked
 
     async def _ask_origin(self, asked: trio.Event) -> None:
-        """Read the map's version in the background. After a failure, `_begin` reads it."""
+        """Read the map's version in the background, ahead of this object's later commands. After a
+        failure, `_begin` reads it.
+        """
         calls = self._map._trioraft
+        # A client's calls end after its `patience`.
+        timeout = LEADER_TIMEOUT if isinstance(calls.group, LocalGroup) else math.inf
         # NB: an exception in a system task would end the program.
-        with trio.move_on_after(LEADER_TIMEOUT), suppress(Exception):
+        with trio.move_on_after(timeout), suppress(Exception):
             group = calls.check("watch")
             if not calls.level:
                 await group.insist(group.read_barrier)
-            # A stale read needs no quorum, so a write that follows rarely overtakes it.
+            # A stale read needs no quorum, so the writes of others rarely overtake it.
             if calls.level >= LEVEL and not isinstance(group, LocalGroup):
                 self._after = await self._ask("version", {})
             if self._after is None:
                 self._after = await self._map.version()
             self._has_begun = True
+        del calls.prior_reads[trio.lowlevel.current_task()]
         asked.set()
 
     async def _begin(self) -> None:
@@ -227,8 +245,8 @@ class TypedWatch(Watch[V]):
         super().__init__(watched, prefix, after)
         self._values = values
 
-    async def __anext__(self) -> Change[V]:
-        version, key, plain = await super().__anext__()
+    def _pop(self) -> Change[V]:
+        version, key, plain = super()._pop()
         if plain is None:
             return Change(version, key, None)
         advice = f"To go on after this change, iterate again, or call watch(after={version})"

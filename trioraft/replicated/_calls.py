@@ -147,6 +147,8 @@ class Calls:
         self.local: Any = None
         """What a built-in type keeps on this replica only. It is not part of the state."""
         self._rounds: Rounds | None = None
+        self.prior_reads: Final[dict[trio.lowlevel.Task, trio.Event]] = {}
+        """Background reads that later commands must not overtake. Each sets its event at its end."""
         self.plain_calls: Final = Counter[str]()
         """How often `_mistakes` has checked each plain method."""
 
@@ -403,6 +405,9 @@ class Calls:
         All commands of this object share one session. If it has expired, commands that are known
         not to be in the log are retried in a new one.
         """
+        if self.prior_reads and trio.lowlevel.current_task() not in self.prior_reads:
+            for ended in [*self.prior_reads.values()]:
+                await ended.wait()
         while True:  # noqa: ASYNC913  # `propose` is a checkpoint
             if self._session is None:
                 self._session = group.begin_session()
