@@ -148,7 +148,7 @@ class Calls:
         """What a built-in type keeps on this replica only. It is not part of the state."""
         self._rounds: Rounds | None = None
         self.prior_reads: Final[dict[trio.lowlevel.Task, trio.Event]] = {}
-        """Background reads that later commands must not overtake. Each sets its event at its end."""
+        """Background reads that later commands must not overtake, each with its completion."""
         self.plain_calls: Final = Counter[str]()
         """How often `_mistakes` has checked each plain method."""
 
