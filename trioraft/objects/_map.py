@@ -52,9 +52,6 @@ EXPIRED_MAX: Final = 50
 _MISSING: Final[tuple[Any, int, float]] = (None, 0, -math.inf)
 """An item that counts as expired."""
 
-_ADDED: Final = ("put_many", "write_if", "get_many", "find_many")
-"""The methods that a mixin of a released program may already have."""
-
 
 class Map(WithQuota, Generic[V]):
     """A key-value store, sorted by key. Keys are non-empty strings, and values are any serializable
@@ -77,14 +74,8 @@ class Map(WithQuota, Generic[V]):
 
     declared_errors: ClassVar[tuple[type[Exception], ...]] = (ChangesLostError, ConfigError)
     _trioraft_counted = ("_items",)
+    _trioraft_added = ("put_many", "write_if", "get_many", "find_many")
     _trioraft_evicted: Summary | None = None
-
-    def __init_subclass__(cls, **arguments: Any) -> None:
-        for name in _ADDED:
-            first, *later = (vars(each)[name] for each in cls.__mro__ if name in vars(each))
-            if later and first is vars(Map)[name]:
-                setattr(cls, name, later[0])
-        super().__init_subclass__(**arguments)
 
     if not TYPE_CHECKING:
 

@@ -660,10 +660,11 @@ def _find_methods(cls: type[Replicated]) -> dict[str, Command[..., Any] | Query[
 
 def _prefer_mixins(cls: type[Replicated]) -> None:
     """Keep methods that the library added to a released class from shadowing those of a user's
-    mixin that comes later in the MRO.
+    mixin that comes later in the MRO. A built-in type lists its plain ones in `_trioraft_added`.
     """
     ours = [base for base in cls.__mro__ if base.__module__.startswith("trioraft.")]
     added = {name for base in ours for name, value in vars(base).items() if _is_of_library(value)}
+    added.update(*(vars(base).get("_trioraft_added", ()) for base in ours))
     bases = [base for base in ours if "_trioraft_taken" in vars(base)]
     for base in bases[:-1]:  # the last one is `Replicated`
         added |= vars(base).keys() - vars(base)["_trioraft_taken"] - _OVERRIDABLE_OF_BASES
