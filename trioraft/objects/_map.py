@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, TypeVar
 
-from .._errors import ConfigError, NotAllowedError, QuotaExceededError, WireError, repr_of
+from .._errors import ConfigError, NotAllowedError, WireError, repr_of
 from .._machine import ApplyContext
 from ..group import ROUND_SECONDS
 from ..replicated import NotYet, SortedDict, checked, command, logical_size, of_library, query
@@ -38,7 +38,7 @@ from ._history import (
     trim,
     version_at,
 )
-from ._quota import WithQuota, check_room
+from ._quota import WithQuota, check_growth, check_room
 from ._values import Typed, encoding, specialize
 from ._watch import TypedWatch, Watch
 
@@ -508,17 +508,12 @@ async def _find_many(store: Map[V], name: str, keys: Iterable[str]) -> dict[str,
 
 def _check_room(store: Map[Any], put: dict[str, Any], delete: list[str]) -> None:
     """Like `check_room`, for the net growth of a write of several keys."""
-    limit, items = store._trioraft.quota, store._items
-    if limit is None:
+    if store._trioraft.quota is None:
         return
+    items = store._items
     growth = sum(items._growth(key, (value, 0, math.inf)) for key, value in put.items())
     growth -= sum(logical_size(key) + logical_size(items[key]) for key in delete)
-    used = items._logical_bytes()
-    if growth > 0 and used + growth > limit:
-        raise QuotaExceededError(
-            f"group {store.context.group_id} uses {used} of the {limit} bytes of its quota, and"
-            f" this write needs {growth} more: make room, or raise the quota with set_quota()"
-        )
+    check_growth(store, growth)
 
 
 def _schedule(store: Map[Any], key: str, expires: float) -> None:

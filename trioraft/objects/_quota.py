@@ -87,11 +87,14 @@ def check_room(machine: WithQuota, items: SortedDict[Any, Any], key: str, value:
     Raises:
         QuotaExceededError: it does neither.
     """
-    limit = machine._trioraft.quota
-    if limit is None:
-        return
-    used, growth = _used(machine), items._growth(key, value)
-    if growth > 0 and used + growth > limit:
+    if machine._trioraft.quota is not None:
+        check_growth(machine, items._growth(key, value))
+
+
+def check_growth(machine: WithQuota, growth: int) -> None:
+    """Raise `QuotaExceededError` if the object has no room to grow by this many bytes."""
+    limit, used = machine._trioraft.quota, _used(machine)
+    if limit is not None and growth > 0 and used + growth > limit:
         raise QuotaExceededError(
             f"group {machine.context.group_id} uses {used} of the {limit} bytes of its quota, and"
             f" this write needs {growth} more: make room, or raise the quota with set_quota()"
