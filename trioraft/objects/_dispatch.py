@@ -82,3 +82,11 @@ class Backlog:
         """Return whether to ask for a job at once. Uses up a guess."""
         is_expected, self._guesses = self._guesses > 0, max(0, self._guesses - 1)
         return is_expected
+
+
+class Dispatch:
+    """What one `Queue` object tracks: `clock` as a replica, and `backlog` as a caller."""
+
+    def __init__(self) -> None:
+        self.clock: Final = LogClock()
+        self.backlog: Final = Backlog()

@@ -22,7 +22,6 @@ from contextlib import asynccontextmanager
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NamedTuple, TypeVar
-from weakref import WeakKeyDictionary
 
 import trio
 
@@ -35,9 +34,9 @@ from .._errors import (
     explain,
     repr_of,
 )
-from ..replicated import Calls, NotYet, SortedDict, checked, command, of_library, query
+from ..replicated import NotYet, SortedDict, checked, command, of_library, query
 from ._collections import take_page
-from ._dispatch import Backlog, LogClock
+from ._dispatch import Dispatch, LogClock
 from ._leases import (
     GRACE,
     LEASE_MAX,
@@ -91,10 +90,6 @@ _FAN_OUT: Final = 2
 """How many workers per replica are woken by one that leaves due jobs behind."""
 
 _KEYS: Final = random.SystemRandom()
-
-# These are kept outside the objects, whose attributes are replicated state.
-_clocks: Final[WeakKeyDictionary[Calls, tuple[object, LogClock]]] = WeakKeyDictionary()
-_backlogs: Final[WeakKeyDictionary[Calls, Backlog]] = WeakKeyDictionary()
 
 T = TypeVar("T")
 V = TypeVar("V")
@@ -232,7 +227,7 @@ class Queue(WithQuota, Generic[V]):
         """
         return self._trioraft_add(body, delay, id) or id
 
-    @of_library(3, is_operation=False)
+    @of_library(_LINE_LEVEL, is_operation=False)
     @command
     def put_new(self, body: V, delay: float = 0.0, id: str = "") -> str | None:
         """Like `put`, but return None if nothing was added, because a job with this id is in the
@@ -337,7 +332,7 @@ class Queue(WithQuota, Generic[V]):
         key, calls = _KEYS.getrandbits(63), self._trioraft
         if calls.level < _LINE_LEVEL and (taken := await self._trioraft_poll(key, lease)):
             return taken
-        backlog = _backlogs.setdefault(calls, Backlog())
+        backlog = self._trioraft_dispatch().backlog
         while True:
             if not backlog.is_expected():
                 await self._trioraft_wait_due()
@@ -556,16 +551,17 @@ class Queue(WithQuota, Generic[V]):
         """Return this replica's clock, set to now. Return None for an object without a group, on
         which the testing tools replay calls.
         """
-        calls = self._trioraft
-        if calls.group is None:
+        if (group := self._trioraft.group) is None:
             return None
-        schedule, clock = _clocks.get(calls, (None, None))
-        # A snapshot replaces the schedule, and the clock has missed the commands that it covers.
-        if clock is None or schedule is not self._schedule:
-            clock = LogClock()
-            _clocks[calls] = self._schedule, clock
-        clock.advance(calls.group.time())
+        clock = self._trioraft_dispatch().clock
+        clock.advance(group.time())
         return clock
+
+    def _trioraft_dispatch(self) -> Dispatch:
+        dispatch: Dispatch | None = self._trioraft.local
+        if dispatch is None:
+            dispatch = self._trioraft.local = Dispatch()
+        return dispatch
 
     def _remove(self, id: str) -> Record:
         record = Record(*self._jobs.pop(id))

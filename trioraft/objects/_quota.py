@@ -69,6 +69,7 @@ class WithQuota(Replicated, is_base=True):
         return None if limit is None else (used, limit)
 
     def _trioraft_replaced(self) -> None:
+        self._trioraft.local = None  # it has missed the commands that a snapshot covers
         if self._trioraft.quota is not None:
             _used(self)  # count now, for status and so that no later command has to
 
