@@ -339,11 +339,11 @@ async def test_builtin_types(
         )
         assert "admin/bob" in capsys.readouterr().out
         assert names["copy"] == {
-        "ada": {"name": "Ada"},
-        "admin/bob": 0,
-        "question/1": {"text": "Who is there?"},
-        "rob": {"name": "Bob"},
-    }
+            "ada": {"name": "Ada"},
+            "admin/bob": 0,
+            "question/1": {"text": "Who is there?"},
+            "rob": {"name": "Bob"},
+        }
         assert await names["store"].get("ada") == {"name": "Ada"}
         assert ({"to": "ada@example.com"},) in done
         assert [what[1] for what in done if len(what) == 2] == ["a page"] * 2

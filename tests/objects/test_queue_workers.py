@@ -24,9 +24,9 @@ def runs(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     """Count the queries that replicas run."""
     counts, run = Counter[str](), Calls.run
 
-    def count(calls: Calls, body: Any, arguments: Any, context: Any) -> bytes:
+    def count(calls: Calls, body: Any, arguments: Any, context: Any, *rest: Any) -> Any:
         counts["queries"] += context is None
-        return run(calls, body, arguments, context)
+        return run(calls, body, arguments, context, *rest)
 
     monkeypatch.setattr(Calls, "run", count)
     return counts
