@@ -139,6 +139,28 @@ async def test_a_member_that_is_cut_off_reports_it(is_leader: bool) -> None:
         assert await anext(lonely) == (2, "a", 1)
 
 
+@pytest.mark.parametrize("has_started", [False, True])
+async def test_short_waits_on_a_member_that_is_cut_off_add_up(has_started: bool) -> None:
+    async def poll(times: int) -> None:
+        for _ in range(times):
+            with trio.move_on_after(1):
+                await anext(watch)
+
+    async with raft_cluster(Map) as cluster:
+        await cluster.object.put("a", 0)
+        await cluster.settle()
+        node = cluster.leader if has_started else cluster.leader % 3 + 1
+        watch = cluster.on(node).watch(after=1)
+        if has_started:
+            await watch.start()
+        cluster.network.isolate(node)
+        await poll(9)
+        with pytest.raises(NotLeaderError, match="iterate again"):
+            await poll(10)
+        await poll(9)
+        cluster.network.heal_all()
+
+
 @pytest.mark.parametrize("outage", [0, 12])
 async def test_a_client_does_not_overtake_its_own_watch(
     monkeypatch: pytest.MonkeyPatch, outage: float

@@ -54,6 +54,8 @@ class Watch(Generic[V]):
         """The local replica's map version, term and last log index when the watch was created."""
         self._asked: trio.Event | None = None
         """Set when `_ask_origin` has ended."""
+        self._interrupted = 0.0, -math.inf
+        """How long cancelled calls have waited for a leader, and when the last one ended."""
         if after is None:
             self._note_origin()
 
@@ -208,8 +210,16 @@ class Watch(Generic[V]):
         calls = self._map._trioraft
         if not isinstance(calls.group, LocalGroup) or calls.level < LEVEL:
             return await call()
-        with trio.move_on_after(LEADER_TIMEOUT):
-            return await call()
+        # A caller that polls with short timeouts must get the error too, so its waits add up.
+        (waited, ended), began = self._interrupted, trio.current_time()
+        since = began - (waited if began - ended < LEADER_TIMEOUT else 0.0)
+        self._interrupted = 0.0, -math.inf
+        try:
+            with trio.move_on_at(since + LEADER_TIMEOUT):
+                return await call()
+        except trio.Cancelled:
+            self._interrupted = trio.current_time() - since, trio.current_time()
+            raise
         raise NotLeaderError(
             None,
             f"this member has not reached a leader of group {calls.group.id} for"
