@@ -32,6 +32,7 @@ from ._errors import (
     SnapshotError as SnapshotError,
     StateMachineError as StateMachineError,
     StorageError as StorageError,
+    TransactionAbortedError as TransactionAbortedError,
     TransferRefusedError as TransferRefusedError,
     TransportError as TransportError,
     VersionError as VersionError,
@@ -95,8 +96,10 @@ from .observe import (
 )
 from .replicated import (
     CommandContext as CommandContext,
+    Failure as Failure,
     NotYet as NotYet,
     Replicated as Replicated,
+    SentMessage as SentMessage,
     command as command,
     migration as migration,
     query as query,

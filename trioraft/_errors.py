@@ -233,6 +233,12 @@ class BusyError(RaftError):
     """
 
 
+class TransactionAbortedError(RaftError):
+    """A transaction was given up, for example because one of its groups was unavailable. None of
+    its steps took effect, so it is safe to retry.
+    """
+
+
 class NotAllowedError(RaftError):
     """A client lacks the permission for this request, so nothing was done. The message names the
     required permission.

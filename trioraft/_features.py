@@ -11,6 +11,7 @@ level  adds
 1      client session owners, quotas, and the current rules of `ReplicatedDatabase`
 2      typed values in calls, results and snapshots; logs that continue above a token floor
 3      waiting in line for locks and jobs, `Queue.put_new`, and operations on several keys of a map
+4      timers, messages and transactions across groups
 =====  =============================================================================================
 
 A released level never changes, because entries must replay under the level they were logged at.
@@ -18,5 +19,5 @@ A released level never changes, because entries must replay under the level they
 
 from typing import Final
 
-FEATURE_LEVEL: Final = 3
+FEATURE_LEVEL: Final = 4
 """The highest level that this code supports."""

@@ -43,6 +43,8 @@ Modules:
 - `_freezing`: point-in-time copies of the state.
 - `_state`: snapshot records and digests.
 - `_columns`: their fast paths, for the items of a large attribute.
+- `_context`: the methods of `Replicated.context`.
+- `exchange`: timers, messages and transactions across groups.
 - `_waiting`: queries that wait for a command.
 - `_by_name`: calls from a program that does not have the class.
 - `_upgrade` and `_migrations`: the caller's and the replica's side of a version upgrade.
@@ -53,6 +55,7 @@ Modules:
 
 from ._by_name import call_by_name as call_by_name
 from ._calls import Calls as Calls
+from ._context import CommandContext as CommandContext, SentMessage as SentMessage
 from ._conversion import (
     Converter as Converter,
     Record as Record,
@@ -120,4 +123,5 @@ from ._values import (
     weigh as weigh,
     with_advice as with_advice,
 )
-from ._waiting import CommandContext as CommandContext, NotYet as NotYet
+from ._waiting import NotYet as NotYet
+from .exchange import Failure as Failure

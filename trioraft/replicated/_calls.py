@@ -50,12 +50,14 @@ from ._results import (
     is_result,
     is_unknown,
     is_waiting,
+    lock_in,
     open_answer,
     version_of,
 )
 from ._typed import TYPED_LEVEL, MismatchError
 from ._values import pack
 from ._waiting import NotYet, Rounds
+from .exchange import Exchange, check_exchange, read_after, run_in_line
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -149,6 +151,8 @@ class Calls:
         self._rounds: Rounds | None = None
         self.prior_reads: Final[dict[trio.lowlevel.Task, trio.Event]] = {}
         """Background reads that later commands must not overtake, each with its completion."""
+        self.exchange: Exchange | None = None
+        """Timers, messages and transactions. It is replicated state, which most groups lack."""
         self.plain_calls: Final = Counter[str]()
         """How often `_mistakes` has checked each plain method."""
 
@@ -222,6 +226,18 @@ class Calls:
             self.group.log_failure(failure, error)
         return encode_failure(failure)
 
+    def begin_exchange(self) -> Exchange:
+        """Return the exchange for an entry that uses it, and create it if necessary.
+
+        Raises:
+            ConfigError: the object stores its own state.
+            VersionError: the group's feature level is too low.
+        """
+        if self.exchange is None:
+            check_exchange(self._machine)
+            self.exchange = Exchange(self._machine)
+        return self.exchange
+
     def notify(self, index: Index, topic: str | None, mark: int = 0) -> None:
         """Wake the queries that wait for `topic`, once the entry at `index` is applied.
 
@@ -229,7 +245,7 @@ class Calls:
             topic: None wakes all queries.
             mark: a number that rises with each notification; see `LocalGroup.wait_here`.
         """
-        if self.parking is not None:
+        if self.parking is not None and not (self.exchange and self.exchange.transactions.is_trial):
             self.parking.notify(index, topic, mark)
 
     @property
@@ -418,6 +434,8 @@ class Calls:
                 if self._session is session:
                     self._session = None
             else:
+                if is_unknown(answer) and lock_in(answer) is not None:
+                    return await run_in_line(self, group, call)
                 return answer
 
     async def end_session(self) -> None:
@@ -473,7 +491,9 @@ class Calls:
             answer = (await group.read(question, level="stale")).value
         else:
             answer = await group.query(question, level)
-        if not is_waiting(answer):
-            return answer
-        self._rounds = self._rounds or Rounds()
-        return await self._rounds.run(group, question, level)
+        if is_waiting(answer):
+            self._rounds = self._rounds or Rounds()
+            answer = await self._rounds.run(group, question, level)
+        if is_unknown(answer) and (first := lock_in(answer)) is not None:
+            return await read_after(self, group, question, level, first)
+        return answer

@@ -136,6 +136,16 @@ class Body:
             check(packed[name])
         return packed
 
+    def pack_one(self, name: str, value: Any) -> Any:
+        """Pack and check one argument, as `pack` does."""
+        try:
+            packed = pack(value, self._where[name])
+        except WireError as error:
+            packed = self._pack_typed(name, value, error)
+        if name in self.checks:
+            self.checks[name](packed)
+        return packed
+
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
         """Return a value for each of `names`, or raise `TypeError`."""
         # NB: `Signature.bind` costs more than all other argument handling, so it gets only unusual

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import itertools
 import logging
 import re
 import threading
@@ -26,6 +27,7 @@ from ..group import Condition, LocalGroup, LocalQuestion, PrefixedView, refuse_g
 from ._annotated import Annotations
 from ._by_name import PREPARE, prepare
 from ._calls import Calls, ObjectGroup, Running
+from ._context import CommandContext
 from ._fields import EXTEND, FIELDS, FieldTable, check_table, first_unused
 from ._freezing import freeze_attributes
 from ._methods import (
@@ -43,7 +45,7 @@ from ._methods import (
 )
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
 from ._mistakes import stub_class, watch_plain_methods
-from ._results import condition_of, encode_unknown
+from ._results import condition_of, encode_locked, encode_unknown
 from ._state import (
     GONE,
     StartedDigests,
@@ -59,7 +61,7 @@ from ._typed import TYPED_LEVEL
 from ._unknown import unknown_attributes
 from ._upgrade import FORCE, check_code_versions, upgrade_to
 from ._values import SortedDict
-from ._waiting import CommandContext
+from .exchange import PREFIX, Exchange, answer_query, apply_entry
 
 _log = logging.getLogger("trioraft.node")
 
@@ -69,10 +71,13 @@ _QUOTA_FORMAT: Final = 2
 """The format of a snapshot whose header ends with a quota. Without a quota, format 1 is used."""
 _FIELDS_FORMAT: Final = 3
 """The format of a snapshot whose header ends with a quota or None, and the fields in use."""
+_EXCHANGE_FORMAT: Final = 4
+"""Like format 3, and the records of the exchange follow the header."""
 _HEADERS: Final[dict[int, list[list[type]]]] = {
     _SNAPSHOT_FORMAT: [[]],
     _QUOTA_FORMAT: [[int]],
     _FIELDS_FORMAT: [[int, dict], [type(None), dict]],
+    _EXCHANGE_FORMAT: [[int, dict], [type(None), dict]],
 }
 """The types that may follow the version in the header, by format."""
 
@@ -357,16 +362,29 @@ class Replicated(StateMachine):
         """
         if type(self).save is not Replicated.save:
             return None
-        return functools.partial(digest_attributes, _freeze(self), type(self).__name__, type(self))
+        frozen = _freeze(self) | _freeze_exchange(self)
+        return functools.partial(digest_attributes, frozen, type(self).__name__, type(self))
 
     # --- the state machine ------------------------------------------------------------------------
 
     def apply(self, command: Call, context: ApplyContext) -> bytes:
         """:meta private:"""
+        if command.name.startswith(PREFIX):
+            return apply_entry(self, command, context)
+        exchange = self._trioraft.exchange
+        if exchange is not None and (refusal := exchange.refusal(command)) is not None:
+            return refusal
+        return self._trioraft_apply(command, context)
+
+    def _trioraft_apply(
+        self, command: Call, context: ApplyContext, may_query: bool = False
+    ) -> bytes:
+        """Run a call whose turn has come. A step of a transaction may be a query."""
         if command.name == UPGRADE:
             return _apply_upgrade(self, command, context)
         method = self._trioraft_methods.get(command.name)
-        body = method.bodies.get(command.version) if isinstance(method, Command) else None
+        is_known = method is not None and (may_query or isinstance(method, Command))
+        body = method.bodies.get(command.version) if method and is_known else None
         if body is None or not body.takes(command.arguments):
             raise _unknown(self, command, method, body)
         return self._trioraft.run(body, command.arguments, context)
@@ -377,28 +395,35 @@ class Replicated(StateMachine):
             case [name, arguments] if isinstance(name, str) and isinstance(arguments, dict):
                 if name == PREPARE:
                     return prepare(self, arguments)
-                method = self._trioraft_methods.get(name)
-                if isinstance(method, Query) and method.body.takes(arguments):
-                    version = method.in_use(self._trioraft.version)
-                    if version is not None:
-                        is_local = type(query) is LocalQuestion
-                        return self._trioraft.run(method.bodies[version], arguments, None, is_local)
-                    return encode_unknown(
-                        f"version {self._trioraft.version} is in use, and {method.body.name}()"
-                        f" needs version {min(method.bodies)}: call upgrade() when all nodes run"
-                        " this code"
-                    )
-                text = (
-                    f"the replica that was asked has the code of version {self._trioraft_newest} of"
-                    f" {type(self).__name__}"
-                )
-                return encode_unknown(
-                    f"{text}, and that has no query {name}({', '.join(arguments)})"
-                )
+                if name.startswith(PREFIX):
+                    return answer_query(self, name, arguments)
+                exchange = self._trioraft.exchange
+                lock = exchange and exchange.transactions.locked()
+                if lock and getattr(self._trioraft_methods.get(name), "level", "stale") != "stale":
+                    return encode_locked(lock.first)
+                return self._trioraft_query(name, arguments, type(query) is LocalQuestion)
         raise TypeError(
             "read the group of a replicated object through the object's query methods, not with"
             f" {type(query).__name__}"
         )
+
+    def _trioraft_query(self, name: str, arguments: dict[str, Any], is_local: bool = False) -> Any:
+        """Run a query, even if a transaction has locked the object."""
+        method = self._trioraft_methods.get(name)
+        if isinstance(method, Query) and method.body.takes(arguments):
+            version = method.in_use(self._trioraft.version)
+            if version is not None:
+                return self._trioraft.run(method.bodies[version], arguments, None, is_local)
+            return encode_unknown(
+                f"version {self._trioraft.version} is in use, and {method.body.name}()"
+                f" needs version {min(method.bodies)}: call upgrade() when all nodes run"
+                " this code"
+            )
+        text = (
+            f"the replica that was asked has the code of version {self._trioraft_newest} of"
+            f" {type(self).__name__}"
+        )
+        return encode_unknown(f"{text}, and that has no query {name}({', '.join(arguments)})")
 
     def _trioraft_code(self, method: str, argument: Any) -> str:
         match argument:
@@ -466,14 +491,20 @@ class Replicated(StateMachine):
             mark = [_SNAPSHOT_MARK, _QUOTA_FORMAT, self._trioraft.version, self._trioraft.quota]
         if fields := self._trioraft.fields:
             mark = [*mark[:1], _FIELDS_FORMAT, mark[2], self._trioraft.quota, fields]
+        head: Iterable[Any] = [mark]
+        if exchanged := _freeze_exchange(self):
+            mark = [*mark[:1], _EXCHANGE_FORMAT, mark[2], self._trioraft.quota, fields]
+            head = itertools.chain([mark], Exchange.records(exchanged))
         if (type(self).save, type(self).digest) != (Replicated.save, Replicated.digest):
-            return PrefixedView([mark], self.save())
+            return PrefixedView(head, self.save())
         # Records and digests share one copy, because copying blocks the event loop.
         frozen = _freeze(self)
         kind, started = type(self), StartedDigests()
-        digest = functools.partial(digest_attributes, frozen, kind.__name__, kind, started)
+        digest = functools.partial(
+            digest_attributes, frozen | exchanged, kind.__name__, kind, started
+        )
         encoded = to_records(frozen, kind, self._trioraft.level, started)
-        return PrefixedView([mark], _to_records(self, frozen), digest, encoded)
+        return PrefixedView(head, _to_records(self, frozen), digest, encoded)
 
     def restore(self, records: Iterator[Any]) -> None:
         """:meta private:"""
@@ -488,12 +519,16 @@ class Replicated(StateMachine):
             text = f"the snapshot is of version {version} of {type(self).__name__} (format {form})"
             raise VersionError(
                 f"{text}, and the code of this node is at {self._trioraft_newest} (format"
-                f" {_FIELDS_FORMAT})"
+                f" {_EXCHANGE_FORMAT})"
             )
         if [*map(type, rest)] not in _HEADERS[form]:
             raise WireError(f"the snapshot header does not match its format, {form}")
-        fields = check_table(rest[1]) if form == _FIELDS_FORMAT else {}
+        fields = check_table(rest[1]) if form >= _FIELDS_FORMAT else {}
+        exchange = Exchange(self) if form == _EXCHANGE_FORMAT else None
+        if exchange is not None:
+            exchange.load(records)
         self.load(records)
+        self._trioraft.exchange = exchange
         self._trioraft.fields = fields
         self._trioraft.version = version
         self._trioraft.quota = rest[0] if rest else None
@@ -502,6 +537,11 @@ class Replicated(StateMachine):
 
 def _to_records(machine: Replicated, frozen: dict[str, Any]) -> Iterator[Any]:
     return to_records(frozen, type(machine), machine._trioraft.level)
+
+
+def _freeze_exchange(machine: Replicated) -> dict[str, Any]:
+    exchange = machine._trioraft.exchange
+    return {} if exchange is None else exchange.freeze()
 
 
 def _freeze(machine: Replicated) -> dict[str, Any]:

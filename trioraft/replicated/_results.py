@@ -27,16 +27,19 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from .._errors import (
+    BusyError,
     CommandFailedError,
     QuotaExceededError,
+    RaftError,
     ResultError,
+    TransactionAbortedError,
     VersionError,
     WireError,
     class_of,
     text_of,
 )
 from .._machine import ApplyContext, is_process_local_error
-from .._types import GroupId
+from .._types import GroupId, Index
 from ..group import Condition
 from ..sessions import make_error
 from ..wire import decode_value, encode_value
@@ -78,6 +81,14 @@ _RESULT_HEAD: Final = encode_value([_Kind.RESULT, None]).removesuffix(encode_val
 
 _ADDRESS: Final = re.compile(r"\b0x[0-9a-fA-F]{6,}")
 """Matches a memory address in a default `repr`, which differs between replicas."""
+
+_UNDECLARED: Final = (QuotaExceededError, BusyError, TransactionAbortedError)
+"""The errors that the library returns as results. No class has to declare them."""
+
+_LOCKED: Final = (
+    "a transaction has locked the object, and this release of trioraft cannot wait for it: upgrade"
+    " the calling program. Nothing was changed. The lock is from index "
+)
 
 _NAME_MAX: Final = 256
 """The maximum length of a class name in a result, in characters."""
@@ -257,6 +268,31 @@ def is_unknown(answer: Outcome) -> bool:
     return answer[1] == _Kind.UNKNOWN
 
 
+def is_success(answer: bytes) -> bool:
+    """Whether the body returned a value that could be encoded."""
+    return answer[1] in (_Kind.RESULT, _Kind.TYPED)
+
+
+def encode_library_error(error: RaftError) -> bytes:
+    """Encode one of `_UNDECLARED` as the result of a call that had no effect."""
+    return encode_value([_Kind.ERROR, type(error).__name__, pack([str(error)], ""), {}])
+
+
+def encode_locked(first: Index = 0) -> bytes:
+    """Encode the result of a call that must wait for a transaction, which has the given first
+    index. Earlier releases read it as a `VersionError`.
+    """
+    return encode_unknown(f"{_LOCKED}{first}")
+
+
+def lock_in(answer: Outcome) -> Index | None:
+    """Return the index that `encode_locked` was given, or None for any other result."""
+    if answer[1] != _Kind.UNKNOWN or not isinstance(answer, bytes):
+        return None
+    _, found, first = decode_value(answer)[1].partition(_LOCKED)
+    return int(first) if found and first.isdecimal() else None
+
+
 def encode_waiting(condition: Condition) -> bytes:
     """Encode the outcome of a query that raised `NotYet`."""
     return encode_value([_Kind.WAITING, [*condition.topics], *condition[1:]])
@@ -319,7 +355,7 @@ def _rebuild(
     attributes: dict[str, Any],
     method: str,
 ) -> Exception:
-    kind = next((kind for kind in (*declared, QuotaExceededError) if kind.__name__ == name), None)
+    kind = next((kind for kind in (*declared, *_UNDECLARED) if kind.__name__ == name), None)
     if kind is None:
         unknown = ResultError(
             f"{method}() raised {name}{tuple(args)}, which is not in `declared_errors` of this"

@@ -11,12 +11,11 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from .._errors import BusyError, ConfigError, RaftError, check_seconds, repr_of
-from .._machine import ApplyContext
 from ..group import Condition, ReadLevel
 from ._results import is_waiting
 
 if TYPE_CHECKING:
-    from ._calls import Calls, ObjectGroup
+    from ._calls import ObjectGroup
 
 TOPICS_MAX: Final = 1000
 """The maximum number of topics that one query waits for."""
@@ -75,7 +74,7 @@ class NotYet(Exception):  # a signal, like StopIteration
                 " timeout"
             )
         for topic in named:
-            _check_topic(topic)
+            check_topic(topic)
         if (length := sum(map(len, named))) > TOPICS_LENGTH_MAX:
             raise ConfigError(
                 f"the topics have {length} characters, and the limit is {TOPICS_LENGTH_MAX}: wait"
@@ -95,25 +94,9 @@ class NotYet(Exception):  # a signal, like StopIteration
         )
 
 
-def _check_topic(topic: Any) -> None:
+def check_topic(topic: Any) -> None:
     if type(topic) is not str:
         raise ConfigError(f"a topic must be a string, not {repr_of(topic)}")
-
-
-class CommandContext(ApplyContext):
-    """What `Replicated.context` returns: an `ApplyContext` with methods for the running command."""
-
-    _calls: Calls
-
-    def notify(self, topic: str) -> None:
-        """Wake the queries that wait for `topic`; see `NotYet`. They run after this command, even
-        if it raises. Notifications are not stored, and are cheap if nobody waits.
-
-        Raises:
-            ConfigError: `topic` is not a string.
-        """
-        _check_topic(topic)
-        self._calls.notify(self.index, topic)
 
 
 class Rounds:

@@ -1,0 +1,131 @@
+"""`CommandContext`: what the body of a command can do besides changing attributes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, ParamSpec
+
+from .._errors import ConfigError, check_seconds, repr_of
+from .._machine import ApplyContext
+from .._types import GroupId
+from ._methods import Command
+from ._waiting import check_topic
+from .exchange import Exchange, Failure, defer
+
+if TYPE_CHECKING:
+    from ._calls import Calls
+
+P = ParamSpec("P")
+
+DELAY_MAX: Final = 100 * 365 * 86_400.0
+_NAME_MAX: Final = 256
+
+
+class CommandContext(ApplyContext):
+    """What `Replicated.context` returns: an `ApplyContext` with methods for the running command.
+
+    Timers and messages are state, like attributes: they are durable once the command is, and stay
+    if the body raises later. Their methods are commands, as in ``Shop.cancel``.
+    """
+
+    _calls: Calls
+
+    def notify(self, topic: str) -> None:
+        """Wake the queries that wait for `topic`; see `NotYet`. They run after this command, even
+        if it raises. Notifications are not stored, and are cheap if nobody waits.
+
+        Raises:
+            ConfigError: `topic` is not a string.
+        """
+        check_topic(topic)
+        self._calls.notify(self.index, topic)
+
+    def call_later(
+        self, delay: float, method: Command[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Call a command of this object once, when `time` has advanced by `delay` seconds.
+
+        Raises:
+            TypeError, WireError: the arguments do not fit the method.
+            ConfigError: `delay` is negative or above 100 years, or this object is a database.
+        """
+        self._set_timer(None, delay, method, args, kwargs)
+
+    def set_timer(
+        self, name: str, delay: float, method: Command[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Like `call_later`, with a name of up to 256 characters. A pending timer with that name is
+        replaced.
+        """
+        self._set_timer(_check_name("timer", name), delay, method, args, kwargs)
+
+    def cancel_timer(self, name: str) -> None:
+        """Cancel the pending timer with this name, if there is one."""
+        _check_name("timer", name)
+        if self._calls.exchange is not None:
+            self._exchange()[0].cancel_timer(name)
+
+    def send(
+        self, group: GroupId | str, method: Command[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> SentMessage:
+        """Call a command of another group, given by id or name, exactly once. Messages to one
+        address are applied in the order in which they were sent. The result is discarded.
+
+        Raises:
+            TypeError, WireError: the arguments do not fit the method.
+            ConfigError: `group` is invalid, or this object is a database.
+        """
+        if type(group) is not int or not 0 <= group < 2**63:
+            _check_name("group", group)
+        call = defer(method, args, kwargs)
+        exchange, body = self._exchange()
+        return SentMessage(self, exchange.send(body, group, call, self))
+
+    @property
+    def failure(self) -> Failure | None:
+        """In a command that runs as the error handler of a message, why that failed."""
+        return None if self._calls.exchange is None else self._calls.exchange.failure
+
+    def _set_timer(self, name: str | None, delay: float, *call: Any) -> None:
+        check_seconds("delay", delay, 0, DELAY_MAX)
+        deferred = self._defer_own(*call)
+        exchange, body = self._exchange()
+        exchange.set_timer(body, name, self.time + delay, deferred)
+
+    def _defer_own(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        deferred, machine = defer(method, args, kwargs), self._calls._machine
+        name = getattr(method, "_trioraft_method", method).name
+        if not isinstance(machine._trioraft_methods.get(name), Command):
+            raise TypeError(f"{type(machine).__name__} has no command {name}(): use send()")
+        return deferred
+
+    def _exchange(self) -> tuple[Exchange, str]:
+        """Return the exchange, and the name of the running body."""
+        running = self._calls.running
+        if running is None or running.context != self:
+            raise RuntimeError("this context belongs to a command that has ended")
+        return self._calls.begin_exchange(), running.method.rpartition(".")[2]
+
+
+class SentMessage:
+    """What `CommandContext.send` returns. It is valid until the command ends."""
+
+    def __init__(self, context: CommandContext, place: tuple[str, int] | None) -> None:
+        self._context, self._place = context, place
+
+    def on_error(self, method: Command[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Call a command of the sender if the message fails: its method raises, or the target lacks
+        the method or does not exist. `CommandContext.failure` then has the reason.
+        """
+        handler = self._context._defer_own(method, args, kwargs)
+        exchange, _ = self._context._exchange()
+        if self._place is not None:
+            exchange.set_handler(*self._place, handler)
+
+
+def _check_name(what: str, name: Any) -> str:
+    if type(name) is not str or not name.isprintable() or not 1 <= len(name) <= _NAME_MAX:
+        raise ConfigError(
+            f"the name of a {what} must be a printable string of 1 to {_NAME_MAX} characters, not"
+            f" {repr_of(name)}"
+        )
+    return name

@@ -1,0 +1,25 @@
+"""The replicated part of timers, messages and transactions across groups.
+
+An object gets an `Exchange` when it first takes part in one of them. It is state like the object's
+attributes: only log entries change it, and snapshots include it. Nothing here sends or waits. The
+leader's node reads what is to be done, and proposes the entries that do it (`manager.courier`).
+Each such entry is idempotent, so it may be repeated, also by a former leader.
+
+- `_channels`: numbered messages from one group to another, which are accepted once and in order.
+- `_timers`: calls that are due at a log time.
+- `_exchange`: the *line*, through which messages, timers and transactions reach the object.
+- `_transactions`: two-phase commit, over channels of its own.
+- `_entries`: the log entries and queries of this package.
+- `_callers`: the caller's side of transactions and locks.
+- `_deferred`: calls that are stored now and matched with a method body later.
+"""
+
+from ._callers import read_after as read_after, run_in_line as run_in_line, transact as transact
+from ._channels import Channel as Channel, Message as Message, Position as Position
+from ._deferred import Failure as Failure, defer as defer, resolve as resolve
+from ._entries import PREFIX as PREFIX, answer_query as answer_query, apply_entry as apply_entry
+from ._exchange import (
+    EXCHANGE_LEVEL as EXCHANGE_LEVEL,
+    Exchange as Exchange,
+    check_exchange as check_exchange,
+)

@@ -1,0 +1,133 @@
+"""Calls that are stored now and run later: timers, messages and their error handlers.
+
+Such a call keeps its arguments as they were given, without defaults or a version. Those depend on
+a node's code, so replicas would store different calls during a rolling upgrade. One node resolves
+the call when it is due, and the log entry carries the result.
+"""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from ..._errors import (
+    CommandFailedError,
+    ConfigError,
+    EntryTooLargeError,
+    RaftError,
+    ResultError,
+    repr_of,
+)
+from ...wire import decode_value, encode_value
+from .._methods import Body, Call, Command
+from .._results import is_refusal, is_unknown, open_answer
+
+if TYPE_CHECKING:
+    from .._replicated import Replicated
+
+BYTES_MAX: Final = 1 << 20
+"""The maximum size of a deferred call, and of the steps or results of a transaction in a group."""
+
+_TEXT_MAX: Final = 1000
+
+
+class Failure(NamedTuple):
+    """Why a message or a timer had no effect, or what its method raised."""
+
+    class_name: str
+    """The name of the exception's class."""
+    text: str
+
+    @classmethod
+    def of(cls, error: Exception) -> Failure:
+        """:meta private:"""
+        if isinstance(error, CommandFailedError | ResultError) and "class_name" in vars(error):
+            return cls(vars(error)["class_name"], vars(error)["text"][:_TEXT_MAX])
+        return cls(type(error).__name__, str(error)[:_TEXT_MAX])
+
+
+def failure_in(answer: bytes) -> Failure | None:
+    """Return the failure that an encoded result describes, if it does. Runs no code of the user."""
+    if is_refusal(answer) or is_unknown(answer):
+        try:
+            open_answer(answer, (), "", 0)
+        except RaftError as error:
+            return Failure.of(error)
+    return None
+
+
+def defer(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+    """Encode a call of a command as ``[name, positional arguments, keyword arguments]``.
+
+    Raises:
+        TypeError: `method` is not a command, or the arguments do not match its signature.
+        WireError: an argument cannot be packed.
+        ConfigError: the command is for operators.
+        EntryTooLargeError: the call exceeds `BYTES_MAX`.
+    """
+    method = getattr(method, "_trioraft_method", method)  # `self.cancel` for `Shop.cancel`
+    if not isinstance(method, Command):
+        raise TypeError(f"pass a command, such as Shop.cancel, not {repr_of(method)}")
+    if method.is_operation:
+        raise ConfigError(f"{method.body.name}() is for operators, and must be called directly")
+    body = method.body
+    body.check(args, kwargs)
+    signature = inspect.signature(body.function)
+    _, *given = signature.bind(None, *args, **kwargs).arguments.items()
+    positional, named = [], {}
+    for name, value in given:
+        if name in kwargs or _is_variadic(signature.parameters[name]):
+            named[name] = body.pack_one(name, value)
+        else:
+            positional.append(body.pack_one(name, value))
+    call = encode_value([method.name, positional, named])
+    if len(call) > BYTES_MAX:
+        raise EntryTooLargeError(
+            f"this call of {body.name}() has {len(call)} bytes, and the limit is {BYTES_MAX}:"
+            " split it"
+        )
+    return call
+
+
+def _is_variadic(parameter: inspect.Parameter) -> bool:
+    return parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+
+
+def name_of(deferred: bytes) -> str:
+    """Return the name of the command that a deferred call is for."""
+    return str(decode_value(deferred)[0])
+
+
+def resolve(machine: Replicated, deferred: bytes) -> Call | Failure:
+    """Match a deferred call with the newest body in use that takes its arguments."""
+    name, positional, named = decode_value(deferred)
+    method, version = machine._trioraft_methods.get(name), machine._trioraft.version
+    owner = type(machine).__name__
+    if not isinstance(method, Command):
+        return Failure("VersionError", f"{owner} has no command {repr_of(name)}")
+    retired = machine._trioraft_migrations.retired
+    for number, body in sorted(method.bodies.items(), reverse=True):
+        if number <= version < retired.get(body, version + 1):
+            arguments = _complete(body, positional, named)
+            if arguments is not None:
+                return Call(name, number, arguments)
+    text = f"{owner}.{name}() does not take these arguments in version {version}, which is in use"
+    return Failure("VersionError", text)
+
+
+def _complete(body: Body, positional: list[Any], named: dict[str, Any]) -> dict[str, Any] | None:
+    """Return all arguments of a body, with its defaults, or None if those given do not fit."""
+    arguments = dict(zip(body.names, positional, strict=False)) | named
+    if len(arguments) != len(positional) + len(named) or not arguments.keys() <= {*body.names}:
+        return None
+    parameters = inspect.signature(body.function).parameters
+    for name in body.names:
+        parameter = parameters[name]
+        if name in arguments:
+            continue
+        if _is_variadic(parameter):
+            default: Any = () if parameter.kind is parameter.VAR_POSITIONAL else {}
+        elif (default := parameter.default) is parameter.empty:
+            return None
+        arguments[name] = body.pack_one(name, default)
+    return {name: arguments[name] for name in body.names}
