@@ -100,6 +100,7 @@ PUBLIC = {
     "StaleRead",
     "StateMachine",
     "StateMachineError",
+    "Step",
     "StorageConfig",
     "StorageError",
     "TcpTransport",
@@ -121,6 +122,7 @@ PUBLIC = {
     "query",
     "register_type",
     "serve_manager",
+    "step",
 }
 
 # The public API of `trioraft.objects`.

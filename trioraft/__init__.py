@@ -100,10 +100,12 @@ from .replicated import (
     NotYet as NotYet,
     Replicated as Replicated,
     SentMessage as SentMessage,
+    Step as Step,
     command as command,
     migration as migration,
     query as query,
     register_type as register_type,
+    step as step,
 )
 from .serve import NodeConfig as NodeConfig, load_config as load_config
 from .sessions import Session as Session

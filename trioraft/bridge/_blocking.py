@@ -17,12 +17,16 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 from .._errors import ConfigError, OutcomeUnknownError, repr_of
 from .._types import GroupId
 from ..objects import ShardedMap
-from ..replicated import Blocking, Replicated
+from ..replicated import Blocking, Replicated, Step
 from ._remote import Remote, proxy_class
 from ._signals import on_sigterm
 from ._thread import Bridge, HostedContext
 
 B = TypeVar("B", bound=Blocking)
+R1 = TypeVar("R1")
+R2 = TypeVar("R2")
+R3 = TypeVar("R3")
+R4 = TypeVar("R4")
 
 _deadline: Final = ContextVar("trioraft.blocking.timeout", default=math.inf)
 """When the enclosing `timeout` blocks expire, on the clock of `time.monotonic`."""
@@ -236,6 +240,27 @@ class Portal(BlockingRemote):
             )
         found = self._call(self._prepare("open", (group_id, kind), {}), is_async=False)
         return self._like(found, timeout)
+
+    if TYPE_CHECKING:  # at run time, it is forwarded like any other method
+
+        @overload
+        def atomically(self, a: Step[R1], /) -> tuple[R1]: ...
+
+        @overload
+        def atomically(self, a: Step[R1], b: Step[R2], /) -> tuple[R1, R2]: ...
+
+        @overload
+        def atomically(self, a: Step[R1], b: Step[R2], c: Step[R3], /) -> tuple[R1, R2, R3]: ...
+
+        @overload
+        def atomically(
+            self, a: Step[R1], b: Step[R2], c: Step[R3], d: Step[R4], /
+        ) -> tuple[R1, R2, R3, R4]: ...
+
+        @overload
+        def atomically(self, *steps: Step[R1]) -> tuple[R1, ...]: ...
+
+        def atomically(self, *steps: Step[Any]) -> tuple[Any, ...]: ...
 
     def _unwrap(self, value: Any) -> Any:
         # NB: nodes identify a class by name, and a `Blocking` subclass has a different name.

@@ -110,6 +110,10 @@ class Remote:
             args = tuple(map(self._unwrap, args))
         return partial(getattr(self._target, name), *args, **kwargs)
 
+    def _trioraft_target_of(self, method: Callable[..., Any]) -> Any:
+        """Return the target's method for one of this proxy, so that `step` can inspect it."""
+        return getattr(self._target, method.__name__, method)
+
     def _call(self, function: Callable[[], Any], *, is_async: bool) -> Any:
         self._bridge.check_open()
         return self._wait(

@@ -26,7 +26,7 @@ from .._errors import (
 from .._tasks import beside
 from .._types import GroupId, Index, NodeId
 from ..objects import Map, ShardedMap
-from ..replicated import Replicated
+from ..replicated import Calls, Replicated, Transactor
 from ..sessions import LoopGuard
 from ..transport import MemoryNetwork, TcpTransportConfig, TlsConfig, parse_address
 from ._client_pool import ClientPool
@@ -162,7 +162,7 @@ async def _reach(pool: ClientPool, target: Target) -> bool:
         raise TransportError(error.kind, error.peer, f"{error} ({advice})") from None
 
 
-class Cluster(DeprecatedClusterMembers):
+class Cluster(DeprecatedClusterMembers, Transactor):
     """A client's handle on a cluster, returned by `connect`. Tasks may share it."""
 
     def __init__(
@@ -430,6 +430,9 @@ class Cluster(DeprecatedClusterMembers):
         """
         check_target(group_id)
         return RemoteTail(RemoteGroup(self._pool, group_id, None), after)
+
+    def _trioraft_has_opened(self, calls: Calls) -> bool:
+        return self._proxies.has_opened(calls)
 
     async def _end_sessions(self) -> None:
         await self._proxies.end_sessions()

@@ -145,6 +145,9 @@ class RemoteGroup:
         self._calls = 0
         self._has_warned = False
 
+    def is_of(self, pool: ConnectionPool) -> bool:
+        return self._pool is pool
+
     @property
     def _label(self) -> str:
         return str(self.id) if self.name is None else repr(self.name)
@@ -157,6 +160,21 @@ class RemoteGroup:
         return Session(
             0, 1, encode=self._encode, retries=_SessionSender(self), opening=encode_open(1)
         )
+
+    async def locate(self, *, is_fresh: bool) -> None:
+        """See `ObjectGroup.locate`."""
+
+        async def attempt() -> None:
+            known = self._route
+            route = await self.find()
+            if is_fresh and route is known:
+                info = await route.connection.call("object", self.id)
+                if info["incarnation"] != route.key.incarnation:
+                    raise GroupNotFoundError(f"group {self._label} was re-created")
+                self._check(info)
+
+        if is_fresh or self._route is None:
+            await self.insist(attempt)
 
     async def insist(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry `attempt` until it succeeds, for at most the client's `patience`.

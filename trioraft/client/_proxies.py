@@ -12,7 +12,7 @@ import trio
 from .._errors import ConfigError, repr_of
 from .._types import GroupId
 from ..objects import ShardedMap
-from ..replicated import Replicated, calls_of, join_group, make_stub
+from ..replicated import Calls, Replicated, calls_of, join_group, make_stub
 from ._group import RemoteGroup
 from ._placed import PlacedGroup, check_name
 from ._pool import ConnectionPool
@@ -74,6 +74,10 @@ class Proxies:
             group.name, self._found[name] = name, opened
         self._keep(target, opened)
         return proxy  # type: ignore[return-value]  # created as a `kind`
+
+    def has_opened(self, calls: Calls) -> bool:
+        """Whether an object is a proxy from `open`."""
+        return isinstance(calls.group, RemoteGroup) and calls.group.is_of(self._pool)
 
     def _keep(self, target: GroupId | str, opened: _Opened) -> None:
         self._used.pop(target, None)

@@ -48,6 +48,9 @@ class LocalGroup:
     def config(self) -> GroupConfig:
         return self._driver.config
 
+    async def locate(self, *, is_fresh: bool) -> None:
+        """Do nothing: a replica knows its own group."""
+
     async def read(self, query: Any, *, level: ReadLevel) -> Any:
         return await self._group.read(query, level=level)
 

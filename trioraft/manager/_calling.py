@@ -34,7 +34,7 @@ from ..client import (
     connect_peer,
     in_batches,
 )
-from ..replicated import Replicated
+from ..replicated import Calls, Replicated
 from ..sessions import Waiter
 from ..transport import Caller, Reply, SendPiece, Service
 from ..wire import Ask, RequestKind
@@ -71,6 +71,10 @@ class GroupCaller:
             self._parts.nursery.start_soon(pool.run)
             self._proxies = Proxies(pool)
         return self._proxies.open(target, kind)
+
+    def has_opened(self, calls: Calls) -> bool:
+        """See `Proxies.has_opened`."""
+        return self._proxies is not None and self._proxies.has_opened(calls)
 
     def sharded_maps(self, manager: MultiRaftManager) -> ShardedMaps:
         """Return the operations on sharded maps, in terms of the manager's named groups."""

@@ -29,7 +29,7 @@ from ..core import GroupConfig
 from ..group import RaftGroup
 from ..objects import Map, ShardedMap, view_as
 from ..observe import Counters, SettingDiffers
-from ..replicated import Replicated
+from ..replicated import Calls, Replicated, Transactor, calls_of
 from ._balance import hand_over, plan_balance
 from ._calling import GroupCaller
 from ._config import Rights
@@ -77,7 +77,7 @@ class NodeStatus:
     """The approximate size in bytes of the log entries that all groups hold in memory."""
 
 
-class MultiRaftManager(ManagerBase):
+class MultiRaftManager(ManagerBase, Transactor):
     """Runs any number of Raft groups in this process. Created by `open_manager`."""
 
     def __init__(
@@ -158,6 +158,13 @@ class MultiRaftManager(ManagerBase):
             return False
         has_no_proxy = isinstance(kind, type) and not issubclass(kind, Replicated)
         return not has_no_proxy and bool(self.addresses.keys() - {self.node_id})
+
+    def _trioraft_has_opened(self, calls: Calls) -> bool:
+        if self._caller.has_opened(calls):
+            return True
+        group = None if calls.group is None else self.groups.get(calls.group.id)
+        machine = None if group is None else group.machine
+        return isinstance(machine, Replicated) and calls_of(machine) is calls
 
     def status(self) -> NodeStatus:
         """Return the node's current status."""

@@ -23,7 +23,17 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, Type
 from .._errors import ConfigError, NotAllowedError, WireError, repr_of
 from .._machine import ApplyContext
 from ..group import ROUND_SECONDS
-from ..replicated import NotYet, SortedDict, checked, command, logical_size, of_library, query
+from ..replicated import (
+    NotYet,
+    SortedDict,
+    as_step,
+    checked,
+    command,
+    logical_size,
+    of_library,
+    query,
+)
+from . import _map_steps
 from ._batches import check_write, name_bad_value, take_items, take_keys
 from ._collections import ChangesLostError, check_key, check_key_size, page_bytes_max, take_page
 from ._history import (
@@ -148,6 +158,7 @@ class Map(WithQuota, Generic[V]):
         self._trioraft.notify(_context(self).index, EXPIRY_TOPIC)
         return self._time
 
+    @as_step(_map_steps.put_many)
     async def put_many(self, items: Mapping[str, V], ttl: float | None = None) -> int:
         """Store up to 1,000 keys atomically, and return the last version. The keys get consecutive
         versions, in the order of `items`. After an error, none of them is stored.
@@ -165,6 +176,7 @@ class Map(WithQuota, Generic[V]):
         """
         return await _write(self, "Map.put_many", {}, take_items("items", items), [], ttl) or 0
 
+    @as_step(_map_steps.write_if)
     async def write_if(
         self,
         expected: Mapping[str, int],
@@ -281,15 +293,18 @@ class Map(WithQuota, Generic[V]):
 
     # --- reads ------------------------------------------------------------------------------------
 
+    @as_step(_map_steps.get)
     async def get(self, key: str) -> V | None:
         """Return the value of a key, or None if it does not exist."""
         found = await self.find(key)
         return None if found is None else found[0]
 
+    @as_step(_map_steps.find)
     async def find(self, key: str) -> tuple[V, int] | None:
         """Return the value and version of a key, or None if it does not exist."""
         return await self._read(self._find, key)
 
+    @as_step(_map_steps.get_many)
     async def get_many(self, keys: Iterable[str]) -> dict[str, V]:
         """Return the values of up to 1,000 keys at one moment. Missing keys are left out.
 
@@ -303,10 +318,12 @@ class Map(WithQuota, Generic[V]):
         found = await _find_many(self, "Map.get_many", keys)
         return {key: value for key, (value, _) in found.items()}
 
+    @as_step(_map_steps.find_many)
     async def find_many(self, keys: Iterable[str]) -> dict[str, tuple[V, int]]:
         """Like `get_many`, but return each value with its version, for use with `write_if`."""
         return await _find_many(self, "Map.find_many", keys)
 
+    @as_step(_map_steps.scan)
     async def scan(
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[tuple[str, V, int]], str | None]:
@@ -345,16 +362,16 @@ class Map(WithQuota, Generic[V]):
     def _find(self, key: str) -> tuple[tuple[V, int] | None, float]:
         check_key(key)
         value, version, expires = self._items.get(key, _MISSING)
-        return ((value, version), expires) if expires > self._time else (None, math.inf)
+        return ((value, version), expires) if expires > _now(self) else (None, math.inf)
 
     @of_library(LEVEL, is_operation=False)
     @query
     def _trioraft_find(self, keys: list[str]) -> tuple[dict[str, tuple[Any, int]], float]:
         found: dict[str, tuple[Any, int]] = {}
-        earliest, room = math.inf, page_bytes_max(self)
+        earliest, room, now = math.inf, page_bytes_max(self), _now(self)
         for key in dict.fromkeys(take_keys("keys", keys)):
             value, version, expires = self._items.get(key, _MISSING)
-            if expires <= self._time:
+            if expires <= now:
                 continue
             room -= logical_size((key, value, version))
             if found and room < 0:
@@ -369,9 +386,8 @@ class Map(WithQuota, Generic[V]):
     def _scan(
         self, prefix: str, after: str, limit: int
     ) -> tuple[tuple[list[tuple[str, V, int]], str | None], float]:
-        page, end = take_page(
-            self, self._items, prefix, after, limit, lambda item: item[2] > self._time
-        )
+        now = _now(self)
+        page, end = take_page(self, self._items, prefix, after, limit, lambda item: item[2] > now)
         rows = [(key, value, version) for key, (value, version, _) in page]
         return (rows, end), min((expires for _, (_, _, expires) in page), default=math.inf)
 
@@ -473,6 +489,12 @@ def _context(store: Map[Any]) -> ApplyContext:
     return (running and running.context) or store.context
 
 
+def _now(store: Map[Any]) -> float:
+    """Return the log time for the running query. Only a step of a transaction has its own."""
+    running = store._trioraft._running
+    return store._time if running is None or running.context is None else running.context.time
+
+
 async def _require_level(store: Map[Any], name: str) -> None:
     """Check the feature level here, so that the error names the public method."""
     calls = store._trioraft
@@ -543,12 +565,14 @@ class _TypedMap(Typed, Map[V]):
     put = encoding(Map.put, "value")
     put_if = encoding(Map.put_if, "value")
 
+    @as_step(_map_steps.find)
     async def find(self, key: str) -> tuple[V, int] | None:
         if (found := await super().find(key)) is None:
             return None
         plain, version = found
         return self._trioraft_values.decode(plain, key, version, _REPAIR), version
 
+    @as_step(_map_steps.scan)
     async def scan(
         self, prefix: str = "", after: str = "", limit: int = 100
     ) -> tuple[list[tuple[str, V, int]], str | None]:

@@ -7,6 +7,7 @@ from typing import Any, Final, Generic, TypeVar
 from zlib import crc32
 
 from .._errors import ConfigError
+from ..replicated import as_step, step
 from ._batches import check_write, take_items, take_keys
 from ._collections import check_key
 from ._map import Map
@@ -53,10 +54,12 @@ class ShardedMap(Generic[V]):
             check_key(given)
         return self.shards[crc32(key.encode(errors="replace")) % len(self.shards)]
 
+    @as_step(lambda store, key: step(store.shard(key).get, key))
     async def get(self, key: str) -> V | None:
         """See `Map.get`."""
         return await self.shard(key).get(key)
 
+    @as_step(lambda store, key, value, ttl=None: step(store.shard(key).put, key, value, ttl))
     async def put(self, key: str, value: V, ttl: float | None = None) -> int:
         """See `Map.put`."""
         return await self.shard(key).put(key, value, ttl)
@@ -88,6 +91,7 @@ class ShardedMap(Generic[V]):
             groups.setdefault(id(shard), (shard, []))[1].append(key)  # a subclass may be unhashable
         return groups.values()
 
+    @as_step(lambda store, key: step(store.shard(key).delete, key))
     async def delete(self, key: str) -> bool:
         """See `Map.delete`."""
         return await self.shard(key).delete(key)

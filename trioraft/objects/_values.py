@@ -206,6 +206,21 @@ class _Converting:
     def __get__(self, machine: Any, owner: type | None = None) -> Any:
         return self if machine is None else MethodType(self._convert, machine)
 
+    def convert(
+        self, machine: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any], Callable[[Any], Any]]:
+        """See `Method.convert`."""
+        values = machine._trioraft_values
+        if (name := self.encoded) is not None:
+            position = cast("Method[..., Any]", self).body.names.index(name)
+            if name in kwargs:
+                kwargs = kwargs | {name: values.encode(kwargs[name], name)}
+            elif position < len(args):
+                value = values.encode(args[position], name)
+                args = (*args[:position], value, *args[position + 1 :])
+        decode = self.decode
+        return args, kwargs, lambda result: result if decode is None else decode(values, result)
+
 
 class _ConvertingCommand(_Converting, Command[..., Any]):
     pass
@@ -217,18 +232,14 @@ class _ConvertingQuery(_Converting, Query[..., Any]):
 
 def encoding(method: Command[..., Any], name: str) -> Any:
     """Return a command that converts its argument `name` before it is proposed."""
-    position = method.body.names.index(name)
 
     def call(machine: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        encode = machine._trioraft_values.encode
-        if name in kwargs:
-            kwargs[name] = encode(kwargs[name], name)
-        elif position < len(args):
-            args = (*args[:position], encode(args[position], name), *args[position + 1 :])
+        args, kwargs, _ = command.convert(machine, args, kwargs)
         plain: Callable[..., Coroutine[Any, Any, Any]] = method.__get__(machine)
         return plain(*args, **kwargs)
 
-    return _ConvertingCommand(method, call, encoded=name)
+    command = _ConvertingCommand(method, call, encoded=name)
+    return command
 
 
 def decoding(method: Query[..., Any], decode: Callable[[Values, Any], Any]) -> Any:

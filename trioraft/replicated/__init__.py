@@ -45,6 +45,7 @@ Modules:
 - `_columns`: their fast paths, for the items of a large attribute.
 - `_context`: the methods of `Replicated.context`.
 - `exchange`: timers, messages and transactions across groups.
+- `_steps` and `_atomic`: `step` and `atomically`, the API of transactions.
 - `_waiting`: queries that wait for a command.
 - `_by_name`: calls from a program that does not have the class.
 - `_upgrade` and `_migrations`: the caller's and the replica's side of a version upgrade.
@@ -53,6 +54,7 @@ Modules:
 - `_limits`: nesting limits, by feature level.
 """
 
+from ._atomic import Transactor as Transactor
 from ._by_name import call_by_name as call_by_name
 from ._calls import Calls as Calls
 from ._context import CommandContext as CommandContext, SentMessage as SentMessage
@@ -71,6 +73,7 @@ from ._limits import (
 )
 from ._methods import (
     LIBRARY_PREFIX as LIBRARY_PREFIX,
+    QUERY_STEP as QUERY_STEP,
     TRIAL as TRIAL,
     UPGRADE as UPGRADE,
     Blocking as Blocking,
@@ -113,6 +116,7 @@ from ._state import (
     digest_attributes as digest_attributes,
     read_attributes as read_attributes,
 )
+from ._steps import Step as Step, as_step as as_step, step as step
 from ._typed import to_plain_form as to_plain_form
 from ._upgrade import upgrade_to as upgrade_to
 from ._values import (

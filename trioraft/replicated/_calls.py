@@ -24,6 +24,7 @@ import trio
 from .. import _features
 from .._errors import (
     CommandFailedError,
+    EntryTooLargeError,
     QueryFailedError,
     RaftError,
     ResultError,
@@ -76,6 +77,9 @@ class ObjectGroup(Protocol):
 
     def begin_session(self) -> Session: ...
 
+    async def locate(self, *, is_fresh: bool) -> None:
+        """Learn the group's `id`. If `is_fresh`, ask a node even if the group is known."""
+
     async def insist(self, attempt: Callable[[], Awaitable[R]]) -> R: ...
 
     async def read(self, query: Any, *, level: ReadLevel) -> Any: ...
@@ -105,6 +109,9 @@ class ObjectGroup(Protocol):
 _LEVEL_CHECKS: Final = 20
 _LEVEL_INTERVAL: Final = 0.05
 """Seconds between two checks of a group's feature level."""
+
+_LOCKED_INTERVAL: Final = 0.05
+"""Seconds between two attempts of a command that cannot wait in the line of a locked object."""
 
 
 class Running(NamedTuple):
@@ -285,23 +292,11 @@ class Calls:
         """Execute a command and return its result. `Replicated` lists the errors."""
         group = self.group or self.check(method.name)
         group.home.check(method.body.name)
-        if method.feature_level > self.level:
-            await self.require_level(group, method.feature_level, method.body.name)
-        call = self._fit(method, args, kwargs)
+        # The common case avoids the cost of another coroutine.
+        call = self._fit(method, args, kwargs) if method.feature_level <= self.level else None
         if call is None:
-            # A replica that has just started may not know the version in use yet.
-            await group.insist(group.read_barrier)
-            call = self._fit(method, args, kwargs)
-        if call is None:
-            text = (
-                f"version {self.version} is in use in group {group.id}, and {method.body.name}()"
-                " with these arguments needs"
-            )
-            raise VersionError(
-                f"{text} version {method.newest}: call upgrade() when all nodes run this code."
-                " Nothing is in the log"
-            )
-        if has_typed(call.arguments):
+            call = await self.pack_command(group, method, args, kwargs)
+        elif has_typed(call.arguments):
             await self._admit(group, call, method.body.name)
         answer = await self.carry_out(group, call)
         while call.version < method.newest and is_unknown(answer):
@@ -320,6 +315,39 @@ class Calls:
         except CommandFailedError as error:
             await self._mention_upgrade(error, group)
             raise
+
+    async def pack_command(
+        self,
+        group: ObjectGroup,
+        method: Command[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Call:
+        """Return the call for the version in use, if all replicas can apply it.
+
+        Raises:
+            VersionError: the version, fields or feature level in use do not support the call.
+            WireError, ConfigError: see `Body.pack`.
+        """
+        if method.feature_level > self.level:
+            await self.require_level(group, method.feature_level, method.body.name)
+        call = self._fit(method, args, kwargs)
+        if call is None:
+            # A replica that has just started may not know the version in use yet.
+            await group.insist(group.read_barrier)
+            call = self._fit(method, args, kwargs)
+        if call is None:
+            text = (
+                f"version {self.version} is in use in group {group.id}, and {method.body.name}()"
+                " with these arguments needs"
+            )
+            raise VersionError(
+                f"{text} version {method.newest}: call upgrade() when all nodes run this code."
+                " Nothing is in the log"
+            )
+        if has_typed(call.arguments):
+            await self._admit(group, call, method.body.name)
+        return call
 
     async def _admit(self, group: ObjectGroup, call: Call, name: str) -> None:
         """Check that all replicas can decode a command with typed arguments."""
@@ -434,9 +462,12 @@ class Calls:
                 if self._session is session:
                     self._session = None
             else:
-                if is_unknown(answer) and lock_in(answer) is not None:
+                if not is_unknown(answer) or lock_in(answer) is None:
+                    return answer
+                try:
                     return await run_in_line(self, group, call)
-                return answer
+                except EntryTooLargeError:  # it fits into an entry only by itself
+                    await trio.sleep(_LOCKED_INTERVAL)
 
     async def end_session(self) -> None:
         """Close this object's session, if it has one."""
@@ -492,8 +523,12 @@ class Calls:
         else:
             answer = await group.query(question, level)
         if is_waiting(answer):
-            self._rounds = self._rounds or Rounds()
-            answer = await self._rounds.run(group, question, level)
+            answer = await self.wait(group, question, level)
         if is_unknown(answer) and (first := lock_in(answer)) is not None:
             return await read_after(self, group, question, level, first)
         return answer
+
+    def wait(self, group: ObjectGroup, question: list[Any], level: ReadLevel) -> Awaitable[bytes]:
+        """Park a packed query on a replica until it has an outcome, and return that."""
+        self._rounds = self._rounds or Rounds()
+        return self._rounds.run(group, question, level)

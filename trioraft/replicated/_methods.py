@@ -302,6 +302,14 @@ class Method(Generic[P, R]):
             return calls.propose(self, args, kwargs)
         return calls.ask(cast("Query[P, R]", self), args, kwargs)
 
+    def convert(
+        self, _machine: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any], Callable[[Any], Any]]:
+        """Return the arguments for a step, and a function for its result. Only the methods of typed
+        collections change them.
+        """
+        return args, kwargs, lambda result: result
+
     def version(self, version: int) -> Callable[[F], F]:
         """Register an older body that was introduced in `version`, for old log entries and for
         groups that are not upgraded yet. Give the decorated function a name of its own.
@@ -466,6 +474,12 @@ TRIAL: Final = "trial"
 
 The real entry is proposed only if the trial succeeds. If a real entry could fail, it would succeed
 when replayed with a corrected migration, and later commands would see a different state.
+"""
+
+
+QUERY_STEP: Final = 0
+"""The version of a call that is a query in a transaction. It runs the body in use. A node can tell
+from it which right a step needs, without having the class.
 """
 
 

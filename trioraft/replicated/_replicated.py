@@ -32,6 +32,7 @@ from ._fields import EXTEND, FIELDS, FieldTable, check_table, first_unused
 from ._freezing import freeze_attributes
 from ._methods import (
     LIBRARY_PREFIX,
+    QUERY_STEP,
     TRIAL,
     UPGRADE,
     Body,
@@ -383,8 +384,11 @@ class Replicated(StateMachine):
         if command.name == UPGRADE:
             return _apply_upgrade(self, command, context)
         method = self._trioraft_methods.get(command.name)
-        is_known = method is not None and (may_query or isinstance(method, Command))
-        body = method.bodies.get(command.version) if method and is_known else None
+        body = method.bodies.get(command.version) if isinstance(method, Command) else None
+        if may_query and command.version == QUERY_STEP and isinstance(method, Query):
+            if (version := method.in_use(self._trioraft.version)) is None:
+                return encode_unknown(f"{method.body.name}() is not in use yet: call upgrade()")
+            body = method.bodies[version]
         if body is None or not body.takes(command.arguments):
             raise _unknown(self, command, method, body)
         return self._trioraft.run(body, command.arguments, context)

@@ -6,7 +6,9 @@ import random
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from ..._errors import OutcomeUnknownError
+import trio
+
+from ..._errors import BusyError, OutcomeUnknownError, RaftError, ResultError
 from ..._types import GroupId, Index
 from ...group import ReadLevel
 from ...wire import decode_value
@@ -18,6 +20,9 @@ if TYPE_CHECKING:
     from .._calls import Calls, ObjectGroup
 
 _KEYS: Final = random.SystemRandom()
+
+_BUSY_PAUSE: Final = 0.05
+"""Seconds between two attempts to wait for an outcome."""
 
 
 async def transact(
@@ -31,19 +36,45 @@ async def transact(
     results of each group. After an abort, the last result is the error.
 
     Raises:
-        OutcomeUnknownError: the coordinator no longer has the outcome.
+        OutcomeUnknownError: the transaction has begun, and its outcome cannot be read.
+        RaftError: as for any command.
     """
     key, encode = _KEYS.getrandbits(63), CallCodec().encode
     encoded = [[group_id, [*map(encode, steps)]] for group_id, steps in plan]
     begin = Call(f"{PREFIX}begin", 1, {"key": key, "plan": encoded, "is_atomic": is_atomic})
-    outcome = open_answer(await calls.carry_out(group, begin), (), "atomically", group.id)
-    if outcome is None:
-        answer = await calls.read(group, [f"{PREFIX}outcome", {"key": key}], "linearizable")
+    try:
+        answer = await calls.carry_out(group, begin)
+    except ResultError:  # the response was lost, and too large to cache
+        outcome = None
+    else:
         outcome = open_answer(answer, (), "atomically", group.id)
     if outcome is None:
-        raise OutcomeUnknownError(f"group {group.id} has ended the call, and no longer knows how")
+        outcome = await _collect(calls, group, key, "transaction" if is_atomic else "command")
     is_committed, answers = decode_value(outcome)
     return is_committed, answers
+
+
+async def _collect(calls: Calls, group: ObjectGroup, key: int, what: str) -> bytes:
+    """Wait for the outcome of a transaction that has begun.
+
+    Raises:
+        OutcomeUnknownError: in place of any other error, which would mean that nothing happened.
+    """
+    advice = f"the {what} may or may not take effect, as a whole: read the state before a retry"
+    while True:
+        try:
+            answer = await calls.wait(group, [f"{PREFIX}outcome", {"key": key}], "linearizable")
+            outcome: bytes | None = open_answer(answer, (), "atomically", group.id)
+        except BusyError:  # too many callers wait
+            await trio.sleep(_BUSY_PAUSE)
+            continue
+        except RaftError as error:
+            reason = f"group {group.id} has accepted the {what}, and then failed ({error})"
+            raise OutcomeUnknownError(reason, advice=advice) from error
+        if outcome is None:
+            reason = f"group {group.id} no longer has the outcome of the {what}"
+            raise OutcomeUnknownError(reason, advice=advice)
+        return outcome
 
 
 async def run_in_line(calls: Calls, group: ObjectGroup, call: Call) -> bytes:
@@ -58,4 +89,4 @@ async def read_after(
     """Run a query once the lock with the given first index has ended."""
     name, arguments = question
     after = {"lock": first, "name": name, "arguments": arguments}
-    return await calls.read(group, [f"{PREFIX}after", after], level)
+    return await calls.wait(group, [f"{PREFIX}after", after], level)

@@ -54,6 +54,15 @@ _FAILURES_KEPT: Final = 20
 _PARTS: Final = ("channels", "timers", "transactions")
 
 
+def check_takes_part(machine: Replicated) -> None:
+    """Raise `ConfigError` if an object's class stores its own state."""
+    if type(machine).store_state is not StateMachine.store_state:
+        raise ConfigError(
+            f"{type(machine).__name__} stores its own state, so it cannot use timers, messages or"
+            " transactions across groups: use a class with attributes, or call it directly"
+        )
+
+
 def check_exchange(machine: Replicated) -> None:
     """Check that an object can have an exchange.
 
@@ -61,11 +70,7 @@ def check_exchange(machine: Replicated) -> None:
         ConfigError: it stores its own state.
         VersionError: its group's feature level is too low.
     """
-    if type(machine).store_state is not StateMachine.store_state:
-        raise ConfigError(
-            f"{type(machine).__name__} stores its own state, so it cannot use timers, messages or"
-            " transactions across groups: use a class with attributes, or call it directly"
-        )
+    check_takes_part(machine)
     if (level := machine._trioraft.level) < EXCHANGE_LEVEL:
         raise VersionError(
             f"timers, messages and transactions need feature level {EXCHANGE_LEVEL}, and the group"

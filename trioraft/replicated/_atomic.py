@@ -1,0 +1,224 @@
+"""`atomically`: turns steps into the plan of a transaction, and its outcome into results."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Iterable, Sequence
+from typing import Any, NamedTuple, NoReturn, TypeVar, overload
+
+from .._errors import (
+    CommandFailedError,
+    ConfigError,
+    EntryTooLargeError,
+    QueryFailedError,
+    ResultError,
+    WireError,
+    repr_of,
+)
+from .._types import GroupId
+from ..sessions import LoopGuard
+from ._calls import Calls, ObjectGroup
+from ._methods import QUERY_STEP, Call, CallCodec, Command
+from ._results import is_unknown, open_answer, version_of
+from ._steps import Step
+from ._waiting import NotYet
+from .exchange import BYTES_MAX, EXCHANGE_LEVEL, GROUPS_MAX, STEPS_MAX, transact
+
+A = TypeVar("A")
+B = TypeVar("B")
+C = TypeVar("C")
+D = TypeVar("D")
+
+
+class Transactor:
+    """The base class that gives `Cluster` and `MultiRaftManager` their `atomically`."""
+
+    _guard: LoopGuard
+
+    def _trioraft_has_opened(self, calls: Calls) -> bool:
+        """Whether an object's calls go through this client or node."""
+        raise NotImplementedError
+
+    @overload
+    async def atomically(self, a: Step[A], /) -> tuple[A]: ...
+
+    @overload
+    async def atomically(self, a: Step[A], b: Step[B], /) -> tuple[A, B]: ...
+
+    @overload
+    async def atomically(self, a: Step[A], b: Step[B], c: Step[C], /) -> tuple[A, B, C]: ...
+
+    @overload
+    async def atomically(
+        self, a: Step[A], b: Step[B], c: Step[C], d: Step[D], /
+    ) -> tuple[A, B, C, D]: ...
+
+    @overload
+    async def atomically(self, *steps: Step[A]) -> tuple[A, ...]: ...
+
+    async def atomically(self, *steps: Step[Any]) -> tuple[Any, ...]:
+        """Run steps in several groups as one transaction, and return their results in order::
+
+            left, right = await cluster.atomically(step(ada.withdraw, 5), step(bob.deposit, 5))
+
+        All steps take effect at one moment, or none does. The steps of one group run in the given
+        order, and each sees the changes of those before it. A transaction has up to 100 steps in up
+        to 16 groups, and up to 1 MiB each of arguments and of results per group. Calls of an object
+        wait while a transaction has locked it, except ``stale`` queries.
+
+        A client needs access to all the groups, the ``command`` right, and the ``query`` right if
+        a step is a query.
+
+        After these errors, **no step has taken effect**:
+
+        - An exception from a body, as in a direct call: a declared error, `CommandFailedError` or
+          `QueryFailedError`. If several steps would fail, it is that of the lowest group id.
+        - TransactionAbortedError: a group could not take part, or did not respond within about 10
+          seconds. It is safe to retry.
+        - BusyError: a group has too many waiting calls, messages or timers. Retry later.
+        - TypeError, ConfigError, EntryTooLargeError: the steps are invalid or exceed a limit, or an
+          object was not opened through this client or node.
+        - WireError: an argument or a result is not serializable.
+        - VersionError: a group's version or feature level does not support a step.
+        - NotAllowedError, GroupNotFoundError, NotLeaderError, GroupStoppedError: as for any call.
+
+        After these, **all steps have or may have taken effect**:
+
+        - OutcomeUnknownError: the caller lost contact with the coordinating group. The transaction
+          still ends as a whole.
+        - ResultError, StoredValueError: it was committed, but this program cannot read a result.
+
+        *Cancellation:* the transaction may still be committed, as a whole and at most once. The
+        groups finish it without the caller, also if the caller's process dies.
+        """
+        self._guard.check("atomically")
+        _check_steps(steps)
+        objects = {each._machine._trioraft: each for each in steps}
+        for calls, each in objects.items():
+            calls.check(each._method.name)
+            if not self._trioraft_has_opened(calls):
+                raise ConfigError(
+                    f"the object of {each._name}() belongs to another client or node, or its group"
+                    " was removed from this node: get it from open() of the same client or manager"
+                    " whose atomically() you call"
+                )
+        await _locate([*objects])
+        return await _run(steps)
+
+
+def _check_steps(steps: Sequence[object]) -> None:
+    for each in steps:
+        if not isinstance(each, Step):
+            for other in steps:
+                if isinstance(other, Coroutine):
+                    other.close()  # prevents a second message, that it was never awaited
+            fix = "write step(account.deposit, 5) instead of account.deposit(5)"
+            if isinstance(each, Iterable) and not isinstance(each, str):
+                fix = "unpack a collection of them, as in atomically(*steps)"
+            raise TypeError(f"atomically() takes steps, not {repr_of(each)}: {fix}")
+    if not 1 <= len(steps) <= STEPS_MAX:
+        raise ConfigError(f"a transaction needs 1 to {STEPS_MAX} steps, and has {len(steps)}")
+
+
+def _group_of(calls: Calls) -> ObjectGroup:
+    return calls.check("atomically")
+
+
+async def _locate(objects: list[Calls]) -> None:
+    """Learn the id of each object's group, and check that the groups can take part."""
+    for calls in objects:
+        await _group_of(calls).locate(is_fresh=False)
+    ids = {_group_of(calls).id for calls in objects}
+    if len(ids) > GROUPS_MAX:
+        raise ConfigError(
+            f"a transaction can span {GROUPS_MAX} groups, and this one has {len(ids)}: split it"
+        )
+    coordinator = min(objects, key=lambda calls: _group_of(calls).id)
+    for calls in objects:
+        # Only the coordinator is called. Without this, a proxy of a deleted group would cause an
+        # abort at each retry, and an outdated version would never be refreshed.
+        if calls is not coordinator:
+            await _group_of(calls).locate(is_fresh=True)
+        if calls.level < EXCHANGE_LEVEL:
+            await calls.require_level(_group_of(calls), EXCHANGE_LEVEL, "atomically")
+
+
+class _Packed(NamedTuple):
+    """A step with its place among the arguments of `atomically`, and its form in the log."""
+
+    number: int
+    step: Step[Any]
+    call: Call
+
+
+async def _run(steps: Sequence[Step[Any]]) -> tuple[Any, ...]:
+    while True:  # noqa: ASYNC913  # `transact` is a checkpoint
+        groups = await _pack(steps)
+        plan = [(id, [each.call for each in packed]) for id, packed in groups.items()]
+        parts = [*groups.values()]
+        calls = parts[0][0].step._machine._trioraft
+        is_committed, answers = await transact(calls, _group_of(calls), plan)
+        if is_committed:
+            found = {
+                each.number: each.step._finish(_open(each, answer))
+                for packed, own in zip(parts, answers, strict=True)
+                for each, answer in zip(packed, own, strict=True)
+            }
+            return tuple(found[number] for number in range(len(steps)))
+        failed, answer = parts[len(answers) - 1][len(answers[-1]) - 1], answers[-1][-1]
+        if not (is_unknown(answer) and await _is_outdated(failed)):
+            _raise(failed, answer)
+
+
+async def _pack(steps: Sequence[Step[Any]]) -> dict[GroupId, list[_Packed]]:
+    """Return the steps by group, in ascending order of id."""
+    groups: dict[GroupId, list[_Packed]] = {}
+    for number, each in enumerate(steps):
+        calls, method = each._machine._trioraft, each._method
+        group = _group_of(calls)
+        if isinstance(method, Command):
+            call = await calls.pack_command(group, method, each._args, each._kwargs)
+        else:
+            call = Call(method.name, QUERY_STEP, method.body.pack(each._args, each._kwargs))
+        groups.setdefault(group.id, []).append(_Packed(number, each, call))
+    for id, packed in groups.items():
+        if (size := sum(len(CallCodec().encode(each.call)) for each in packed)) > BYTES_MAX:
+            raise EntryTooLargeError(
+                f"the steps for group {id} have {size} bytes, and the limit is {BYTES_MAX}: store"
+                " large values before the transaction"
+            )
+    return dict(sorted(groups.items()))
+
+
+async def _is_outdated(packed: _Packed) -> bool:
+    """Whether a migration overtook a command, so that another of its bodies is in use now."""
+    method, calls = packed.step._method, packed.step._machine._trioraft
+    if packed.call.version in (QUERY_STEP, method.newest):
+        return False
+    group = _group_of(calls)
+    await group.insist(group.read_barrier)
+    return method.in_use(calls.version) != packed.call.version
+
+
+def _open(packed: _Packed, answer: bytes) -> Any:
+    machine, method = packed.step._machine, packed.step._method
+    body = method.bodies.get(version_of(answer), method.body)
+    group_id = _group_of(machine._trioraft).id
+    return open_answer(answer, machine.declared_errors, packed.step._name, group_id, body)
+
+
+def _raise(packed: _Packed, answer: bytes) -> NoReturn:
+    """Raise the error that has aborted a transaction."""
+    name = packed.step._name
+    try:
+        _open(packed, answer)
+    except ResultError as error:  # elsewhere, this error means that the call took effect
+        text = str(error).removesuffix("; the method was still executed")
+        raise WireError(f"{text}. The transaction was aborted, and nothing was changed") from None
+    except CommandFailedError as error:
+        if packed.call.version != QUERY_STEP:
+            raise
+        text = error.text
+        if error.class_name == NotYet.__name__:
+            text = "a step cannot wait: call the query before the transaction"
+        raise QueryFailedError(f"{name}()", error.class_name, text) from None
+    raise WireError(f"the transaction was aborted at {name}(), which reported no error")
