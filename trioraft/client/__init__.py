@@ -38,7 +38,8 @@ from ._connection import (
     connect_node as connect_node,
     connect_peer as connect_peer,
 )
-from ._locate import CONFIRM_TIMEOUT as CONFIRM_TIMEOUT
+from ._group import RemoteGroup as RemoteGroup, Route as Route
+from ._locate import CONFIRM_TIMEOUT as CONFIRM_TIMEOUT, locate as locate
 from ._moves import (
     STALL_SECONDS as STALL_SECONDS,
     Progress as Progress,

@@ -289,8 +289,11 @@ class Leader:
         If the log's time is ahead of the clock, it runs 10% slow until the clock catches up.
         Stopping it instead would keep anything from expiring meanwhile.
         """
-        self.time_offset = max(offset, self.time_offset - (now - self.time_set_at) // 10)
-        self.time_set_at = now
+        self.time_offset, self.time_set_at = self.next_offset(offset, now), now
+
+    def next_offset(self, offset: Millis, now: Millis) -> Millis:
+        """Return the `time_offset` that `follow_clock` would set."""
+        return max(offset, self.time_offset - (now - self.time_set_at) // 10)
 
     def recheck_quorum(self) -> None:
         """Force a quorum check before the next event, because the quorum may now expire sooner."""

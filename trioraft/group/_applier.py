@@ -94,7 +94,7 @@ class Applier:
     """Applies entries in order, each exactly once per state machine instance."""
 
     __slots__ = (
-        *("_codec", "_commands", "_done", "_failure", "_has_to_wait", "_host", "_inbox"),
+        *("_calls", "_codec", "_commands", "_done", "_failure", "_has_to_wait", "_host", "_inbox"),
         *("_is_busy", "_key", "_log", "_machine", "_moved_at", "_node_id", "_paces", "_proposals"),
         *(
             "_restore_scope",
@@ -122,6 +122,8 @@ class Applier:
     ) -> None:
         self._key, self._node_id = key, host.node_id
         self._machine, self._codec = machine, codec
+        # What the library keeps for a replicated object.
+        self._calls: Any = getattr(machine, "_trioraft", None)
         self._proposals, self._log, self._inbox = proposals, log, inbox
         self._sessions = (
             StoredSessions(machine.declared_errors, machine)
@@ -357,6 +359,12 @@ class Applier:
         if self._commands:  # `_note_pace`, inlined
             self._paces = self._paces[1], (now - begun) / self._commands
             self._commands = 0
+        if self._calls is not None and self._calls.exchange is not None:  # `_note_change`, inlined
+            self._host.exchange_changed(self._key.group_id)
+
+    def _note_change(self) -> None:
+        if self._calls is not None and self._calls.exchange is not None:
+            self._host.exchange_changed(self._key.group_id)
 
     def note_slow(self, seconds: float, method: str, argument: Any) -> None:
         """Report state machine code that blocked the event loop for too long.
@@ -485,6 +493,8 @@ class Applier:
     def _deliver_results(self) -> None:
         """Run the callbacks that the worker thread has queued."""
         self._moved_at = trio.current_time()
+        if self._done:
+            self._note_change()
         while self._done:
             tell, what = self._done.pop(0)
             tell(*what)
@@ -590,6 +600,7 @@ class Applier:
         self.applied_index = index
         self._waiting.reach(index)
         self.wake_parked()
+        self._note_change()
 
     def wake_parked(self) -> None:
         """Make all parked queries run again."""

@@ -149,6 +149,9 @@ class Host(Protocol):
     def doubt(self, group_id: GroupId) -> None:
         """Ask the health monitor to examine a group whose callers are waiting without progress."""
 
+    def exchange_changed(self, group_id: GroupId) -> None:
+        """Report that the timers, messages or transactions of a group may have changed."""
+
     def now(self) -> Millis: ...
 
     def current_time(self) -> float:

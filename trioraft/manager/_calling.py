@@ -51,6 +51,13 @@ _HERE: Final = "this node"
 _CALLER: Final = Caller(_HERE, None)
 
 
+def start_pool(parts: NodeParts, service: Service) -> ConnectionPool:
+    """Return a new pool of links to all nodes, which ends with this node's groups."""
+    pool = _NodePool(parts, service)
+    parts.nursery.start_soon(pool.run)
+    return pool
+
+
 class GroupCaller:
     """Opens proxies on a node. It has no task or connection until the first one is opened."""
 
@@ -67,9 +74,7 @@ class GroupCaller:
         if self._parts.hosting.is_stopping:
             raise RaftError(f"node {self._parts.node_id} is stopping")
         if self._proxies is None:
-            pool = _NodePool(self._parts, self._service)
-            self._parts.nursery.start_soon(pool.run)
-            self._proxies = Proxies(pool)
+            self._proxies = Proxies(start_pool(self._parts, self._service))
         return self._proxies.open(target, kind)
 
     def has_opened(self, calls: Calls) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import time
+from collections.abc import Callable
 from typing import Final
 
 import trio
@@ -16,6 +18,9 @@ from ..core import (
 # The initial offset is the minimum of this many samples, since the process may be preempted between
 # the two readings.
 _TRIES = 3
+
+_JUMP_MIN: Final = 0.1
+"""The smallest change of the wall clock that is reported, in seconds."""
 
 
 def _offset_at_least() -> float:
@@ -33,7 +38,9 @@ class NodeClock:
     have no clock that reveals the suspension, so their leaders do not use leases.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_jump: Callable[[], None] = lambda: None) -> None:
+        """`on_jump` is called when the wall clock has moved ahead of Trio's clock."""
+        self._on_jump, self._ahead = on_jump, math.inf
         self.current_time: Final = trio.lowlevel.current_clock().current_time
         """Equivalent to `trio.current_time`, but faster."""
         self._start = self.current_time()
@@ -60,6 +67,10 @@ class NodeClock:
         # timestamps follow a mock clock.
         ahead = time.time() - time.perf_counter()
         self.wall.offset = int((ahead + self._began - self._slept) * 1000)
+        if ahead > self._ahead + _JUMP_MIN:
+            self._ahead = ahead
+            self._on_jump()
+        self._ahead = min(self._ahead, ahead)
 
     def trio_time(self, moment: Millis) -> float:
         """Convert `moment` to Trio's clock, assuming that the host is not suspended until then."""

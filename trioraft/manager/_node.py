@@ -68,6 +68,7 @@ class Node:
         monitor: HealthMonitor,
         due_at_pulse: set[GroupId],
         versions: CodeVersions,
+        exchange_changed: Callable[[GroupId], None],
     ) -> None:
         config, storage, transport = given.config, given.storage, given.transport
         announcer = given.announcer
@@ -105,6 +106,7 @@ class Node:
         self.set_address = book.set
         self.loop_blocked = watch.blocked_by
         self.doubt = monitor.doubt
+        self.exchange_changed = exchange_changed
         self._monitor = monitor
         self.versions: Final = versions
         self.level_of = peers.level_of

@@ -65,6 +65,7 @@ from ._versions import CodeVersions
 from .admin._census import Census
 from .admin._monitor import HealthMonitor
 from .admin._usage import GroupUsage
+from .courier import Couriers
 from .placement._directory import DIRECTORY
 from .placement._placement import Placement
 
@@ -89,7 +90,8 @@ class NodeRuntime:
         self._timing = config.timing()
         peer_records = PeerRecords(given.storage)
         self._alarm = Alarm()
-        self._clock = NodeClock()
+        self._couriers = Couriers()
+        self._clock = NodeClock(self._couriers.wake_all)
         self._deadlines = DeadlineQueue(self._alarm.ring)
         self._forwards = Forwards(
             given.record.incarnation,
@@ -131,6 +133,7 @@ class NodeRuntime:
             monitor=self._monitor,
             due_at_pulse=due_at_pulse,
             versions=versions,
+            exchange_changed=self._couriers.notice,
         )
         self._router = Router(
             given,
@@ -190,10 +193,13 @@ class NodeRuntime:
             monitor=self._monitor,
             census=self._census,
             usage=self._usage,
+            couriers=self._couriers,
             certificates=self._certificates,
         )
         placement = None if given.placement is None else Placement(parts, given.placement)
-        return MultiRaftManager(parts, given.clients, placement)
+        manager = MultiRaftManager(parts, given.clients, placement)
+        self._couriers.begin(parts, manager.service)
+        return manager
 
     async def start_providers(
         self, manager: MultiRaftManager, server: RpcServerConfig | None

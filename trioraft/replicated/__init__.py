@@ -85,6 +85,7 @@ from ._methods import (
     Query as Query,
     checked as checked,
     command as command,
+    has_typed as has_typed,
     of_library as of_library,
     query as query,
 )
@@ -107,6 +108,7 @@ from ._results import (
     describe_failure as describe_failure,
     encode_error as encode_error,
     encode_failure as encode_failure,
+    encode_library_error as encode_library_error,
     is_refusal as is_refusal,
     is_result as is_result,
     is_waiting as is_waiting,

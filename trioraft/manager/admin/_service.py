@@ -57,6 +57,7 @@ from ...wire import Ask, RequestKind
 from .._calling import Relay
 from .._config import Right, Rights
 from .._parts import parts_of
+from ..courier import deliver
 from ..placement._decommission import groups_with
 from ..placement._directory import DIRECTORY, Directory
 from ._access import Access, covers
@@ -448,6 +449,8 @@ class Method:
     """Whether it looks up the named group in its first argument, which the client must have access
     to.
     """
+    is_for_nodes: bool = False
+    """Whether only nodes may call it, and only directly."""
 
     @cached_property
     def signature(self) -> inspect.Signature:
@@ -493,6 +496,7 @@ METHODS: Final[dict[str, Method]] = {
     "wait": Method(_wait, "query", of_group=True),
     "wait-applied": Method(_wait_applied, "query", of_group=True),
     "tail": Method(_tail, "query", of_group=True),
+    "deliver": Method(deliver, "operate", of_group=True, is_for_nodes=True),
 }
 
 _REPORTS: Final = frozenset({"status", "groups", "nodes"})
@@ -571,6 +575,8 @@ class NodeService:
                 " than that of the caller?"
             )
         if caller.name is not None:
+            if found.is_for_nodes:
+                raise NotAllowedError(f"only a node may call {method!r}")
             group_id = arguments[0] if found.of_group and arguments else None
             self._access.check(caller.name, repr(method), found.right, group_id)
         return found
@@ -591,7 +597,8 @@ class NodeService:
             self._check_ask(caller, _read_ask(arguments))
             return await run()
         found = self._permitted(caller, method, arguments)
-        if not (method in _REPORTS or (arguments and (found.of_group or found.is_lookup))):
+        is_about_group = arguments and (found.of_group or found.is_lookup)
+        if found.is_for_nodes or not (method in _REPORTS or is_about_group):
             raise ConfigError(f"{method!r} cannot be relayed: connect to node {node_id}")
         if found.is_lookup and caller.name is not None:
             return await self._look_up(caller.name, run, arguments[0])

@@ -29,4 +29,5 @@ from ._exchange import (
     check_exchange as check_exchange,
     check_takes_part as check_takes_part,
 )
-from ._transactions import GROUPS_MAX as GROUPS_MAX, STEPS_MAX as STEPS_MAX
+from ._timers import Timer as Timer
+from ._transactions import GROUPS_MAX as GROUPS_MAX, STEPS_MAX as STEPS_MAX, Lock as Lock

@@ -77,6 +77,7 @@ class Channels:
         self.backlog = 0
         self.backlog_bytes = 0
         """The number and size of the messages in user channels."""
+        self._changed: dict[str, None] | None = None
 
     # --- at the source ----------------------------------------------------------------------------
 
@@ -90,6 +91,17 @@ class Channels:
         while (first := next(self.messages.items_from(start), None)) is not None:
             yield (key := first[0].rpartition("\0")[0])
             start = f"{key}\1"
+
+    def take_changed(self, *, everything: bool) -> list[str]:
+        """Return the keys of the channels that got messages or were closed since the last call.
+        The first call, or one with `everything`, returns all busy ones. This is not state.
+        """
+        changed, self._changed = self._changed, {}
+        return [*(self.busy() if everything or changed is None else changed)]
+
+    def _touch(self, key: str) -> None:
+        if self._changed is not None:
+            self._changed[key] = None
 
     def pending(self, key: str, after: int = 0) -> Iterator[Message]:
         """Yield the unconfirmed messages of a channel whose numbers are above `after`."""
@@ -107,6 +119,7 @@ class Channels:
         self.outgoing[key] = tuple(channel._replace(sent=(number, mark)))
         self.messages[_place(key, number)] = number, mark, at.time, payload
         self._count(key, 1, len(payload))
+        self._touch(key)
         return key, number
 
     def amend(self, key: str, number: int, payload: bytes) -> None:
@@ -138,6 +151,7 @@ class Channels:
             del self.messages[_place(key, message.number)]
             self._count(key, -1, -len(message.payload))
         del self.outgoing[key]
+        self._touch(key)
         return messages
 
     def _count(self, key: str, count: int, size: int) -> None:

@@ -1,0 +1,111 @@
+"""Finds the node that serves a group, for all couriers of this node."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final, cast
+
+import trio
+
+from ..._errors import ConfigError, GroupNotFoundError, RaftError
+from ..._types import GroupId
+from ...client import ConnectionPool, RemoteGroup, Route, is_named, locate
+from ...transport import Service
+from .._calling import start_pool
+from ..placement._directory import DIRECTORY, Directory
+
+if TYPE_CHECKING:
+    from .._parts import NodeParts
+
+_KEPT_MAX: Final = 4096
+_FIRST_ATTEMPTS_MAX: Final = 128
+_RETRIES_MAX: Final = 32
+
+
+class UnusableTargetError(RaftError):
+    """A group does not exist, or can never accept a message."""
+
+    def __init__(self, cause: RaftError, *, is_certain: bool) -> None:
+        """
+        Args:
+            is_certain: False if the group may merely not have been created yet.
+        """
+        super().__init__(str(cause))
+        self.cause, self.is_certain = cause, is_certain
+
+
+class Routes:
+    """Keeps the routes that were used last. It has no task or connection until the first search."""
+
+    def __init__(self, parts: NodeParts, service: Service) -> None:
+        self._parts, self._service = parts, service
+        self._pool: ConnectionPool | None = None
+        self._groups: OrderedDict[GroupId | str, RemoteGroup] = OrderedDict()
+        self.first_attempts: Final = trio.CapacityLimiter(_FIRST_ATTEMPTS_MAX)
+        self.retries: Final = trio.CapacityLimiter(_RETRIES_MAX)
+        """Limits on the batches in flight. There are two, so that unreachable targets do not hold
+        up the others.
+        """
+
+    async def find(self, target: GroupId | str) -> Route:
+        """Return the route to the group that has this id or name now.
+
+        Raises:
+            UnusableTargetError: see there.
+            RaftError: the group cannot be reached at the moment.
+        """
+        pool = self._pool = self._pool or start_pool(self._parts, self._service)
+        group = self._groups.pop(target, None)
+        if group is None or self._is_outdated(group):
+            group = RemoteGroup(pool, target, None)
+        self._groups[target] = group
+        if len(self._groups) > _KEPT_MAX:
+            self._groups.popitem(last=False)
+        try:
+            return await group.find()
+        except RaftError as error:
+            self.forget(target)
+            if (is_certain := await _judge(pool, target, error)) is None:
+                raise
+            raise UnusableTargetError(error, is_certain=is_certain) from error
+
+    def forget(self, target: GroupId | str) -> None:
+        """Drop a route that has failed."""
+        self._groups.pop(target, None)
+
+    def _is_outdated(self, group: RemoteGroup) -> bool:
+        """Whether a name may have been deleted. The group's replicas outlive it for a moment."""
+        driver = self._parts.hosting.running.get(DIRECTORY)
+        if driver is None or group.name is None or group.key is None:
+            return False
+        return cast(Directory, driver.machine).names.get(group.name) != group.id
+
+
+async def _judge(pool: ConnectionPool, target: GroupId | str, error: RaftError) -> bool | None:
+    """Return whether a target is certainly unusable, or None if `error` does not suggest that."""
+    if isinstance(error, ConfigError):
+        if "is not a Replicated subclass" in str(error):
+            return True
+        return False if "placement is not enabled" in str(error) else None
+    if not isinstance(error, GroupNotFoundError):
+        return None
+    if isinstance(target, str) or is_named(target):
+        try:
+            return True if await locate(pool, target) is None else None
+        except ConfigError:
+            return False  # no node has placement
+    return False if await _is_denied_by_all(pool, target) else None
+
+
+async def _is_denied_by_all(pool: ConnectionPool, group_id: GroupId) -> bool:
+    """Whether no node has a replica, not even one that waits for `add_group`."""
+    for addresses in pool.candidates(()):
+        for address in addresses:
+            with trio.move_on_after(pool.reach_timeout):
+                try:
+                    await (await pool.connection(address)).call("object", group_id)
+                except GroupNotFoundError as error:
+                    if "is not on node" in str(error):
+                        continue
+            return False
+    return True
