@@ -216,8 +216,8 @@ def docs(session: nox.Session) -> None:
 @nox.session
 def bench(session: nox.Session) -> None:
     """Measure real processes: ``nox -s bench``, or ``-- --scenario years``,
-    ``groups``, ``snapshot``, ``clients`` or ``objects``; with ``-- --peers`` other systems beside
-    this library.
+    ``groups``, ``snapshot``, ``clients``, ``objects`` or ``transactions``; with ``-- --peers``
+    other systems beside this library.
     """
     session.install("-c", CONSTRAINTS, "-e", ".[examples]")
     if any("peers" in word or "clients" in word for word in session.posargs):

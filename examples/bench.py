@@ -12,7 +12,8 @@ Each scenario is a module in ``benchmarks/``:
 - ``snapshot``: speed, memory and event loop lag while a large snapshot is transferred;
 - ``tls``: throughput with and without TLS;
 - ``clients``: writes from client processes, compared with the leader's process and with etcd;
-- ``objects``: calls of maps, locks and queues, and the cost of waiters, as a Markdown table.
+- ``objects``: calls of maps, locks and queues, and the cost of waiters, as a Markdown table;
+- ``transactions``: rate and latency of transactions, on disjoint and on contended groups.
 
 ``--peers`` runs ``objects`` beside etcd and NATS, compares raw proposals with other systems, and
 then runs ``scale``. With ``--scenario objects`` it stops after the first part. See

@@ -21,9 +21,20 @@ from benchmarks.objects.rows import sections
 from benchmarks.page import PARTS, Page
 from benchmarks.snapshot import run_snapshot
 from benchmarks.tls import run_tls
+from benchmarks.transactions import run_transactions
 from benchmarks.years import run_years
 
-SCENARIOS = ("throughput", "years", "groups", "scale", "snapshot", "tls", "clients", "objects")
+SCENARIOS = (
+    "throughput",
+    "years",
+    "groups",
+    "scale",
+    "snapshot",
+    "tls",
+    "clients",
+    "objects",
+    "transactions",
+)
 LIMITS = {
     "seconds": (1, 600),
     "proposals": (1_000, 1_000_000_000),
@@ -127,6 +138,8 @@ def run(given: argparse.Namespace, data_dir: Path) -> dict[str, Any]:
             return run_tls(given.seconds, data_dir)
         case "clients":
             return run_clients(given.seconds, data_dir)
+        case "transactions":
+            return run_transactions(given.seconds, data_dir)
     return throughput.run_throughput(given.seconds, data_dir)
 
 

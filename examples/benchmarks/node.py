@@ -39,12 +39,14 @@ from trioraft import (
     WalStorage,
     open_manager,
 )
+from trioraft.objects import Counter
 from trioraft.observe import RoleChanged, SnapshotFailed, SnapshotSaved
 
 MACHINES: dict[str, Callable[[int], StateMachine]] = {
     "counting": lambda _: CountingMachine(),
     "ring": RingMachine,
     "generated": GeneratedMachine,
+    "counter": lambda _: Counter(),
     "store": lambda _: Store(),
 }
 GC_THRESHOLDS = (50_000, 20, 100)
@@ -93,6 +95,11 @@ class BenchNode:
     async def leads(self, groups: list[int]) -> list[int]:
         """Return which of these groups this node leads."""
         return [group_id for group_id in groups if self._manager.get_group(group_id).is_leader]
+
+    async def transfer(self, group: int, target: int) -> None:
+        """Make `target` the leader of a group that this node leads."""
+        if target != self._manager.node_id:
+            await self._manager.get_group(group).transfer_leadership(target)
 
     async def count_led(self) -> int:
         """Return how many groups this node leads."""

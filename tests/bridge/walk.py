@@ -213,6 +213,7 @@ async def built_in_types(mode, node, place, first):
     await map_(mode, users)
     await sharded_map(objects.ShardedMap(shards))
     await counter(visits)
+    await transaction(place, users, visits, objects.ShardedMap(shards))
     await set_(online)
     await locks(mode, lock, semaphore, election)
     await queue(mode, mails)
@@ -266,6 +267,17 @@ async def map_(mode, users):
     assert await users.write_if({"a": 4}, {"c": 3}, delete=["a"]) == 7
     assert await users.get_many(["a", "b"]) == {"b": 2}
     assert await users.find_many(["c"]) == {"c": (3, 7)}
+
+
+async def transaction(place, users, visits, store):
+    before = await visits.get()
+    writes = trioraft.step(users.put, "moved", 1), trioraft.step(store.put, "moved", 2)
+    reads = trioraft.step(users.get, "moved"), trioraft.step(store.get, "moved")
+    results = await place.atomically(*writes, trioraft.step(visits.add, 5), *reads)
+    assert results[2:] == (before + 5, 1, 2)
+    with pytest.raises(trioraft.ConfigError, match="cannot add"):
+        await place.atomically(trioraft.step(users.delete, "moved"), trioraft.step(visits.add, ""))
+    assert await users.get("moved") == 1
 
 
 async def sharded_map(store):

@@ -499,3 +499,19 @@ async def use_typed_collections(
             assert_type(job.body, IPv4Address)
     except StoredValueError as error:
         assert_type(error.key, str)
+
+
+async def use_transactions(
+    cluster: trioraft.Cluster, manager: trioraft.MultiRaftManager, portal: trioraft.blocking.Portal
+) -> None:
+    """Steps are checked like direct calls, and each result has the type of its step."""
+    visits, prices = cluster.open("visits", Counter), cluster.open("prices", Map[Decimal])
+    add, get = trioraft.step(visits.add, 5), trioraft.step(prices.get, "tea")
+    assert_type(add, trioraft.Step[int])
+    assert_type(await cluster.atomically(add, get), tuple[int, Decimal | None])
+    assert_type(await manager.atomically(get, add, add), tuple[Decimal | None, int, int])
+    steps = [trioraft.step(visits.add, amount) for amount in range(9)]
+    assert_type(await cluster.atomically(add, add, add, add, *steps), tuple[int, ...])
+    trioraft.step(visits.add, "5")  # type: ignore[call-overload]  # not an int
+    put = trioraft.step(portal.open("prices", BlockingPrices).put, "tea", Decimal(1))
+    assert_type(portal.atomically(put, put), tuple[int, int])

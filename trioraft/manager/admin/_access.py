@@ -66,6 +66,10 @@ class Access:
         rights = self._clients.get(client, _READER)
         return rights.groups is None and not rights.may.isdisjoint(("read", "operate"))
 
+    def is_restricted(self, client: str) -> bool:
+        """Whether a client may use only some groups."""
+        return self._clients.get(client, _READER).groups is not None
+
     def check_lookup(self, client: str, target: Any) -> frozenset[GroupId | str] | None:
         """Check a lookup in the directory, by name or id.
 

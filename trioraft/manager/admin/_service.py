@@ -60,6 +60,7 @@ from .._parts import parts_of
 from ..courier import deliver
 from ..placement._decommission import groups_with
 from ..placement._directory import DIRECTORY, Directory
+from . import _plans
 from ._access import Access, covers
 from ._backup import send_backup
 from ._report import ROWS_MAX, group_rankings, group_report, group_rows, node_report
@@ -553,6 +554,9 @@ class NodeService:
         if found.is_stream is (send is None):
             right = "Connection.stream" if found.is_stream else "Connection.call"
             raise ConfigError(f"{method!r} must be called with {right}")
+        if caller.name is not None and method in ("read", "wait") and len(arguments) > 1:
+            question = _plans.own_question(caller.name, arguments[1])
+            arguments = [arguments[0], question, *arguments[2:]]
         given = [self._manager, *((send,) if send else ()), *arguments]
         try:
             found.signature.bind(*given)
@@ -564,6 +568,8 @@ class NodeService:
         if found.is_lookup and caller.name is not None:
             return await self._look_up(caller.name, partial(found.run, *given), arguments[0])
         result = found.run(*given)
+        if method == "tail" and caller.name is not None and self._access.is_restricted(caller.name):
+            return [_plans.without_other_groups(row, arguments[0]) for row in await result]
         return await result if inspect.isawaitable(result) else result
 
     def _permitted(self, caller: Caller, method: str, arguments: Sequence[Any]) -> Method:
@@ -578,7 +584,10 @@ class NodeService:
             if found.is_for_nodes:
                 raise NotAllowedError(f"only a node may call {method!r}")
             group_id = arguments[0] if found.of_group and arguments else None
-            self._access.check(caller.name, repr(method), found.right, group_id)
+            # An outcome is the result of the client's own command.
+            is_own = method == "wait" and len(arguments) > 1 and _plans.is_for_outcome(arguments[1])
+            right = "command" if is_own else found.right
+            self._access.check(caller.name, repr(method), right, group_id)
         return found
 
     async def _call_other(
@@ -652,6 +661,11 @@ class NodeService:
             # NB: a directory command can delete any group.
             needed: Right = "operate" if key.group_id == DIRECTORY else right
             self._access.check(caller.name, f"this {right}", needed, key.group_id)
+            if kind is RequestKind.SESSION:
+                check_entry(request.payload)
+                if (command := command_of(request.payload)) is not None:
+                    for needed, group_id in _plans.rights_for(command):
+                        self._access.check(caller.name, "this transaction", needed, group_id)
 
     def _find(self, caller: Caller, request: Ask) -> tuple[RaftGroup, bytes]:
         """Validate a request, and return its group and the payload to submit."""
@@ -662,6 +676,8 @@ class NodeService:
         if group.key != key:
             raise _recreated_error(self._manager, group, key)
         if kind is not RequestKind.SESSION:
+            if caller.name is not None:
+                payload = _plans.own_encoded_question(caller.name, payload)
             return group, payload
         check_entry(payload)  # a client must not name an owner itself
         if is_opening(payload):
@@ -678,6 +694,9 @@ class NodeService:
             announced = partial(parts_of(self._manager).node.versions.announced, driver_of(group))
             if (name := check_call(machine, command, announced)) and caller.name is not None:
                 self._access.check(caller.name, f"{name}()", "operate", key.group_id)
+            own = command if caller.name is None else _plans.own_command(caller.name, command)
+            if own is not command:
+                payload = payload.removesuffix(command) + own
         if caller.name is not None and driver_of(group).leader_supports(OWNERS_LEVEL):
             payload = with_owner(caller.name, payload)
         return group, payload
