@@ -1,0 +1,1 @@
+"""Tests of `step` and `atomically`, from the side of their callers."""
