@@ -54,6 +54,10 @@ def record(store: Map[Any], key: str, value: Any, index: int) -> int:
     """Add a change by the log entry at `index`, and return its version. Call `trim` afterwards."""
     calls = store._trioraft
     version = store._version = store._version + 1
+    if calls.exchange is not None:
+        # A call that has waited in line has an earlier index. A watch that began since then would
+        # skip its change.
+        index = calls.exchange.applying or index
     if calls.level >= LEVEL:
         store._changes[version] = key, value, index
         store._changes_bytes += len(key) + 6 + weigh(value, True)
@@ -123,6 +127,9 @@ def _merge(ranges: tuple[Range, ...], loose: dict[str, int]) -> tuple[Range, ...
 
 def end_history(store: Map[Any], index: int, is_committed: bool) -> None:
     """See `Map._trioraft_end_history`."""
+    exchange = store._trioraft.exchange
+    if exchange is not None and exchange.transactions.postpone_boundary(index, is_committed):
+        return
     last = store._version
     store._version = max(last, index - 1)
     store._trioraft.notify(index, GAP_TOPIC)

@@ -10,6 +10,7 @@ conversion, as in ``Map[int]``, it is `Map` itself.
 
 from __future__ import annotations
 
+import copy
 import functools
 import sys
 import typing
@@ -195,6 +196,8 @@ class _Converting:
     """The parameter that a call converts."""
     decode: Callable[[Values, Any], Any] | None = None
     """Converts the result."""
+    owner: Any = None
+    """The class from which the method was taken, as in ``send("mail", Queue[Mail].put, mail)``."""
 
     def __init__(
         self, method: Method[..., Any], call: Callable[..., Awaitable[Any]], **what: Any
@@ -204,13 +207,17 @@ class _Converting:
         vars(self._convert)["_trioraft_method"] = self
 
     def __get__(self, machine: Any, owner: type | None = None) -> Any:
-        return self if machine is None else MethodType(self._convert, machine)
+        if machine is not None:
+            return MethodType(self._convert, machine)
+        unbound = copy.copy(self)  # all value types share `self`
+        unbound.owner = owner
+        return unbound
 
     def convert(
         self, machine: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any], Callable[[Any], Any]]:
         """See `Method.convert`."""
-        values = machine._trioraft_values
+        values = (self.owner if machine is None else machine)._trioraft_values
         if (name := self.encoded) is not None:
             position = cast("Method[..., Any]", self).body.names.index(name)
             if name in kwargs:

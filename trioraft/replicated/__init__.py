@@ -31,7 +31,10 @@ Invariants:
 
 Modules:
 
-- `_replicated`: the `Replicated` base class, with its class checks and snapshots.
+- `_replicated`: the `Replicated` base class, with its snapshots.
+- `_classes`: the checks that run when a subclass is defined.
+- `_checking`: the checks of a client's call before it is proposed.
+- `_bytecode`: finds out what the methods of a class may do.
 - `_methods`: `@command` and `@query`.
 - `_calls`: the path from a call to the group, and back.
 - `_conversion`: annotated values, such as dataclasses, to and from serializable ones.
@@ -56,7 +59,13 @@ Modules:
 
 from ._atomic import Transactor as Transactor
 from ._by_name import call_by_name as call_by_name
+from ._bytecode import uses_exchange as uses_exchange
 from ._calls import Calls as Calls
+from ._checking import (
+    check_call as check_call,
+    check_step as check_step,
+    records_fields as records_fields,
+)
 from ._context import CommandContext as CommandContext, SentMessage as SentMessage
 from ._conversion import (
     Converter as Converter,
@@ -93,14 +102,12 @@ from ._migrations import logged_bodies as logged_bodies, migration as migration
 from ._replicated import (
     Replicated as Replicated,
     calls_of as calls_of,
-    check_call as check_call,
     check_replicated as check_replicated,
     commands_of as commands_of,
     join_group as join_group,
     library_method as library_method,
     make_stub as make_stub,
     newest_version as newest_version,
-    records_fields as records_fields,
     run_alone as run_alone,
 )
 from ._results import (

@@ -36,6 +36,7 @@ from .._machine import ApplyContext
 from .._types import GroupId, Index, NodeId
 from ..group import Parking, ReadLevel
 from ..sessions import LoopGuard, Session
+from ._checking import EXCHANGE_LEVEL, check_exchange, needs_exchange
 from ._fields import EXTEND, FIELDS, FieldTable, covers, first_unused
 from ._limits import limits_at
 from ._methods import UPGRADE, Body, Call, Command, Query, fields_in_code, has_typed
@@ -58,7 +59,7 @@ from ._results import (
 from ._typed import TYPED_LEVEL, MismatchError
 from ._values import pack
 from ._waiting import NotYet, Rounds
-from .exchange import Exchange, check_exchange, read_after, run_in_line
+from .exchange import Exchange, read_after, run_in_line
 
 if TYPE_CHECKING:
     from ._replicated import Replicated
@@ -160,6 +161,8 @@ class Calls:
         """Background reads that later commands must not overtake, each with its completion."""
         self.exchange: Exchange | None = None
         """Timers, messages and transactions. It is replicated state, which most groups lack."""
+        self.applied_name = ""
+        """The logged name of the latest command. That of its body may differ between releases."""
         self.plain_calls: Final = Counter[str]()
         """How often `_mistakes` has checked each plain method."""
 
@@ -293,7 +296,8 @@ class Calls:
         group = self.group or self.check(method.name)
         group.home.check(method.body.name)
         # The common case avoids the cost of another coroutine.
-        call = self._fit(method, args, kwargs) if method.feature_level <= self.level else None
+        is_ready = EXCHANGE_LEVEL <= self.level >= method.feature_level
+        call = self._fit(method, args, kwargs) if is_ready else None
         if call is None:
             call = await self.pack_command(group, method, args, kwargs)
         elif has_typed(call.arguments):
@@ -345,6 +349,9 @@ class Calls:
                 f"{text} version {method.newest}: call upgrade() when all nodes run this code."
                 " Nothing is in the log"
             )
+        body = method.bodies[call.version]
+        if self.level < EXCHANGE_LEVEL and needs_exchange(self._machine, body):
+            await self.require_level(group, EXCHANGE_LEVEL, body.name, " with timers or messages")
         if has_typed(call.arguments):
             await self._admit(group, call, method.body.name)
         return call

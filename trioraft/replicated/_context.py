@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec
 from .._errors import ConfigError, check_seconds, repr_of
 from .._machine import ApplyContext
 from .._types import GroupId
+from ._checking import check_exchange
 from ._methods import Command
 from ._waiting import check_topic
 from .exchange import Exchange, Failure, defer
@@ -61,6 +62,7 @@ class CommandContext(ApplyContext):
     def cancel_timer(self, name: str) -> None:
         """Cancel the pending timer with this name, if there is one."""
         _check_name("timer", name)
+        check_exchange(self._calls._machine)
         if self._calls.exchange is not None:
             self._exchange()[0].cancel_timer(name)
 
@@ -77,8 +79,8 @@ class CommandContext(ApplyContext):
         if type(group) is not int or not 0 <= group < 2**63:
             _check_name("group", group)
         call = defer(method, args, kwargs)
-        exchange, body = self._exchange()
-        return SentMessage(self, exchange.send(body, group, call, self))
+        exchange, command = self._exchange()
+        return SentMessage(self, exchange.send(command, group, call, self))
 
     @property
     def failure(self) -> Failure | None:
@@ -88,8 +90,8 @@ class CommandContext(ApplyContext):
     def _set_timer(self, name: str | None, delay: float, *call: Any) -> None:
         check_seconds("delay", delay, 0, DELAY_MAX)
         deferred = self._defer_own(*call)
-        exchange, body = self._exchange()
-        exchange.set_timer(body, name, self.time + delay, deferred)
+        exchange, command = self._exchange()
+        exchange.set_timer(command, name, self.time + delay, deferred)
 
     def _defer_own(self, method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         deferred, machine = defer(method, args, kwargs), self._calls._machine
@@ -99,17 +101,17 @@ class CommandContext(ApplyContext):
         return deferred
 
     def _exchange(self) -> tuple[Exchange, str]:
-        """Return the exchange, and the name of the running body."""
+        """Return the exchange, and the logged name of the running command."""
         running = self._calls.running
         if running is None or running.context != self:
             raise RuntimeError("this context belongs to a command that has ended")
-        return self._calls.begin_exchange(), running.method.rpartition(".")[2]
+        return self._calls.begin_exchange(), self._calls.applied_name
 
 
 class SentMessage:
     """What `CommandContext.send` returns. It is valid until the command ends."""
 
-    def __init__(self, context: CommandContext, place: tuple[str, int] | None) -> None:
+    def __init__(self, context: CommandContext, place: tuple[str, int]) -> None:
         self._context, self._place = context, place
 
     def on_error(self, method: Command[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> None:
@@ -117,9 +119,8 @@ class SentMessage:
         the method or does not exist. `CommandContext.failure` then has the reason.
         """
         handler = self._context._defer_own(method, args, kwargs)
-        exchange, _ = self._context._exchange()
-        if self._place is not None:
-            exchange.set_handler(*self._place, handler)
+        exchange, command = self._context._exchange()
+        exchange.set_handler(command, *self._place, handler)
 
 
 def _check_name(what: str, name: Any) -> str:

@@ -121,6 +121,7 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
     steps = [step for step in machine._trioraft_migrations.steps if before < step[0] <= version]
     if steps:
         roll_back, doing = None, "copying the state"
+        exchange, is_kept = calls.exchange, False
         try:
             roll_back = _keep_state(machine)
             for number, function in steps:
@@ -131,6 +132,7 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
             _check_state(machine)
             if is_trial:
                 roll_back()
+            is_kept = not is_trial
         except Exception as error:
             if roll_back is not None:
                 roll_back()
@@ -140,6 +142,10 @@ def _upgrade(machine: Replicated, version: int, is_trial: bool) -> int:
             ) from error
         finally:
             calls.migrating_from = 0
+            if calls.exchange is not None:
+                calls.exchange.end_draft(is_kept=is_kept)
+            if not is_kept:
+                calls.exchange = exchange
             machine._trioraft_replaced()
     if not is_trial:
         calls.version = max(before, version)

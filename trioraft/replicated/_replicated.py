@@ -1,34 +1,35 @@
 """`Replicated`, the base class of replicated objects.
 
 The class docstring is the contract for users, and the package docstring traces a call. After the
-class come the handling of upgrade entries, the checks that run when a subclass is defined, and the
-functions that nodes, clients and the testing tools use.
+class come the handling of upgrade entries, and the functions that nodes, clients and the testing
+tools use.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import itertools
 import logging
-import re
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, ClassVar, Final, TypeVar, cast
 
 import trio
 
-from .._errors import BusyError, ConfigError, VersionError, WireError, check_flag, repr_of
+from .._errors import ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
-from .._types import GroupId, Index, NodeId
+from .._types import GroupId, Index
 from ..group import Condition, LocalGroup, LocalQuestion, PrefixedView, refuse_generator
 from ._annotated import Annotations
 from ._by_name import PREPARE, prepare
+from ._bytecode import exchange_users
 from ._calls import Calls, ObjectGroup, Running
+from ._checking import EXCHANGE_LEVEL, PREFIX, records_fields
+from ._classes import check_class, check_stored, find_methods, is_of_library
 from ._context import CommandContext
-from ._fields import EXTEND, FIELDS, FieldTable, check_table, first_unused
+from ._fields import FieldTable, check_table
 from ._freezing import freeze_attributes
 from ._methods import (
     LIBRARY_PREFIX,
@@ -42,10 +43,9 @@ from ._methods import (
     Method,
     Query,
     fields_in_code,
-    has_typed,
 )
 from ._migrations import FIELDS_BODY, UPGRADE_BODY, Migrations, find_migrations
-from ._mistakes import stub_class, watch_plain_methods
+from ._mistakes import stub_class
 from ._results import condition_of, encode_locked, encode_unknown
 from ._state import (
     GONE,
@@ -60,9 +60,8 @@ from ._state import (
 )
 from ._typed import TYPED_LEVEL
 from ._unknown import unknown_attributes
-from ._upgrade import FORCE, check_code_versions, upgrade_to
-from ._values import SortedDict
-from .exchange import PREFIX, Exchange, answer_query, apply_entry
+from ._upgrade import upgrade_to
+from .exchange import Exchange, answer_query, apply_entry
 
 _log = logging.getLogger("trioraft.node")
 
@@ -200,25 +199,14 @@ class Replicated(StateMachine):
             is_base: the class belongs to the library, and reserves the names that it defines.
         """
         super().__init_subclass__(**arguments)
-        if is_base:
-            own = {
-                name
-                for name, value in vars(cls).items()
-                if not (name.startswith("__") or _is_of_library(value))
-            }
-            cls._trioraft_taken = frozenset(own - _OVERRIDABLE_OF_BASES)
-        else:
-            _check_names(cls)
-            _check_shared(cls)
-            _prefer_mixins(cls)
-            watch_plain_methods(cls, _OVERRIDABLE)
-        _check_errors(cls)
+        check_class(cls, Replicated, is_base=is_base)
         cls._trioraft_annotations = Annotations(cls)
-        cls._trioraft_methods = _find_methods(cls)
+        cls._trioraft_methods = find_methods(cls)
         cls._trioraft_migrations = find_migrations(cls, commands_of(cls).values())
         versions = [each.newest for each in cls._trioraft_methods.values()]
         versions += [version for version, _ in cls._trioraft_migrations.steps]
         cls._trioraft_newest = max(versions, default=1)
+        check_stored(cls)
 
     # --- public API
     # -----------------------------------------------------------------------------------
@@ -363,17 +351,23 @@ class Replicated(StateMachine):
         """
         if type(self).save is not Replicated.save:
             return None
-        frozen = _freeze(self) | _freeze_exchange(self)
-        return functools.partial(digest_attributes, frozen, type(self).__name__, type(self))
+        return functools.partial(_digest, type(self), _freeze(self), _freeze_exchange(self))
 
     # --- the state machine ------------------------------------------------------------------------
 
     def apply(self, command: Call, context: ApplyContext) -> bytes:
         """:meta private:"""
-        if command.name.startswith(PREFIX):
+        calls, (name, version, arguments) = self._trioraft, command
+        method = self._trioraft_methods.get(name)
+        # The common case avoids the cost of another call.
+        if calls.exchange is None and isinstance(method, Command):
+            body = method.bodies.get(version)
+            if body is not None and body.takes(arguments):
+                calls.applied_name = name
+                return calls.run(body, arguments, context)
+        if name.startswith(PREFIX):
             return apply_entry(self, command, context)
-        exchange = self._trioraft.exchange
-        if exchange is not None and (refusal := exchange.refusal(command)) is not None:
+        if calls.exchange is not None and (refusal := calls.exchange.refusal(command)) is not None:
             return refusal
         return self._trioraft_apply(command, context)
 
@@ -391,19 +385,24 @@ class Replicated(StateMachine):
             body = method.bodies[version]
         if body is None or not body.takes(command.arguments):
             raise _unknown(self, command, method, body)
+        self._trioraft.applied_name = command.name
         return self._trioraft.run(body, command.arguments, context)
 
     def query(self, query: Any) -> Any:
         """:meta private:"""
         match query:
             case [name, arguments] if isinstance(name, str) and isinstance(arguments, dict):
-                if name == PREPARE:
-                    return prepare(self, arguments)
-                if name.startswith(PREFIX):
-                    return answer_query(self, name, arguments)
-                exchange = self._trioraft.exchange
-                lock = exchange and exchange.transactions.locked()
-                if lock and getattr(self._trioraft_methods.get(name), "level", "stale") != "stale":
+                method, exchange = self._trioraft_methods.get(name), self._trioraft.exchange
+                if not isinstance(method, Query):
+                    if name == PREPARE:
+                        return prepare(self, arguments)
+                    if name.startswith(PREFIX):
+                        return answer_query(self, name, arguments)
+                elif (
+                    exchange
+                    and method.level != "stale"
+                    and (lock := exchange.transactions.locked())
+                ):
                     return encode_locked(lock.first)
                 return self._trioraft_query(name, arguments, type(query) is LocalQuestion)
         raise TypeError(
@@ -431,8 +430,12 @@ class Replicated(StateMachine):
 
     def _trioraft_code(self, method: str, argument: Any) -> str:
         match argument:
+            case Call(name) if name.startswith(PREFIX):
+                return f"the entry {name}, or a call of {type(self).__name__} that it ran"
             case Call(name, version):
                 return f"version {version} of {type(self).__name__}.{name or 'upgrade'}()"
+            case [str(name), {"name": str(inner)}] if name == f"{PREFIX}after":
+                return f"{type(self).__name__}.{inner}()"
             case [str(name), dict()]:
                 return f"{type(self).__name__}.{name}()"
         return super()._trioraft_code(method, argument)
@@ -463,6 +466,10 @@ class Replicated(StateMachine):
 
     def _trioraft_upgrade_level(self, version: int) -> int:
         """Return the feature level below which an upgrade to `version` is unsafe."""
+        steps = self._trioraft_migrations.steps
+        due = {function for number, function in steps if self._trioraft.version < number <= version}
+        if due and due & exchange_users(type(self)):
+            return EXCHANGE_LEVEL
         return int(self._trioraft_migrates(version))  # feature level 0 runs no migrations
 
     def _trioraft_migrates(self, version: int) -> bool:
@@ -504,9 +511,7 @@ class Replicated(StateMachine):
         # Records and digests share one copy, because copying blocks the event loop.
         frozen = _freeze(self)
         kind, started = type(self), StartedDigests()
-        digest = functools.partial(
-            digest_attributes, frozen | exchanged, kind.__name__, kind, started
-        )
+        digest = functools.partial(_digest, kind, frozen, exchanged, started)
         encoded = to_records(frozen, kind, self._trioraft.level, started)
         return PrefixedView(head, _to_records(self, frozen), digest, encoded)
 
@@ -541,6 +546,16 @@ class Replicated(StateMachine):
 
 def _to_records(machine: Replicated, frozen: dict[str, Any]) -> Iterator[Any]:
     return to_records(frozen, type(machine), machine._trioraft.level)
+
+
+def _digest(
+    kind: type,
+    frozen: dict[str, Any],
+    exchanged: dict[str, Any],
+    started: StartedDigests | None = None,
+) -> dict[str, bytes]:
+    state = frozen | Exchange.comparable(exchanged) if exchanged else frozen
+    return digest_attributes(state, kind.__name__, kind, started)
 
 
 def _freeze_exchange(machine: Replicated) -> dict[str, Any]:
@@ -578,12 +593,6 @@ def _apply_upgrade(machine: Replicated, call: Call, context: ApplyContext) -> by
     return machine._trioraft.run(UPGRADE_BODY, arguments, context)
 
 
-def records_fields(machine: Replicated, call: Call) -> bool:
-    """Whether an entry records fields. Below their feature level, it has no effect."""
-    is_shaped = call[:2] == (UPGRADE, 1) and call.arguments.keys() == {FIELDS, EXTEND}
-    return is_shaped and machine._trioraft.level >= TYPED_LEVEL
-
-
 def _unknown(
     machine: Replicated, command: Call, method: Method[..., Any] | None, body: Body | None
 ) -> VersionError:
@@ -608,120 +617,7 @@ def _unknown(
     )
 
 
-# --- class checks ---------------------------------------------------------------------------------
-
-_OVERRIDABLE: Final = {"blocking", "declared_errors", "save", "load", "digest"}
-_OVERRIDABLE_OF_BASES: Final = {"declared_errors", "digest", "schema"}
-_RESERVED: Final = {
-    name for base in (StateMachine, Replicated) for name in vars(base) if not name.startswith("__")
-} - _OVERRIDABLE
-
-
-def _check_names(cls: type[Replicated]) -> None:
-    """Reject a class that redefines a reserved name, or makes a hook a command or query."""
-    own = vars(cls).keys() - {"_trioraft_methods", "_trioraft_newest", "_trioraft_migrations"}
-    own -= {"_trioraft_annotations"}  # `slots=True` copies a whole class
-    taken = sorted((_RESERVED | cls._trioraft_taken) & own)
-    if taken:
-        text = (
-            "override `save` and `load` instead"
-            if {"snapshot", "restore"} & set(taken)
-            else "rename it"
-        )
-        raise TypeError(f"{cls.__name__}.{taken[0]} is reserved by Replicated: {text}")
-    for name in sorted(_OVERRIDABLE & vars(cls).keys()):
-        if isinstance(vars(cls)[name], Method):
-            raise TypeError(
-                f"{cls.__name__}.{name} is a hook that the library calls on each replica, and"
-                " cannot be a command or query: rename it"
-            )
-
-
-def _check_shared(cls: type[Replicated]) -> None:
-    """Reject a mutable class attribute that looks like state. Snapshots would omit it, and all
-    groups in the process would share it.
-    """
-    for name, value in vars(cls).items():
-        is_known = (
-            name.startswith(("__", "_trioraft"))  # `slots=True` copies a whole class
-            or name in _OVERRIDABLE_OF_BASES
-        )
-        is_like_state = isinstance(value, list | dict | set | SortedDict) and not is_known
-        if is_like_state and not _is_constant(cls, name):
-            raise TypeError(
-                f"{cls.__name__}.{name} is a class attribute, so it is not replicated: set it in"
-                " `__init__`, or use an upper-case name if it is a constant"
-            )
-
-
-def _is_constant(cls: type[Replicated], name: str) -> bool:
-    """Whether a class attribute is intentional: upper case, or annotated `ClassVar` or `Final`."""
-    private = f"_{cls.__name__.lstrip('_')}__"  # name mangling, as for `__PRICES`
-    if name.removeprefix(private).isupper():
-        return True
-    try:
-        hint = inspect.get_annotations(cls).get(name)
-    except NameError:  # Python 3.14+: an annotation has a forward reference
-        return True
-    return re.search(r"\b(ClassVar|Final)\b", str(hint)) is not None
-
-
-def _check_errors(cls: type[Replicated]) -> None:
-    """Reject declared errors that are indistinguishable from each other or from the library's."""
-    for error in cls.declared_errors:
-        if issubclass(VersionError, error):
-            raise TypeError(
-                f"{cls.__name__}.declared_errors: declare your own exception classes, not"
-                f" {error.__name__}"
-            )
-    names = [error.__name__ for error in cls.declared_errors]
-    if len(set(names)) < len(names):
-        raise TypeError(
-            f"{cls.__name__}.declared_errors: class names must be unique:"
-            f" {', '.join(sorted(names))}"
-        )
-
-
-def _find_methods(cls: type[Replicated]) -> dict[str, Command[..., Any] | Query[..., Any]]:
-    """Return the commands and queries of a class by name, including inherited ones."""
-    methods: dict[str, Command[..., Any] | Query[..., Any]] = {}
-    for base in reversed(cls.__mro__):
-        for name, value in vars(base).items():
-            if _is_of_library(value):
-                methods[value.name] = value
-                methods.pop(name, None)
-            elif isinstance(value, Command | Query):
-                if value.name != name:
-                    raise TypeError(
-                        f"{cls.__name__}.{name}: a command or query must keep the name of its"
-                        f" function, {value.name}"
-                    )
-                methods[name] = value
-            else:
-                methods.pop(name, None)
-    return methods
-
-
-def _prefer_mixins(cls: type[Replicated]) -> None:
-    """Keep methods that the library added to a released class from shadowing those of a user's
-    mixin that comes later in the MRO. A built-in type lists its plain ones in `_trioraft_added`.
-    """
-    ours = [base for base in cls.__mro__ if base.__module__.startswith("trioraft.")]
-    added = {name for base in ours for name, value in vars(base).items() if _is_of_library(value)}
-    added.update(*(vars(base).get("_trioraft_added", ()) for base in ours))
-    bases = [base for base in ours if "_trioraft_taken" in vars(base)]
-    for base in bases[:-1]:  # the last one is `Replicated`
-        added |= vars(base).keys() - vars(base)["_trioraft_taken"] - _OVERRIDABLE_OF_BASES
-    for name in sorted(added):
-        owners = [each for each in cls.__mro__ if name in vars(each)]
-        theirs = [each for each in owners if each not in ours]
-        if not name.startswith("_") and theirs and owners[0] in ours:
-            setattr(cls, name, vars(theirs[0])[name])
-
-
-def _is_of_library(value: object) -> bool:
-    """Whether an attribute of a class is a method that is marked by `of_library`."""
-    return isinstance(value, Method) and value.feature_level > 0
+# --- the initial state ----------------------------------------------------------------------------
 
 
 def _record_initial_state(cls: type[Replicated]) -> None:
@@ -856,7 +752,7 @@ def commands_of(kind: type[Replicated]) -> dict[str, Command[..., Any]]:
     return {
         name: method
         for name, method in kind._trioraft_methods.items()
-        if isinstance(method, Command) and not _is_of_library(method)
+        if isinstance(method, Command) and not is_of_library(method)
     }
 
 
@@ -876,59 +772,3 @@ def run_alone(
             return body.run(machine, arguments)
     finally:
         calls._running = None
-
-
-def check_call(
-    machine: Replicated, command: bytes, announced: Callable[[], Mapping[NodeId, int | None]] = dict
-) -> str | None:
-    """Validate a client's command before it is proposed. Members validate their own at the caller.
-
-    Return the command's name if it requires the ``operate`` right, and otherwise None.
-
-    Args:
-        announced: returns the code versions of the members.
-
-    Raises:
-        VersionError: this node's code does not know the command, so it would stop every replica.
-        BusyError: its version, level or one of its fields is not in use yet on this replica.
-        WireError: the payload is not a method call, or an argument is nested too deeply.
-        ConfigError: a built-in type rejects an argument.
-    """
-    call = CallCodec().decode(command)
-    is_fields = call.name == UPGRADE and FIELDS in call.arguments
-    is_typed_call = has_typed(call.arguments)
-    if is_fields or is_typed_call:
-        _check_level(machine, TYPED_LEVEL)
-    if is_fields and records_fields(machine, call) and call.arguments[EXTEND] is False:
-        return None
-    if call.name == UPGRADE:
-        if call.version > machine._trioraft_newest:
-            text = f"the code of this node is at version {machine._trioraft_newest}"
-            raise VersionError(f"{text}, so the group cannot go to version {call.version}")
-        if call.version > machine.version_in_use and not call.arguments.get(FORCE):
-            check_code_versions(type(machine).__name__, call.version, announced())
-        return "upgrade"
-    method = machine._trioraft_methods.get(call.name)
-    body = method.bodies.get(call.version) if isinstance(method, Command) else None
-    if body is None or not body.takes(call.arguments):
-        asked = f"{type(machine).__name__}.{call.name}({', '.join(map(str, call.arguments))})"
-        raise VersionError(
-            f"{asked} in version {call.version} is not known to the contacted node, which may have"
-            " a different or older class. Nothing is in the log"
-        )
-    body.check_packed(call.arguments)
-    if call.version > machine.version_in_use:
-        raise BusyError(
-            f"version {call.version} of {type(machine).__name__} is not in use yet on the"
-            " contacted node"
-        )
-    if is_typed_call and (unused := first_unused(call.arguments, machine._trioraft.fields)):
-        raise BusyError(f"{unused} is not in use yet on the contacted node")
-    method = machine._trioraft_methods[call.name]
-    _check_level(machine, method.feature_level)
-    return call.name.removeprefix(LIBRARY_PREFIX) if method.is_operation else None
-
-
-def _check_level(machine: Replicated, level: int) -> None:
-    if level > machine._trioraft.level:
-        raise BusyError(f"feature level {level} is not in use yet on the contacted node")

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import dis
 import functools
-from collections.abc import Collection, Iterable, Iterator
-from types import CodeType, FunctionType
+from collections.abc import Collection
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from ._bytecode import codes_of, functions_of
 from ._methods import Method
 from ._migrations import is_migration
 
@@ -62,8 +62,8 @@ def assigned_by_methods(kind: type) -> set[str]:
     ]
     return {
         step.argval
-        for function in _functions(members)
-        for code in _codes(function.__code__)
+        for function in functions_of(members)
+        for code in codes_of(function.__code__)
         for step in dis.get_instructions(code)
         if step.opname == "STORE_ATTR"
     }
@@ -73,8 +73,8 @@ def _scan(classes: list[type]) -> _Assigned:
     members = [item for base in classes for item in vars(base).items()]
     names = {name for name, value in members if isinstance(value, functools.cached_property)}
     is_dynamic = False
-    for function in _functions(value for _, value in members):
-        codes = list(_codes(function.__code__))
+    for function in functions_of(value for _, value in members):
+        codes = list(codes_of(function.__code__))
         steps = [step for code in codes for step in dis.get_instructions(code)]
         names |= {step.argval for step in steps if step.opname == "STORE_ATTR"}
         # A migration uses `vars(self)` to drop an attribute that not every replica may have.
@@ -84,44 +84,3 @@ def _scan(classes: list[type]) -> _Assigned:
             is_dynamic = True
             names |= {each for code in codes for each in code.co_consts if type(each) is str}
     return _Assigned(frozenset(names), is_dynamic)
-
-
-def _functions(members: Iterable[object]) -> set[FunctionType]:
-    """Return the functions behind the members of a class, and the global functions that they call
-    within their top-level package.
-    """
-    found: set[FunctionType] = set()
-    todo = list(members)
-    while todo:
-        value = todo.pop()
-        if isinstance(value, Method):
-            todo += [body.function for body in value.bodies.values()]
-        elif isinstance(value, property):
-            todo += [value.fget, value.fset]
-        elif isinstance(value, staticmethod | classmethod):
-            todo.append(value.__func__)
-        elif isinstance(value, FunctionType) and value not in found:
-            found.add(value)
-            todo.append(getattr(value, "__wrapped__", None))
-            used = [
-                value.__globals__.get(name)
-                for code in _codes(value.__code__)
-                for name in code.co_names
-            ]
-            todo += [
-                each
-                for each in used
-                if isinstance(each, FunctionType) and _package(each) == _package(value)
-            ]
-    return found
-
-
-def _package(function: FunctionType) -> str:
-    return str(function.__module__).partition(".")[0]
-
-
-def _codes(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _codes(constant)

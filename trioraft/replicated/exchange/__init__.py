@@ -14,20 +14,19 @@ Each such entry is idempotent, so it may be repeated, also by a former leader.
 - `_deferred`: calls that are stored now and matched with a method body later.
 """
 
-from ._callers import read_after as read_after, run_in_line as run_in_line, transact as transact
-from ._channels import Channel as Channel, Message as Message, Position as Position
-from ._deferred import (
+from .._checking import (
     BYTES_MAX as BYTES_MAX,
-    Failure as Failure,
-    defer as defer,
-    resolve as resolve,
-)
-from ._entries import PREFIX as PREFIX, answer_query as answer_query, apply_entry as apply_entry
-from ._exchange import (
     EXCHANGE_LEVEL as EXCHANGE_LEVEL,
-    Exchange as Exchange,
+    GROUPS_MAX as GROUPS_MAX,
+    PREFIX as PREFIX,
+    STEPS_MAX as STEPS_MAX,
     check_exchange as check_exchange,
     check_takes_part as check_takes_part,
 )
+from ._callers import read_after as read_after, run_in_line as run_in_line, transact as transact
+from ._channels import Channel as Channel, Message as Message, Position as Position
+from ._deferred import Failure as Failure, defer as defer, resolve as resolve
+from ._entries import answer_query as answer_query, apply_entry as apply_entry
+from ._exchange import Exchange as Exchange
 from ._timers import Timer as Timer
-from ._transactions import GROUPS_MAX as GROUPS_MAX, STEPS_MAX as STEPS_MAX, Lock as Lock
+from ._transactions import Lock as Lock

@@ -12,9 +12,9 @@ from ..._errors import BusyError, OutcomeUnknownError, RaftError, ResultError
 from ..._types import GroupId, Index
 from ...group import ReadLevel
 from ...wire import decode_value
+from .._checking import PREFIX
 from .._methods import Call, CallCodec
 from .._results import Outcome, open_answer
-from ._entries import PREFIX
 
 if TYPE_CHECKING:
     from .._calls import Calls, ObjectGroup

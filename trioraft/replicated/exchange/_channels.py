@@ -12,6 +12,7 @@ stops instead of losing or repeating a message silently.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
@@ -20,11 +21,18 @@ from zlib import crc32
 from ..._machine import ApplyContext
 from ..._types import GroupId
 from .._values import SortedDict
+from ._deferred import size_of
 
 USER: Final = "u"
 LIBRARY: Final = "l"
 """The kinds of channel. A library channel carries transactions and failures. Only a backup holds it
 up, so a locked or overloaded object cannot keep out the message that would relieve it.
+"""
+
+LIBRARY_MESSAGES_MAX: Final = 4000
+"""While this many of the library's messages wait for a group, transactions with it are aborted. Its
+own messages wait from a quarter of that, because each may add a failure report.
+NB: entries depend on this value.
 """
 
 
@@ -76,14 +84,25 @@ class Channels:
         """The last accepted position, by source, birth and key."""
         self.backlog = 0
         self.backlog_bytes = 0
-        """The number and size of the messages in user channels."""
+        """The number and size (`size_of`) of the messages in user channels."""
         self._changed: dict[str, None] | None = None
+
+    def copy(self) -> Channels:
+        """Return a copy to which messages can be added."""
+        twin = copy.copy(self)
+        twin.outgoing, twin.messages = self.outgoing.copy(), self.messages.copy()
+        return twin
 
     # --- at the source ----------------------------------------------------------------------------
 
     def channel(self, key: str) -> Channel | None:
         found = self.outgoing.get(key)
         return None if found is None else Channel(*found)
+
+    def unconfirmed(self, key: str) -> int:
+        """Return the number of unconfirmed messages in a channel."""
+        channel = self.channel(key)
+        return 0 if channel is None else channel.sent[0] - channel.confirmed[0]
 
     def busy(self) -> Iterator[str]:
         """Yield the keys of the channels that have unconfirmed messages."""
@@ -118,7 +137,7 @@ class Channels:
         number, mark = channel.sent[0] + 1, crc32(stamp.encode(), channel.sent[1])
         self.outgoing[key] = tuple(channel._replace(sent=(number, mark)))
         self.messages[_place(key, number)] = number, mark, at.time, payload
-        self._count(key, 1, len(payload))
+        self._count(key, 1, size_of(payload))
         self._touch(key)
         return key, number
 
@@ -126,7 +145,7 @@ class Channels:
         """Replace the payload of a message that the running entry has added."""
         message = Message(*self.messages[_place(key, number)])
         self.messages[_place(key, number)] = tuple(message._replace(payload=payload))
-        self._count(key, 0, len(payload) - len(message.payload))
+        self._count(key, 0, size_of(payload) - size_of(message.payload))
 
     def has_sent(self, key: str, position: Position) -> bool:
         """Whether a target's position is the confirmed one or that of an unconfirmed message."""
@@ -141,7 +160,7 @@ class Channels:
         if channel is None or channel.birth != birth or not self.has_sent(key, position):
             return
         for number in range(channel.confirmed[0] + 1, position.number + 1):
-            self._count(key, -1, -len(self.messages.pop(_place(key, number))[3]))
+            self._count(key, -1, -size_of(self.messages.pop(_place(key, number))[3]))
         self.outgoing[key] = tuple(channel._replace(confirmed=(*position,), target_id=target_id))
 
     def close(self, key: str) -> list[Message]:
@@ -149,7 +168,7 @@ class Channels:
         messages = [*self.pending(key)]
         for message in messages:
             del self.messages[_place(key, message.number)]
-            self._count(key, -1, -len(message.payload))
+            self._count(key, -1, -size_of(message.payload))
         del self.outgoing[key]
         self._touch(key)
         return messages

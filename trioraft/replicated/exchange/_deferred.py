@@ -7,7 +7,9 @@ the call when it is due, and the log entry carries the result.
 
 from __future__ import annotations
 
+import functools
 import inspect
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ..._errors import (
@@ -16,19 +18,20 @@ from ..._errors import (
     EntryTooLargeError,
     RaftError,
     ResultError,
+    WireError,
     repr_of,
 )
 from ...wire import decode_value, encode_value
+from .._checking import BYTES_MAX
 from .._methods import Body, Call, Command
 from .._results import is_refusal, is_unknown, open_answer
 
 if TYPE_CHECKING:
     from .._replicated import Replicated
 
-BYTES_MAX: Final = 1 << 20
-"""The maximum size of a deferred call, and of the steps or results of a transaction in a group."""
-
 _TEXT_MAX: Final = 1000
+
+_signature: Final = functools.lru_cache(maxsize=1024)(inspect.signature)
 
 
 class Failure(NamedTuple):
@@ -44,6 +47,13 @@ class Failure(NamedTuple):
         if isinstance(error, CommandFailedError | ResultError) and "class_name" in vars(error):
             return cls(vars(error)["class_name"], vars(error)["text"][:_TEXT_MAX])
         return cls(type(error).__name__, str(error)[:_TEXT_MAX])
+
+
+def size_of(payload: bytes) -> int:
+    """Return what a deferred call adds to a backlog. Only whole KiB count, because a new field of
+    an argument makes it slightly larger on the replicas that have been upgraded.
+    """
+    return len(payload) // 1024 * 1024
 
 
 def failure_in(answer: bytes) -> Failure | None:
@@ -65,14 +75,42 @@ def defer(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         ConfigError: the command is for operators.
         EntryTooLargeError: the call exceeds `BYTES_MAX`.
     """
+    machine = getattr(method, "__self__", None)
     method = getattr(method, "_trioraft_method", method)  # `self.cancel` for `Shop.cancel`
     if not isinstance(method, Command):
         raise TypeError(f"pass a command, such as Shop.cancel, not {repr_of(method)}")
     if method.is_operation:
         raise ConfigError(f"{method.body.name}() is for operators, and must be called directly")
-    body = method.body
+    args, kwargs, _ = method.convert(machine, args, kwargs)
+    call = encode_value([method.name, *_pack(method, args, kwargs)])
+    if len(call) > BYTES_MAX:
+        raise EntryTooLargeError(
+            f"this call of {method.body.name}() has {len(call)} bytes, and the limit is"
+            f" {BYTES_MAX}: split it"
+        )
+    return call
+
+
+def _pack(
+    method: Command[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Pack arguments for any version of a command, so that a newer one with other parameters does
+    not make an unchanged sender fail on the replicas that have it.
+    """
+    try:
+        return _pack_for(method.body, args, kwargs)
+    except (TypeError, WireError):
+        for number in sorted(method.bodies, reverse=True)[1:]:
+            with suppress(TypeError, WireError):
+                return _pack_for(method.bodies[number], args, kwargs)
+        raise
+
+
+def _pack_for(
+    body: Body, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[list[Any], dict[str, Any]]:
     body.check(args, kwargs)
-    signature = inspect.signature(body.function)
+    signature = _signature(body.function)
     _, *given = signature.bind(None, *args, **kwargs).arguments.items()
     positional, named = [], {}
     for name, value in given:
@@ -80,13 +118,7 @@ def defer(method: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
             named[name] = body.pack_one(name, value)
         else:
             positional.append(body.pack_one(name, value))
-    call = encode_value([method.name, positional, named])
-    if len(call) > BYTES_MAX:
-        raise EntryTooLargeError(
-            f"this call of {body.name}() has {len(call)} bytes, and the limit is {BYTES_MAX}:"
-            " split it"
-        )
-    return call
+    return positional, named
 
 
 def _is_variadic(parameter: inspect.Parameter) -> bool:
@@ -99,7 +131,9 @@ def name_of(deferred: bytes) -> str:
 
 
 def resolve(machine: Replicated, deferred: bytes) -> Call | Failure:
-    """Match a deferred call with the newest body in use that takes its arguments."""
+    """Match a deferred call with the newest body in use that takes its arguments. Check the
+    result with `check_call` before it is proposed.
+    """
     name, positional, named = decode_value(deferred)
     method, version = machine._trioraft_methods.get(name), machine._trioraft.version
     owner = type(machine).__name__
@@ -120,7 +154,7 @@ def _complete(body: Body, positional: list[Any], named: dict[str, Any]) -> dict[
     arguments = dict(zip(body.names, positional, strict=False)) | named
     if len(arguments) != len(positional) + len(named) or not arguments.keys() <= {*body.names}:
         return None
-    parameters = inspect.signature(body.function).parameters
+    parameters = _signature(body.function).parameters
     for name in body.names:
         parameter = parameters[name]
         if name in arguments:

@@ -9,37 +9,36 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from ..._errors import TransactionAbortedError, VersionError
+from ..._errors import ConfigError, TransactionAbortedError, VersionError
 from ..._machine import ApplyContext
 from ..._types import GroupId
 from ...group import Condition
 from ...wire import decode_value
+from .._checking import PREFIX, check_exchange
 from .._methods import Call, CallCodec
 from .._results import encode_result, encode_unknown, encode_waiting
-from ._channels import LIBRARY, USER, Position, key_of
+from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, Position, key_of
 from ._deferred import Failure, name_of
-from ._exchange import EXCHANGE_LEVEL, Exchange
+from ._exchange import Exchange
 from ._transactions import UNLOCKED, outcome_topic
 
 if TYPE_CHECKING:
     from .._replicated import Replicated
 
-PREFIX: Final = "trioraft/"
-
-_REPORTS_MAX: Final = 1000
-"""A source's messages wait while this many of the library's are on their way to it."""
-
 
 def apply_entry(machine: Replicated, call: Call, at: ApplyContext) -> bytes:
     """Apply an entry of the exchange, and return its encoded result."""
-    calls, apply = machine._trioraft, _ENTRIES.get(call.name.removeprefix(PREFIX))
-    if apply is None or calls.level < EXCHANGE_LEVEL:
+    try:
+        check_exchange(machine)
+    except (ConfigError, VersionError) as error:  # equal on all replicas, so none has to stop
+        return encode_unknown(str(error))
+    if (apply := _ENTRIES.get(call.name.removeprefix(PREFIX))) is None:
         raise VersionError(f"this trioraft does not know the entry {call.name}: upgrade it")
-    exchange = calls.begin_exchange()
-    result = apply(exchange, at, **call.arguments)
-    exchange.advance(at)
+    exchange = machine._trioraft.begin_exchange()
+    with exchange.applying_entry(at):
+        result = apply(exchange, at, **call.arguments)
     if apply is _begin:
-        result = exchange.transactions.outcomes.get(call.arguments["key"])
+        result = exchange.transactions.outcome(call.arguments["key"])
     return encode_result(result, call.name)
 
 
@@ -76,17 +75,22 @@ def _deliver(
         failure: why this group cannot run a ``call`` or the steps of a ``prepare``.
     """
     channels = exchange.channels
-    exchange.holds = {id: until for id, until in exchange.holds.items() if until > at.time}
+    _expire_holds(exchange, at)
     is_next = channels.accepted(source, birth, key) == tuple(previous)
-    if is_next and not exchange.holds and (key.startswith(LIBRARY) or _has_room(exchange, source)):
+    if is_next and not exchange.holds and _may_accept(exchange, source, key, message, failure):
         channels.accept(source, birth, key, Position(*position))
         _receive(exchange, at, source, message, None if failure is None else Failure(*failure))
     return [*channels.accepted(source, birth, key)]
 
 
-def _has_room(exchange: Exchange, source: GroupId) -> bool:
-    back = exchange.channels.channel(key_of(LIBRARY, source))
-    return exchange.has_room and (back is None or back.sent[0] - back.confirmed[0] < _REPORTS_MAX)
+def _may_accept(
+    exchange: Exchange, source: GroupId, key: str, message: list[Any], failure: list[str] | None
+) -> bool:
+    return key.startswith(LIBRARY) or (
+        exchange.has_room
+        and exchange.channels.unconfirmed(key_of(LIBRARY, source)) < LIBRARY_MESSAGES_MAX // 4
+        and (failure is not None or not exchange.is_outdated(CallCodec().decode(message[1])))
+    )
 
 
 def _receive(
@@ -99,7 +103,7 @@ def _receive(
     transactions = exchange.transactions
     match message:
         case ["call", call, handler] if failure is None:
-            exchange.line[at.index] = "message", source, call, handler
+            exchange.join(at, "message", source, call, handler)
         case ["call", call, handler] if failure is not None:
             exchange.tell(source, ["failed", name_of(call), handler, *failure], at)
         case ["failed", name, handler, *why]:
@@ -129,44 +133,68 @@ def _confirm(
 
 
 def _close(
-    exchange: Exchange, at: ApplyContext, key: str, birth: str, failure: list[str] | None
+    exchange: Exchange,
+    at: ApplyContext,
+    key: str,
+    birth: str,
+    failure: list[str] | None,
+    last: int | None = None,
 ) -> int:
     """End a channel, and return the number of its unconfirmed messages.
 
     Args:
         failure: why they fail. If None, they are sent again on a new channel.
+        last: the number of the last one that fails, if later ones are to be sent again.
     """
     channel = exchange.channels.channel(key)
     if channel is None or channel.birth != birth:
         return 0
     messages = exchange.channels.close(key)
     for message in messages:
-        if failure is None:
+        if failure is None or (last is not None and message.number > last):
             exchange.channels.append(channel.kind, channel.target, message.payload, at)
-        elif channel.kind == USER:
-            _, call, handler = decode_value(message.payload)
-            what = f"message {name_of(call)}() to group {channel.target!r}"
-            exchange.handle_failure(what, handler, Failure(*failure), at)
-        elif (sent := decode_value(message.payload))[0] == "prepare":
-            exchange.transactions.abort(at, sent[1], _aborted(channel.target, Failure(*failure)))
+        else:
+            _give_up(exchange, at, channel.target, message.payload, Failure(*failure))
     return len(messages)
+
+
+def _give_up(
+    exchange: Exchange, at: ApplyContext, target: GroupId | str, payload: bytes, failure: Failure
+) -> None:
+    """Handle a message that will not be delivered. A lost vote needs nothing: its coordinator
+    aborts, or is gone, and then an operator settles the lock.
+    """
+    match decode_value(payload):
+        case ["call", call, handler]:
+            what = f"message {name_of(call)}() to group {target!r}"
+            exchange.handle_failure(what, handler, failure, at)
+        case ["prepare", key, _]:
+            exchange.transactions.abort(at, key, _aborted(target, failure))
+        case ["decide", key, True]:
+            exchange.record_failure(f"commit of transaction {key} in group {target}", failure, at)
+        case ["failed", name, _, *why]:
+            exchange.record_failure(f"message {name}() from group {target}", Failure(*why), at)
 
 
 def _fire(
     exchange: Exchange, at: ApplyContext, id: str, call: bytes | None, failure: list[str] | None
 ) -> bool:
-    """Put a timer in line if it is due and there is room. Return whether it no longer waits.
+    """Put a timer in line if it is due and there is room. Return whether it no longer waits. If it
+    does, resolve it again for the next attempt.
 
     Args:
         call: the resolved and encoded call, or None if resolving it has failed with `failure`.
     """
     timers = exchange.timers
-    may_run = call is None or (
-        exchange.has_room and not exchange.overload(CallCodec().decode(call), 2, of_timers=False)
+    resolved = None if call is None else CallCodec().decode(call)
+    may_run = resolved is None or (
+        exchange.has_room
+        and not exchange.is_outdated(resolved)
+        and not exchange.overload(resolved, 2, of_timers=False)
     )
     if may_run and timers.fire(id, at.time):
         if failure is None:
-            exchange.line[at.index] = "timer", id, call
+            exchange.join(at, "timer", id, call)
         elif (timer := timers.remove(id)) is not None:
             exchange.record_failure(f"timer {name_of(timer.call)}()", Failure(*failure), at)
     return id not in timers.waiting
@@ -191,14 +219,23 @@ def _settle(exchange: Exchange, at: ApplyContext, key: int, is_committed: bool) 
     return True
 
 
-def _hold(exchange: Exchange, at: ApplyContext, id: int, seconds: float) -> bool:
-    """Accept no message for `seconds`, or end the hold with 0. Return whether the hold with this id
-    was in place, and has let no message pass.
+def _hold(exchange: Exchange, at: ApplyContext, id: int, seconds: float) -> None:
+    """Accept no message for `seconds`, or end the hold with this id with 0."""
+    exchange.holds[id] = at.time + seconds
+    _expire_holds(exchange, at)
+
+
+def _expire_holds(exchange: Exchange, at: ApplyContext) -> None:
+    exchange.holds = {id: until for id, until in exchange.holds.items() if until > at.time}
+
+
+def _drain(exchange: Exchange, at: ApplyContext, seconds: float) -> bool:
+    """Abort the transactions with other groups that reach the object during the next `seconds`.
+    Return whether it can be deleted: nothing waits in line, and all its messages are confirmed.
     """
-    has_stood = exchange.holds.pop(id, None) is not None
-    if seconds:
-        exchange.holds[id] = at.time + seconds
-    return has_stood
+    exchange.draining_until = at.time + seconds
+    is_idle = exchange.transactions.lock is None and not exchange.line
+    return is_idle and not exchange.channels.messages
 
 
 _ENTRIES: Final[dict[str, Callable[..., Any]]] = {
@@ -211,6 +248,7 @@ _ENTRIES: Final[dict[str, Callable[..., Any]]] = {
     "abort": _abort,
     "settle": _settle,
     "hold": _hold,
+    "drain": _drain,
 }
 
 
@@ -225,8 +263,8 @@ def answer_query(machine: Replicated, name: str, arguments: dict[str, Any]) -> b
     lock = exchange and exchange.transactions.locked()
     match name.removeprefix(PREFIX), arguments:
         case "outcome", {"key": int(key)}:
-            outcome = exchange and exchange.transactions.outcomes.get(key)
-            if exchange and outcome is None and _is_undecided(exchange, key):
+            outcome = exchange and exchange.transactions.outcome(key)
+            if exchange and outcome is None and exchange.transactions.is_undecided(key):
                 return encode_waiting(Condition((outcome_topic(key),), None, None, None))
             return encode_result(outcome, name)
         case "after", {"lock": int(first), "name": str(inner), "arguments": dict(given)}:
@@ -234,9 +272,3 @@ def answer_query(machine: Replicated, name: str, arguments: dict[str, Any]) -> b
                 return encode_waiting(Condition((UNLOCKED,), None, None, None))
             return bytes(machine._trioraft_query(inner, given))
     return encode_unknown(f"this trioraft does not know the query {name}: upgrade it")
-
-
-def _is_undecided(exchange: Exchange, key: int) -> bool:
-    return exchange.transactions.locked(key) is not None or any(
-        item[0] == "steps" and item[2] == key for _, item in exchange.line.items_from()
-    )

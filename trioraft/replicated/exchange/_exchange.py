@@ -9,7 +9,7 @@ the index of the entry that put it in line, or the next unused one. If that woul
 log, it waits for a ``tick`` entry.
 
 **Backlogs** are limited in three stages, by how many times the limit they hold. The first two only
-affect methods that have added to that backlog before, and reject them before their bodies run:
+affect commands that have added to that backlog before, and reject them before their bodies run:
 
 1. Commands and transactions get `BusyError`.
 2. Messages fail with `BusyError`, and timers wait for room in the channels. A message never waits
@@ -20,15 +20,17 @@ affect methods that have added to that backlog before, and reject them before th
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final
 
-from ..._errors import BusyError, ConfigError, VersionError
-from ..._machine import ApplyContext, StateMachine
+from ..._errors import BusyError
+from ..._machine import ApplyContext
 from ..._types import GroupId, Index
 from ...wire import decode_value, encode_value
+from .._checking import EXCHANGE_LEVEL
 from .._freezing import freeze_attributes
-from .._methods import Call, CallCodec
+from .._methods import UPGRADE, Call, CallCodec
 from .._results import encode_library_error, encode_locked
 from .._state import from_records, to_records
 from .._values import SortedDict
@@ -40,42 +42,31 @@ from ._transactions import Transactions
 if TYPE_CHECKING:
     from .._replicated import Replicated
 
-EXCHANGE_LEVEL: Final = 4
-
 # NB: entries depend on these values, so changing one requires a new feature level.
 MESSAGES_MAX: Final = 10_000
 TIMERS_MAX: Final = 100_000
 BACKLOG_BYTES_MAX: Final = 32 << 20
 LINE_MAX: Final = 1000
+LINE_BYTES_MAX: Final = 64 << 20
+"""Messages and timers may fill half of the line, so that they do not crowd out callers."""
 _RUNS_MAX: Final = 100
 """The most items of the line that one entry runs."""
 _FAILURES_KEPT: Final = 20
 
 _PARTS: Final = ("channels", "timers", "transactions")
-
-
-def check_takes_part(machine: Replicated) -> None:
-    """Raise `ConfigError` if an object's class stores its own state."""
-    if type(machine).store_state is not StateMachine.store_state:
-        raise ConfigError(
-            f"{type(machine).__name__} stores its own state, so it cannot use timers, messages or"
-            " transactions across groups: use a class with attributes, or call it directly"
-        )
-
-
-def check_exchange(machine: Replicated) -> None:
-    """Check that an object can have an exchange.
-
-    Raises:
-        ConfigError: it stores its own state.
-        VersionError: its group's feature level is too low.
-    """
-    check_takes_part(machine)
-    if (level := machine._trioraft.level) < EXCHANGE_LEVEL:
-        raise VersionError(
-            f"timers, messages and transactions need feature level {EXCHANGE_LEVEL}, and the group"
-            f" is at level {level}: start or upgrade all its members"
-        )
+_UNCOMPARED: Final = frozenset(
+    f"trioraft.{name}"
+    for name in (
+        *("failures", "channels.backlog_bytes", "timers.size", "transactions.outcomes"),
+        *("transactions.outcome_bytes", "transactions.emptied"),
+    )
+)
+_COMPARED_IN_PART: Final = {
+    "trioraft.channels.messages": 3,
+    "trioraft.timers.waiting": 2,
+    "trioraft.timers.fired": 2,
+}
+"""How many fields of each `Message` and `Timer` are compared."""
 
 
 class Exchange:
@@ -84,17 +75,24 @@ class Exchange:
     def __init__(self, machine: Replicated) -> None:
         self._machine = machine
         self._failure: Failure | None = None
+        self._draft: tuple[Channels, Timers] | None = None
+        self._applying: Index = 0
         self.channels, self.timers = Channels(), Timers()
         self.transactions = Transactions(self, machine)
         self.line: SortedDict[Index, tuple[Any, ...]] = SortedDict()
         """Items by the index of the entry that added them. Each starts with its kind."""
+        self.line_bytes = 0
+        self.upgrade_index: Index = 0
+        """The index at which the latest upgrade joined the line."""
         self.last_index: Index = 0
         """The highest index that a call from the line has had."""
         self.senders: dict[str, None] = {}
         self.setters: dict[str, None] = {}
-        """The method bodies that have ever sent a message, or set a timer."""
+        """The commands that have ever sent a message, or set a timer or an error handler."""
         self.holds: dict[int, float] = {}
         """The backups that hold up deliveries, with the log time at which each hold expires."""
+        self.draining_until = 0.0
+        """The log time until which transactions are aborted, because the group is being deleted."""
         self.failed = 0
         self.failures: tuple[tuple[float, str, str, str], ...] = ()
         """The count and the latest of the failures without a handler: time, call, class, text."""
@@ -107,57 +105,71 @@ class Exchange:
         return self._failure
 
     def send(
-        self, body: str, target: GroupId | str, call: bytes, at: ApplyContext
-    ) -> tuple[str, int] | None:
-        """Add a message. Return its channel and number, or None in a trial."""
-        self._check_room("messages", self._messages_load)
-        if self.transactions.is_trial:
-            return None
-        self.senders[body] = None
-        return self.channels.append(USER, target, encode_value(["call", call, None]), at)
+        self, command: str, target: GroupId | str, call: bytes, at: ApplyContext
+    ) -> tuple[str, int]:
+        """Add a message for the running command, and return its channel and number."""
+        channels, _ = self._writable()
+        self._check_room("messages", _load_of_channels(channels))
+        self._note(self.senders, command)
+        return channels.append(USER, target, encode_value(["call", call, None]), at)
 
-    def set_handler(self, key: str, number: int, handler: bytes) -> None:
-        """Give a message of the running command its error handler."""
-        kind, call, _ = decode_value(next(self.channels.pending(key, number - 1)).payload)
-        self.channels.amend(key, number, encode_value([kind, call, handler]))
+    def set_handler(self, command: str, key: str, number: int, handler: bytes) -> None:
+        """Give a message of the running command its error handler, which may become a timer."""
+        channels, _ = self._writable()
+        self._note(self.setters, command)
+        kind, call, _ = decode_value(next(channels.pending(key, number - 1)).payload)
+        channels.amend(key, number, encode_value([kind, call, handler]))
 
-    def set_timer(self, body: str, name: str | None, due: float, call: bytes) -> None:
-        self._check_room("timers", self._timers_load)
-        if not self.transactions.is_trial:
-            self.setters[body] = None
-            self.timers.add(Timer(due, name, call, None))
+    def set_timer(self, command: str, name: str | None, due: float, call: bytes) -> None:
+        _, timers = self._writable()
+        self._check_room("timers", _load_of_timers(timers))
+        self._note(self.setters, command)
+        timers.add(Timer(due, name, call, None))
 
     def cancel_timer(self, name: str) -> None:
-        if not self.transactions.is_trial:
-            self.timers.cancel(name)
+        self._writable()[1].cancel(name)
+
+    def _writable(self) -> tuple[Channels, Timers]:
+        """Return what the running body changes. A trial or a migration may be undone, so it gets a
+        *draft*, which nothing else can see.
+        """
+        if not (self.transactions.is_trial or self._machine._trioraft.migrating_from):
+            return self.channels, self.timers
+        self._draft = self._draft or (self.channels.copy(), self.timers.copy())
+        return self._draft
+
+    def end_draft(self, *, is_kept: bool) -> None:
+        """Keep or drop the messages and timers of a trial or a migration."""
+        draft, self._draft = self._draft, None
+        if is_kept and draft is not None:
+            vars(self.channels).update(vars(draft[0]))
+            vars(self.timers).update(vars(draft[1]))
+
+    def _note(self, commands: dict[str, None], command: str) -> None:
+        if self._draft is None:
+            commands[command] = None
 
     def _check_room(self, what: str, load: float) -> None:
         if load >= 3 and not self.transactions.is_committing:  # a commit must match its trial
-            raise BusyError(f"this group has too many pending {what}")
+            error = BusyError(f"this group has too many pending {what}: retry later")
+            self.transactions.fail_trial(error)
+            raise error
 
     # --- backlogs ---------------------------------------------------------------------------------
 
     @property
     def _messages_load(self) -> float:
-        channels = self.channels
-        return max(channels.backlog / MESSAGES_MAX, channels.backlog_bytes / BACKLOG_BYTES_MAX)
+        return _load_of_channels(self.channels)
 
     @property
     def _timers_load(self) -> float:
-        return max(len(self.timers) / TIMERS_MAX, self.timers.size / BACKLOG_BYTES_MAX)
+        return _load_of_timers(self.timers)
 
     def overload(self, call: Call, stage: int, *, of_timers: bool = True) -> BusyError | None:
         """Return the error for a call that may add to a backlog which has reached `stage`."""
-        too_many_messages = self._messages_load >= stage
-        too_many_timers = of_timers and self._timers_load >= stage
-        if not (too_many_messages or too_many_timers):
-            return None
-        method = self._machine._trioraft_methods.get(call.name)
-        body = method and method.bodies.get(call.version)
-        name = body.function.__name__ if body else ""
-        if too_many_messages and name in self.senders:
+        if call.name in self.senders and self._messages_load >= stage:
             backlog, advice = f"{self.channels.backlog} undelivered messages", "check their targets"
-        elif too_many_timers and name in self.setters:
+        elif of_timers and call.name in self.setters and self._timers_load >= stage:
             backlog, advice = f"{len(self.timers)} pending timers", "cancel some"
         else:
             return None
@@ -176,7 +188,47 @@ class Exchange:
 
     @property
     def has_room(self) -> bool:
-        return len(self.line) < LINE_MAX
+        """Whether a message or a timer may join the line. Behind an upgrade, it would run with a
+        body that was chosen for the version before.
+        """
+        return self.line_load < 0.5 and self.upgrade_index not in self.line
+
+    @property
+    def line_load(self) -> float:
+        return max(len(self.line) / LINE_MAX, self.line_bytes / LINE_BYTES_MAX)
+
+    def is_outdated(self, call: Call) -> bool:
+        """Whether a migration has retired a call's body since it was resolved."""
+        machine = self._machine
+        method = machine._trioraft_methods.get(call.name)
+        body = None if method is None else method.bodies.get(call.version)
+        retired = None if body is None else machine._trioraft_migrations.retired.get(body)
+        return retired is not None and retired <= machine._trioraft.version
+
+    def join(self, at: ApplyContext, *item: Any) -> None:
+        """Add an item to the line. An entry can add only one."""
+        self.line[at.index] = item
+        self.line_bytes += _bytes_in(item)
+        if item[0] == "steps" and CallCodec().decode(item[1][0]).name == UPGRADE:
+            self.upgrade_index = at.index
+
+    def leave(self, joined: Index) -> None:
+        self.line_bytes -= _bytes_in(self.line.pop(joined))
+
+    @property
+    def applying(self) -> Index:
+        """The index of the entry that runs a call from the line or commits one, or else 0."""
+        return self._applying
+
+    @contextmanager
+    def applying_entry(self, at: ApplyContext) -> Iterator[None]:
+        """Wrap an entry of this package, and let the line advance after it."""
+        self._applying = at.index
+        try:
+            yield
+            self.advance(at)
+        finally:
+            self._applying = 0
 
     @property
     def needs_tick(self) -> bool:
@@ -184,7 +236,7 @@ class Exchange:
         return bool(self.line) and self.transactions.lock is None
 
     def advance(self, at: ApplyContext) -> None:
-        """Run items from the front of the line. Called at the end of each entry of this package."""
+        """Run items from the front of the line, as long as they can."""
         for _ in range(_RUNS_MAX):
             if self.transactions.lock is not None or (first := self.line.first()) is None:
                 return
@@ -192,7 +244,7 @@ class Exchange:
             index, count = max(joined, self.last_index + 1), len(item[0]) if kind == "steps" else 1
             if index + count - 1 > at.index:
                 return
-            del self.line[joined]
+            self.leave(joined)
             self.last_index, turn = index + count - 1, at._replace(index=index)
             if kind == "steps":
                 self.transactions.prepare(turn, at, *item)
@@ -260,6 +312,18 @@ class Exchange:
         return freeze_attributes(state, "the library")
 
     @staticmethod
+    def comparable(frozen: dict[str, Any]) -> dict[str, Any]:
+        """Return the part of a result of `freeze` that is equal on all replicas. Results, error
+        texts and packed arguments are not, because they may differ between releases of a class.
+        """
+        state = {name: value for name, value in frozen.items() if name not in _UNCOMPARED}
+        for name, length in _COMPARED_IN_PART.items():
+            state[name] = SortedDict((key, item[:length]) for key, item in state[name].items_from())
+        if (lock := state["trioraft.transactions.lock"]) is not None:
+            state["trioraft.transactions.lock"] = (*lock[:-1], len(lock[-1]))
+        return state
+
+    @staticmethod
     def records(frozen: dict[str, Any]) -> Iterator[Any]:
         """Yield the snapshot records of a result of `freeze`, and an empty one to end them."""
         yield from to_records(frozen, Exchange, EXCHANGE_LEVEL)
@@ -271,3 +335,18 @@ class Exchange:
         for name, value in from_records(takewhile(bool, records)).items():
             prefix, _, attribute = name.rpartition(".")
             setattr(holders[f"{prefix}."], attribute, value)
+
+
+def _load_of_channels(channels: Channels) -> float:
+    return max(channels.backlog / MESSAGES_MAX, channels.backlog_bytes / BACKLOG_BYTES_MAX)
+
+
+def _load_of_timers(timers: Timers) -> float:
+    return max(len(timers) / TIMERS_MAX, timers.size / BACKLOG_BYTES_MAX)
+
+
+def _bytes_in(item: Any) -> int:
+    """Return the size of the encoded calls in an item of the line."""
+    if type(item) is tuple:
+        return sum(map(_bytes_in, item))
+    return len(item) if type(item) is bytes else 0

@@ -4,10 +4,12 @@ or replaced while it waits in line.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from .._values import SortedDict
+from ._deferred import size_of
 
 
 class Timer(NamedTuple):
@@ -33,7 +35,12 @@ class Timers:
         """The ids of the named ones."""
         self.created = 0
         self.size = 0
-        """The bytes of all calls."""
+        """The `size_of` all calls."""
+
+    def copy(self) -> Timers:
+        twin = copy.copy(self)
+        twin.waiting, twin.fired, twin.ids = self.waiting.copy(), self.fired.copy(), self.ids.copy()
+        return twin
 
     def __len__(self) -> int:
         return len(self.waiting) + len(self.fired)
@@ -51,7 +58,7 @@ class Timers:
             self.cancel(timer.name)
             self.ids[timer.name] = id
         self.waiting[id] = tuple(timer)
-        self.size += len(timer.call)
+        self.size += size_of(timer.call)
 
     def cancel(self, name: str) -> None:
         if (id := self.ids.get(name)) is not None:
@@ -69,7 +76,7 @@ class Timers:
         if found is None:
             return None
         timer = Timer(*found)
-        self.size -= len(timer.call)
+        self.size -= size_of(timer.call)
         if timer.name is not None:
             del self.ids[timer.name]
         return timer

@@ -8,7 +8,8 @@ The decision is an entry in the coordinator's log, and only the coordinator may 
 each group runs its commands again. The state, the context and the feature level are those of the
 trial, so the results are too. The attributes therefore never hold uncommitted state.
 
-Channels are ordered, so a decision never overtakes its ``prepare``.
+Channels are ordered, so a decision overtakes its ``prepare`` only if a channel was closed in
+between. Each group remembers the keys of the latest transactions, and ignores those that it knows.
 """
 
 from __future__ import annotations
@@ -17,27 +18,30 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from ..._errors import BusyError, RaftError, TransactionAbortedError, WireError
+from ..._errors import BusyError, RaftError, TransactionAbortedError, explain
 from ..._machine import ApplyContext
 from ..._types import GroupId, Index, Term
 from ...wire import decode_value, encode_value
+from .._checking import BYTES_MAX
 from .._freezing import freeze_attributes
-from .._methods import CallCodec, Query
-from .._results import encode_library_error, is_success
+from .._methods import QUERY_STEP, CallCodec
+from .._results import encode_library_error, is_result, is_success
 from .._state import read_attributes, write_attributes
 from .._values import SortedDict
-from ._deferred import BYTES_MAX
+from ._channels import LIBRARY, LIBRARY_MESSAGES_MAX, key_of
 
 if TYPE_CHECKING:
     from .._replicated import Replicated
     from ._exchange import Exchange
 
-GROUPS_MAX: Final = 16
-STEPS_MAX: Final = 100
-
 # NB: entries depend on these values, so changing one requires a new feature level.
 _OUTCOMES_MAX: Final = 4096
 _OUTCOME_BYTES_MAX: Final = 32 << 20
+_RESULT_BYTES_MAX: Final = 4 << 20
+"""The limit for the results of all groups together, which must fit into a frame."""
+
+_EMPTIED: Final = encode_value([False, None]), encode_value([True, None])
+"""Outcomes whose results were evicted."""
 
 UNLOCKED: Final = "\0unlocked"
 """The topic that is notified when a lock ends."""
@@ -80,15 +84,22 @@ class Transactions:
     def __init__(self, exchange: Exchange, machine: Replicated) -> None:
         self._exchange, self._machine = exchange, machine
         self._is_trial = self._is_committing = False
+        self._trial_error: RaftError | None = None
         self.lock: tuple[Any, ...] | None = None
+        self.boundary: tuple[Index, bool] | None = None
+        """The arguments of a call of `Map._trioraft_end_history` that waits for the lock to end."""
         self.outcomes: SortedDict[int, bytes] = SortedDict()
         """By key, ``[is committed, the results of each group]`` for callers to collect. After an
-        abort, the last result is the error.
+        abort, the last result is the error. A participant has no results. Evicted ones are None.
         """
         self.outcome_keys: SortedDict[int, int] = SortedDict()
-        """Their keys, oldest first."""
+        """Their keys, oldest first. Only their number limits them, because the sizes of results
+        may differ between replicas.
+        """
         self.outcome_bytes = 0
         self.ended = 0
+        self.emptied = 0
+        """The last position in `outcome_keys` whose results were evicted."""
 
     @property
     def is_trial(self) -> bool:
@@ -102,14 +113,37 @@ class Transactions:
         """Return the lock, if there is one and it has the given key."""
         return None if self.lock is None or key not in (None, self.lock[0]) else Lock(*self.lock)
 
+    def outcome(self, key: int) -> bytes | None:
+        """Return the outcome of a transaction, if it has ended and its results are kept."""
+        found = self.outcomes.get(key)
+        return None if found in _EMPTIED else found
+
+    def is_undecided(self, key: int) -> bool:
+        """Whether a transaction has the lock or is in line."""
+        return self.locked(key) is not None or self._find_in_line(key) is not None
+
+    def _find_in_line(self, key: int) -> Index | None:
+        items = self._exchange.line.items_from()
+        return next((at for at, item in items if item[0] == "steps" and item[2] == key), None)
+
+    def postpone_boundary(self, index: Index, is_committed: bool) -> bool:
+        """Keep the boundary of a restore from changing a locked object between a trial and its
+        commit. Return whether the boundary has to wait.
+        """
+        if self.lock is not None:
+            self.boundary = index, is_committed and self.boundary is None
+        return self.lock is not None
+
     # --- the first phase --------------------------------------------------------------------------
 
     def enqueue(
         self, at: ApplyContext, key: int, coordinator: GroupId, steps: Steps, others: Plan | None
     ) -> None:
         """Put a transaction in line. If `others` is None, it is a single ordinary command."""
-        if self._exchange.has_room:
-            self._exchange.line[at.index] = "steps", steps, key, coordinator, others
+        if key in self.outcomes or self.is_undecided(key):
+            return
+        if self._exchange.line_load < 1:
+            self._exchange.join(at, "steps", steps, key, coordinator, others)
         else:
             text = f"too many calls wait for a transaction in group {at.group_id}: retry later"
             self.refuse(at, key, coordinator, BusyError(text))
@@ -143,6 +177,9 @@ class Transactions:
         if others is None:
             self._record(at, key, True, [[self._run(steps[0], turn)]])
             return
+        if (reason := self._obstacle(at, coordinator, others)) is not None:
+            self._vote_no(at, key, coordinator, [_aborted(reason)])
+            return
         answers = self._try(steps, turn)
         if not is_success(answers[-1]):
             self._vote_no(at, key, coordinator, answers)
@@ -155,30 +192,56 @@ class Transactions:
         else:
             self._exchange.tell(coordinator, ["vote", key, True, answers], at)
 
+    def _obstacle(self, at: ApplyContext, coordinator: GroupId, others: Plan) -> str | None:
+        """Return why this group cannot take part in a transaction, if so."""
+        if (others or coordinator != at.group_id) and at.time < self._exchange.draining_until:
+            return f"group {at.group_id} is being deleted"
+        for group_id, _ in others:
+            waiting = self._exchange.channels.unconfirmed(key_of(LIBRARY, group_id))
+            if waiting >= LIBRARY_MESSAGES_MAX:
+                return f"group {group_id} has not accepted {waiting} messages: check that it runs"
+        return None
+
     def _try(self, steps: Steps, turn: ApplyContext) -> list[bytes]:
         """Run steps until one fails, undo them, and return their results."""
-        answers = list[bytes]()
+        machine, answers = self._machine, list[bytes]()
         try:
-            undo = None if all(map(self._is_query, steps)) else _save(self._machine)
-        except WireError as error:
-            return [_aborted(f"the state of group {turn.group_id} cannot be copied: {error}")]
-        self._is_trial = True
+            undo = None if all(map(self._is_query, steps)) else _save(machine)
+        except Exception as error:
+            if not is_result(error, machine._trioraft_is_local):
+                raise
+            text = f"the state of group {turn.group_id} cannot be copied: {explain(error)}"
+            return [_aborted(text)]
+        # NB: a built-in type builds new local state for the trial. Keeping that would restart the
+        # ages of all leases, so they would never expire under a stream of transactions.
+        calls = machine._trioraft
+        local, calls.local, self._is_trial = calls.local, None, True
         try:
             for index, step in enumerate(steps, turn.index):
                 answers.append(self._run(step, turn._replace(index=index)))
-                if sum(map(len, answers)) > BYTES_MAX:
+                if self._trial_error is not None:
+                    answers[-1] = encode_library_error(self._trial_error)
+                elif sum(map(len, answers)) > BYTES_MAX:
                     answers[-1] = _aborted(f"the results of one group exceed {BYTES_MAX} bytes")
                 if not is_success(answers[-1]):
                     break
         finally:
-            self._is_trial = False
+            self._is_trial, self._trial_error = False, None
+            self._exchange.end_draft(is_kept=False)
             if undo is not None:
                 undo()
-                self._machine._trioraft_replaced()
+            calls.local = local
         return answers
 
+    def fail_trial(self, error: RaftError) -> None:
+        """Make a running trial fail, even if its body catches this error, which the commit would
+        not get.
+        """
+        if self._is_trial:
+            self._trial_error = error
+
     def _is_query(self, step: bytes) -> bool:
-        return isinstance(self._machine._trioraft_methods.get(decode_value(step)[0]), Query)
+        return CallCodec().decode(step).version == QUERY_STEP
 
     def _run(self, step: bytes, at: ApplyContext) -> bytes:
         call = CallCodec().decode(step)
@@ -191,10 +254,19 @@ class Transactions:
     def receive_vote(
         self, at: ApplyContext, source: GroupId, key: int, is_yes: bool, answers: list[bytes]
     ) -> None:
-        """Count a participant's vote. If the transaction has ended, its decision is on its way."""
+        """Count a participant's vote."""
         lock = self.locked(key)
         if lock is not None and lock.others and lock.awaited == source:
+            if (
+                sum(len(one) for each in (*lock.answers, answers) for one in each)
+                > _RESULT_BYTES_MAX
+            ):
+                is_yes, answers = False, [_aborted(f"the results exceed {_RESULT_BYTES_MAX} bytes")]
             self._count_vote(at, lock, is_yes, answers)
+        elif is_yes and key in self.outcomes and not decode_value(self.outcomes[key])[0]:
+            # The decision may have been lost with a closed channel. An unknown key gets no answer:
+            # after a forced recovery, other groups may have committed that transaction.
+            self._exchange.tell(source, ["decide", key, False], at)
 
     def _count_vote(self, at: ApplyContext, lock: Lock, is_yes: bool, answers: list[bytes]) -> None:
         lock = lock._replace(answers=(*lock.answers, tuple(answers)))
@@ -219,21 +291,29 @@ class Transactions:
 
     def decide(self, at: ApplyContext, coordinator: GroupId, key: int, is_committed: bool) -> None:
         """Carry out the decision at a participant."""
-        lock, line = self.locked(key), self._exchange.line
-        if lock is not None and lock.coordinator == coordinator:
-            self._unlock(at, lock, is_committed)
-            return
-        for index, item in line.items_from():
-            if item[0] == "steps" and item[2:4] == (key, coordinator):
-                del line[index]
+        if (lock := self.locked(key)) is not None:
+            if lock.coordinator != coordinator:
                 return
+            self._unlock(at, lock, is_committed)
+        elif (joined := self._find_in_line(key)) is not None:
+            if self._exchange.line[joined][3] != coordinator:
+                return
+            self._exchange.leave(joined)
+        if key not in self.outcomes:
+            self._record(at, key, is_committed, [])
 
     def _unlock(self, at: ApplyContext, lock: Lock, is_committed: bool) -> None:
+        boundary, self.lock, self.boundary = self.boundary, None, None
+        self._machine._trioraft.notify(at.index, UNLOCKED)
+        if is_committed:
+            self._commit(at, lock)
+        if boundary is not None:
+            # The lost history may not have had this commit.
+            store: Any = self._machine
+            store._trioraft_end_history(boundary[0], boundary[1] and not is_committed)
+
+    def _commit(self, at: ApplyContext, lock: Lock) -> None:
         calls = self._machine._trioraft
-        self.lock = None
-        calls.notify(at.index, UNLOCKED)
-        if not is_committed:
-            return
         level, calls.level, self._is_committing = calls.level, lock.level, True
         try:
             for index, step in enumerate(lock.steps, lock.first):
@@ -249,10 +329,14 @@ class Transactions:
         self.ended += 1
         self.outcome_bytes += len(outcome) - len(self.outcomes.get(key, b""))
         self.outcomes[key], self.outcome_keys[self.ended] = outcome, key
-        while len(self.outcome_keys) > _OUTCOMES_MAX or (
-            self.outcome_bytes > _OUTCOME_BYTES_MAX and len(self.outcome_keys) > 1
-        ):
+        if len(self.outcome_keys) > _OUTCOMES_MAX:
             self.outcome_bytes -= len(self.outcomes.pop(self.outcome_keys.popitem()[1], b""))
+        self.emptied = max(self.emptied, self.ended - len(self.outcome_keys))
+        while self.outcome_bytes > _OUTCOME_BYTES_MAX and self.emptied + 1 < self.ended:
+            self.emptied += 1
+            if (old := self.outcomes.get(oldest := self.outcome_keys[self.emptied])) is not None:
+                self.outcomes[oldest] = _EMPTIED[decode_value(old)[0]]
+                self.outcome_bytes -= len(old) - len(self.outcomes[oldest])
         self._machine._trioraft.notify(at.index, outcome_topic(key))
 
 

@@ -1,0 +1,234 @@
+"""Checks of a call before it is proposed: one that replicas cannot apply would stop them all."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import pairwise
+from typing import TYPE_CHECKING, Any, Final
+
+from .._errors import BusyError, ConfigError, EntryTooLargeError, VersionError, WireError, repr_of
+from .._machine import StateMachine
+from .._types import GroupId, NodeId
+from ._bytecode import exchange_users
+from ._fields import EXTEND, FIELDS, first_unused
+from ._methods import (
+    LIBRARY_PREFIX,
+    QUERY_STEP,
+    UPGRADE,
+    Body,
+    Call,
+    CallCodec,
+    Command,
+    Method,
+    Query,
+    has_typed,
+)
+from ._typed import TYPED_LEVEL
+from ._upgrade import FORCE, check_code_versions
+
+if TYPE_CHECKING:
+    from ._replicated import Replicated
+
+EXCHANGE_LEVEL: Final = 4
+"""The feature level of timers, messages and transactions."""
+
+PREFIX: Final = "trioraft/"
+"""The names of their entries and queries start with this."""
+
+BYTES_MAX: Final = 1 << 20
+"""The maximum size of a deferred call, and of the steps or results of a transaction in a group."""
+
+GROUPS_MAX: Final = 16
+STEPS_MAX: Final = 100
+
+_PRIVATE_STEPS: Final = frozenset({"_find", "_scan", "_trioraft_find"})
+"""The private queries of built-in types that may be steps. Others read a replica's own clock."""
+
+
+def check_takes_part(machine: Replicated) -> None:
+    """Raise `ConfigError` if an object's class stores its own state."""
+    if type(machine).store_state is not StateMachine.store_state:
+        raise ConfigError(
+            f"{type(machine).__name__} stores its own state, so it cannot use timers, messages or"
+            " transactions across groups: use a class with attributes, or call it directly"
+        )
+
+
+def check_exchange(machine: Replicated) -> None:
+    """Check that an object can have an exchange.
+
+    Raises:
+        ConfigError: it stores its own state.
+        VersionError: its group's feature level is too low.
+    """
+    check_takes_part(machine)
+    if (level := machine._trioraft.level) < EXCHANGE_LEVEL:
+        raise VersionError(
+            f"timers, messages and transactions need feature level {EXCHANGE_LEVEL}, and the group"
+            f" is at level {level}: start or upgrade all its members"
+        )
+
+
+def needs_exchange(machine: Replicated, body: Body) -> bool:
+    """Whether a body is known to use timers or messages, and so would fail below their level."""
+    return body.function in exchange_users(type(machine))
+
+
+def records_fields(machine: Replicated, call: Call) -> bool:
+    """Whether an entry records fields. Below their feature level, it has no effect."""
+    is_shaped = call[:2] == (UPGRADE, 1) and call.arguments.keys() == {FIELDS, EXTEND}
+    return is_shaped and machine._trioraft.level >= TYPED_LEVEL
+
+
+def check_call(
+    machine: Replicated, command: bytes, announced: Callable[[], Mapping[NodeId, int | None]] = dict
+) -> str | None:
+    """Validate a client's command before it is proposed. Members validate their own at the caller.
+
+    Return the command's name if it requires the ``operate`` right, and otherwise None.
+
+    Args:
+        announced: returns the code versions of the members.
+
+    Raises:
+        VersionError: this node's code does not know the command, so it would stop every replica.
+        BusyError: its version, level or one of its fields is not in use yet on this replica.
+        WireError: the payload is not a method call, or an argument is nested too deeply.
+        ConfigError: a built-in type rejects an argument, or a transaction is invalid.
+        EntryTooLargeError: the steps of a transaction exceed `BYTES_MAX` in a group.
+    """
+    call = CallCodec().decode(command)
+    if call.name.startswith(PREFIX):
+        steps, is_atomic = _check_begin(machine, call)
+        if is_atomic:
+            for step in steps:
+                check_step(machine, step)
+            return None
+        call = CallCodec().decode(steps[0])
+    if call.name == UPGRADE:
+        return _check_upgrade(machine, call, announced)
+    method = _check_command(machine, call)
+    return call.name.removeprefix(LIBRARY_PREFIX) if method.is_operation else None
+
+
+def _check_upgrade(
+    machine: Replicated, call: Call, announced: Callable[[], Mapping[NodeId, int | None]]
+) -> str | None:
+    if FIELDS in call.arguments or has_typed(call.arguments):
+        _check_level(machine, TYPED_LEVEL)
+    if records_fields(machine, call) and call.arguments[EXTEND] is False:
+        return None
+    if call.version > machine._trioraft_newest:
+        text = f"the code of this node is at version {machine._trioraft_newest}"
+        raise VersionError(f"{text}, so the group cannot go to version {call.version}")
+    if call.version > machine.version_in_use and not call.arguments.get(FORCE):
+        check_code_versions(type(machine).__name__, call.version, announced())
+    return "upgrade"
+
+
+def _check_command(machine: Replicated, call: Call) -> Method[..., Any]:
+    """Validate a call of a command, and return that. `check_call` lists the errors."""
+    method = machine._trioraft_methods.get(call.name)
+    body = method.bodies.get(call.version) if isinstance(method, Command) else None
+    return _check_body(machine, call, body)
+
+
+def _check_body(machine: Replicated, call: Call, body: Body | None) -> Method[..., Any]:
+    if is_typed_call := has_typed(call.arguments):
+        _check_level(machine, TYPED_LEVEL)
+    if body is None or not body.takes(call.arguments):
+        asked = f"{type(machine).__name__}.{call.name}({', '.join(map(str, call.arguments))})"
+        version = f" in version {call.version}" if call.version != QUERY_STEP else ""
+        raise VersionError(
+            f"{asked}{version} is not known to the contacted node, which may have a different or"
+            " older class. Nothing is in the log"
+        )
+    body.check_packed(call.arguments)
+    if call.version > machine.version_in_use:
+        raise BusyError(
+            f"version {call.version} of {type(machine).__name__} is not in use yet on the"
+            " contacted node"
+        )
+    if is_typed_call and (unused := first_unused(call.arguments, machine._trioraft.fields)):
+        raise BusyError(f"{unused} is not in use yet on the contacted node")
+    method = machine._trioraft_methods[call.name]
+    _check_level(machine, method.feature_level)
+    if machine._trioraft.level < EXCHANGE_LEVEL and needs_exchange(machine, body):
+        _check_level(machine, EXCHANGE_LEVEL)
+    return method
+
+
+def _check_level(machine: Replicated, level: int) -> None:
+    if level > machine._trioraft.level:
+        raise BusyError(f"feature level {level} is not in use yet on the contacted node")
+
+
+# --- transactions ---------------------------------------------------------------------------------
+
+
+def check_step(machine: Replicated, step: bytes) -> None:
+    """Validate a step of a transaction for this object. `check_call` lists the errors."""
+    call = CallCodec().decode(step)
+    method = machine._trioraft_methods.get(call.name)
+    if call.version == QUERY_STEP and isinstance(method, Query):
+        for body in method.bodies.values():  # an upgrade may come before the step's turn
+            _check_body(machine, call, body)
+        function = method.body.function
+        is_built_in = function.__module__.startswith("trioraft.")
+        is_private = function.__name__.startswith("_") and function.__name__ not in _PRIVATE_STEPS
+        is_allowed = not (is_built_in and is_private)
+    else:
+        is_allowed = call.name != UPGRADE and not _check_command(machine, call).is_operation
+    if not is_allowed:
+        name = call.name.removeprefix(LIBRARY_PREFIX) or "upgrade"
+        raise ConfigError(f"{name}() cannot be a step of a transaction: call it directly")
+
+
+def _check_begin(machine: Replicated, call: Call) -> tuple[Sequence[bytes], bool]:
+    """Validate the plan of a transaction. Return this group's steps, and whether it is atomic."""
+    if call[:2] != (f"{PREFIX}begin", 1):
+        raise VersionError(
+            f"the contacted node does not accept the entry {repr_of(call.name)} from a client."
+            " Nothing is in the log"
+        )
+    key, plan, is_atomic = map(call.arguments.get, ("key", "plan", "is_atomic"))
+    if not (
+        len(call.arguments) == 3
+        and _is_id(key)
+        and type(is_atomic) is bool
+        and type(plan) is list
+        and plan
+        and all(map(_is_part, plan))
+    ):
+        raise WireError("a transaction must have a key, is_atomic, and a plan of [group id, steps]")
+    check_takes_part(machine)
+    _check_level(machine, EXCHANGE_LEVEL)
+    ids: list[GroupId] = [group_id for group_id, _ in plan]
+    group, count = machine._trioraft.group, sum(len(steps) for _, steps in plan)
+    if any(one >= other for one, other in pairwise(ids)) or (group and group.id != ids[0]):
+        raise ConfigError(
+            "the groups of a transaction must be in ascending order of id, and it must be sent to"
+            " the first"
+        )
+    if len(ids) > GROUPS_MAX or count > (STEPS_MAX if is_atomic else 1):
+        raise ConfigError(
+            f"a transaction can have {STEPS_MAX} steps in {GROUPS_MAX} groups, or a single call if"
+            " it is not atomic: split it"
+        )
+    for group_id, steps in plan:
+        if is_atomic and sum(map(len, steps)) > BYTES_MAX:
+            raise EntryTooLargeError(f"the steps for group {group_id} exceed {BYTES_MAX} bytes")
+        for step in steps:
+            CallCodec().decode(step)
+    return plan[0][1], is_atomic
+
+
+def _is_id(value: object) -> bool:
+    return type(value) is int and 0 <= value < 2**64
+
+
+def _is_part(part: object) -> bool:
+    match part:
+        case [group_id, [_, *_] as steps]:
+            return _is_id(group_id) and all(type(step) is bytes for step in steps)
+    return False
