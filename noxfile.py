@@ -167,6 +167,13 @@ def models(session: nox.Session) -> None:
 
 
 @nox.session
+def transactions(session: nox.Session) -> None:
+    """Check transactions, messages and timers under faults in virtual time, for many seeds."""
+    install(session, "test")
+    session.run("python", "-m", "tests.tools.transactions", *session.posargs)
+
+
+@nox.session
 def lint(session: nox.Session) -> None:
     """Check style, formatting, misuse of Trio, and spelling."""
     install(session, "lint", project=False)
@@ -253,7 +260,7 @@ def lifecycle(session: nox.Session) -> None:
 @nox.session
 def torture(session: nox.Session) -> None:
     """Inject faults into real nodes, and check every result: ``nox -s torture -- --minutes 20``.
-    Writes ``torture.html``.
+    Half of the time is for registers, which writes ``torture.html``, and half for the bank.
     """
     install(session, "test")
     session.run("python", "-m", "tests.tools.torture", *session.posargs, **GRACEFUL_STOP)

@@ -182,7 +182,7 @@ async def _copy(directory: Path, disk: SimulatedDisk) -> None:
 
 
 @contextmanager
-def _confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
+def confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
     """Connect the CLI to a network, and remove what `virtual_world` leaves to chance."""
     rng, seed_generator = random.Random(f"{seed}/system"), random.Random.seed
 
@@ -222,7 +222,7 @@ def _confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
         yield
 
 
-async def _collect_garbage() -> None:
+async def collect_garbage() -> None:
     """Collect at fixed times, because Trio starts a task for each abandoned async generator."""
     while True:
         await trio.sleep(10)
@@ -238,8 +238,8 @@ def run(directory: Path, seed: int, report: Callable[[str], object] = lambda _: 
             async with trio.open_nursery() as nursery:
                 queue.on_busy_loop = nursery.cancel_scope.cancel
                 site = Virtual(directory, nursery, seed)
-                stack.enter_context(_confined(site.network, seed))
-                nursery.start_soon(_collect_garbage)
+                stack.enter_context(confined(site.network, seed))
+                nursery.start_soon(collect_garbage)
                 nursery.start_soon(Faults(site, seed, report).run)
                 figures = await Scenario(site, load, report).run()
                 nursery.cancel_scope.cancel()

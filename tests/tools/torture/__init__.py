@@ -1,1 +1,1 @@
-"""Fault injection on real processes, with a linearizability check: ``nox -s torture``."""
+"""Fault injection on real processes, with checks of all results: ``nox -s torture``."""

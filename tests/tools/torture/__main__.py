@@ -1,6 +1,9 @@
-"""Run three and then five real nodes under faults, and check all results for linearizability::
+"""Run real nodes under faults, and check all results::
 
     python -m tests.tools.torture --minutes 20
+
+The second half of the time is for transactions across groups; see `bank`. The first half checks
+registers for linearizability, on three and then five nodes.
 
 Proxies between the nodes partition, delay, throttle and replay connections. Nodes are killed,
 paused, and restarted with other settings. Disks fill up and fail. Leaders and members change.
@@ -26,6 +29,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import traceback
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
@@ -35,8 +39,10 @@ import trio
 
 from examples.launcher.ports import free_ports
 from tests.tools.mutants import MUTANTS, copy_project
+from trioraft.testing import PropertyViolation
 from trioraft.testing._timeline import Record, Span, render
 
+from .bank import Bank
 from .history import Call, find_violation
 from .proxy import Proxies
 
@@ -55,7 +61,7 @@ check.
 CHECK_SECONDS = 10
 START_SECONDS = 60
 FOUND = 3
-"""The exit status for a linearizability violation."""
+"""The exit status for a failed check."""
 NETWORK_FAULTS = ("cut", "one-way cut", "isolate", "delay", "slow", *("replay",) * 3)
 NODE_FAULTS = ("kill", "kill", "all", "all", "stop", "stop", "full", "broken")
 TIMEOUTS = (0.5, 1.0, 1.5)
@@ -428,7 +434,7 @@ class Run:
 def torture_planted(arguments: argparse.Namespace) -> int:
     """Run on a copy of the project with an injected bug. Return 0 if it is detected."""
     mutant = next(each for each in MUTANTS if each.name == arguments.plant)
-    options = {"minutes": arguments.minutes, "seed": arguments.seed}
+    options = {"only": "registers", "minutes": arguments.minutes, "seed": arguments.seed}
     command = [f"--{name}={value}" for name, value in options.items()]
     command += [f"--nodes={count}" for count in arguments.nodes or ()]
     with tempfile.TemporaryDirectory(prefix="planted-") as folder:
@@ -447,24 +453,13 @@ def torture_planted(arguments: argparse.Namespace) -> int:
     return int(run.returncode != FOUND)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--minutes", type=float, default=20, help="total duration")
-    parser.add_argument("--nodes", type=int, action="append", help="default: first 3, then 5")
-    parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
-    parser.add_argument("--page", type=Path, default=Path("torture.html"), help="the timeline file")
-    parser.add_argument(
-        "--plant", choices=[each.name for each in MUTANTS], metavar="BUG", help="inject this bug"
-    )
-    arguments = parser.parse_args()
-    if arguments.plant:
-        return torture_planted(arguments)
+def torture_registers(arguments: argparse.Namespace, seconds: float) -> int:
     sizes = arguments.nodes or [3, 5]
     records: list[Record] = []
     for count in sizes:
         print(f"{count} nodes, seed {arguments.seed}", flush=True)
         with tempfile.TemporaryDirectory(prefix="torture-") as folder:
-            run = Run(count, 60 * arguments.minutes / len(sizes), arguments.seed, Path(folder))
+            run = Run(count, seconds / len(sizes), arguments.seed, Path(folder))
             trio.run(run.run)
         records.append(run.record)
         arguments.page.write_text(render(records, "Torture"))
@@ -476,6 +471,43 @@ def main() -> int:
     if any(record.complaint for record in records):
         return FOUND
     return 0 if answers else 1
+
+
+def torture_bank(arguments: argparse.Namespace, seconds: float) -> int:
+    print(f"the bank, seed {arguments.seed}", flush=True)
+    with tempfile.TemporaryDirectory(prefix="torture-") as folder:
+        try:
+            totals = trio.run(Bank(seconds, arguments.seed, Path(folder)).run)
+        except* PropertyViolation:
+            traceback.print_exc(-2)
+            status = FOUND
+        else:
+            print(*(f"{count:9} {name}" for name, count in sorted(totals.items())), sep="\n")
+            status = 0 if totals["transactions that succeeded"] else 1
+    return status
+
+
+WORKLOADS = {"registers": torture_registers, "bank": torture_bank}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
+    parser.add_argument("--minutes", type=float, default=20, help="total duration")
+    parser.add_argument("--only", choices=WORKLOADS, help="default: both, half of the time each")
+    parser.add_argument("--nodes", type=int, action="append", help="for registers; default: 3, 5")
+    parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**6))
+    parser.add_argument("--page", type=Path, default=Path("torture.html"), help="the timeline file")
+    parser.add_argument(
+        "--plant", choices=[each.name for each in MUTANTS], metavar="BUG", help="inject this bug"
+    )
+    arguments = parser.parse_args()
+    if arguments.plant:
+        return torture_planted(arguments)
+    names = [arguments.only] if arguments.only else [*WORKLOADS]
+    for name in names:
+        if status := WORKLOADS[name](arguments, 60 * arguments.minutes / len(names)):
+            return status
+    return 0
 
 
 if __name__ == "__main__":

@@ -1,0 +1,116 @@
+"""A cluster of ``trioraft serve`` processes behind proxies, for the bank."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+import trioraft
+from examples.launcher.ports import free_ports
+from tests.tools.lifecycle.in_process import Outcome
+from tests.tools.models.world import require
+from tests.tools.transactions.account import Account
+
+from .proxy import Proxies
+
+_TRIORAFT: Final = (sys.executable, "-m", "trioraft")
+_CONFIG: Final = f"""\
+data_dir = "data-{{node_id}}"
+objects = ["{Account.__module__}:{Account.__name__}"]
+
+[group]
+snapshot_entries = 2000
+keep_entries = 100
+"""
+
+
+def _environment() -> dict[str, str]:
+    kept = {name: value for name, value in os.environ.items() if not name.startswith("TRIORAFT_")}
+    return kept | {"PYTHONPATH": str(Path(__file__).parents[3])}
+
+
+async def run_command(*words: object) -> Outcome:
+    """Run a command of the CLI in a process of its own."""
+    done = await trio.run_process(
+        [*_TRIORAFT, *map(str, words)],
+        capture_stdout=True,
+        capture_stderr=True,
+        check=False,
+        env=_environment(),
+    )
+    return Outcome(done.returncode, done.stdout.decode(), done.stderr.decode())
+
+
+class Servers:
+    """Created by `open_servers`. The cluster's id is the name of its folder."""
+
+    def __init__(self, folder: Path, node_ids: Sequence[int], nursery: trio.Nursery) -> None:
+        self.folder, self._nursery = folder, nursery
+        self.ports: Final = dict(zip(node_ids, free_ports(len(node_ids)), strict=True))
+        self.proxies: Final = Proxies()
+        self.processes: Final[dict[int, trio.Process]] = {}
+
+    def connect(self) -> Any:
+        addresses = self.proxies.addresses.values()
+        return trioraft.connect(addresses, cluster_id=self.folder.name, wait=60, patience=120)
+
+    async def start(self, node_id: int) -> None:
+        await self._nursery.start(self._serve, node_id)
+
+    async def _serve(self, node_id: int, *, task_status: trio.TaskStatus[None]) -> None:
+        flags = {
+            "cluster-id": self.folder.name,
+            "node-id": node_id,
+            "nodes": ",".join(f"{each}={at}" for each, at in self.proxies.addresses.items()),
+            "listen": f"127.0.0.1:{self.ports[node_id]}",
+        }
+        path = self.folder / f"node-{node_id}.log"
+        with path.open("ab") as log:
+            process = self.processes[node_id] = await trio.lowlevel.open_process(
+                [*_TRIORAFT, "serve", "node.toml", *(f"--{k}={v}" for k, v in flags.items())],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd=self.folder,
+                env=_environment(),
+            )
+        try:
+            task_status.started()
+            await process.wait()
+        finally:
+            process.kill()
+            with trio.CancelScope(shield=True):
+                await process.wait()
+        was_killed = self.processes.get(node_id) is not process
+        require(was_killed, "failure", f"node {node_id} exited:\n{path.read_text()[-4000:]}")
+
+    async def kill(self, node_id: int) -> None:
+        process = self.processes.pop(node_id)
+        process.kill()
+        await process.wait()
+
+
+@asynccontextmanager
+async def open_servers(folder: Path, node_ids: Sequence[int]) -> AsyncIterator[Servers]:
+    """Run nodes for the duration of the block. None may exit, or log a traceback."""
+    await trio.Path(folder).mkdir(exist_ok=True)
+    await trio.Path(folder, "node.toml").write_text(_CONFIG)
+    async with trio.open_nursery() as nursery:
+        servers = Servers(folder, node_ids, nursery)
+        for node_id, port in servers.ports.items():
+            await nursery.start(servers.proxies.serve, node_id, port)
+        for node_id in node_ids:
+            await servers.start(node_id)
+        yield servers
+        nursery.cancel_scope.cancel()
+    for node_id in node_ids:
+        text = await trio.Path(folder, f"node-{node_id}.log").read_text()
+        before, found, after = text.partition("Traceback")
+        require(not found, "failure", f"node {node_id} logged: {before[-300:]}{after[:4000]}")

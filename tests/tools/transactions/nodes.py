@@ -1,0 +1,169 @@
+"""Whole nodes with named groups, on simulated disks and an in-memory network."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Any, Final
+
+import attrs
+import trio
+
+import trioraft
+from trioraft.storage import SimulatedDisk
+from trioraft.testing.cluster._world import RunQueue, wall_clock_skew
+from trioraft.transport import MemoryNetwork, MemoryTransport
+
+from .account import Account
+
+NODES: Final = (1, 2, 3, 4)
+"""One more than a group has replicas, so that each group can move, and has a node without it."""
+TIMING: Final = trioraft.MultiRaftConfig(heartbeat_interval=0.8, election_timeout=4)
+"""Slow timers, so that virtual time costs little real time."""
+SYNC_SECONDS: Final = 0.01
+DELAY: Final = 0.01, 0.04
+"""The normal delay of the network and its jitter, in seconds. With them, faults often find a
+transaction in progress.
+"""
+_CLUSTER_ID: Final = "bank"
+_ADDRESSES: Final = {node_id: f"node-{node_id}:1" for node_id in NODES}
+
+
+@attrs.define(eq=False)
+class Host:
+    disk: SimulatedDisk
+    skew: float = 0.0
+    manager: trioraft.MultiRaftManager | None = None
+    nursery: trio.Nursery | None = None
+    """For callers that are part of the node's process."""
+    scope: trio.CancelScope | None = None
+    """None while the host is down."""
+    task: trio.lowlevel.Task | None = None
+
+
+class Nodes:
+    def __init__(self, nursery: trio.Nursery, queue: RunQueue, seed: int) -> None:
+        self.network: Final = MemoryNetwork(random.Random(f"{seed}/network"))
+        self.network.set_delay(*DELAY)
+        self.hosts: Final = {
+            each: Host(SimulatedDisk(random.Random(f"{seed}/disk {each}"))) for each in NODES
+        }
+        for host in self.hosts.values():
+            host.disk.sync_seconds = SYNC_SECONDS
+        self.totals: Final = Counter[str]()
+        self.group_ids: Final[dict[str, int]] = {}
+        self._nursery, self._queue = nursery, queue
+        rng = random.Random(f"{seed}/snapshots")
+        self._config = trioraft.GroupConfig(snapshot_entries=rng.choice((10, 30)), keep_entries=3)
+
+    def connect(self) -> Any:
+        return trioraft.connect(
+            _ADDRESSES.values(),
+            cluster_id=_CLUSTER_ID,
+            network=self.network,
+            wait=600,
+            patience=600,
+            config=trioraft.TcpTransportConfig(ping_interval=6, read_timeout=12),
+        )
+
+    def start(self, node_id: int) -> None:
+        """Start a node, unless it is running."""
+        host = self.hosts[node_id]
+        if host.scope is None:
+            host.scope = trio.CancelScope()
+            self._nursery.start_soon(self._serve, node_id, host, host.scope)
+
+    async def _serve(self, node_id: int, host: Host, scope: trio.CancelScope) -> None:
+        host.task = trio.lowlevel.current_task()
+        wall_clock_skew.set(host.skew)
+        with scope:
+            async with (
+                trioraft.open_manager(
+                    node_id=node_id,
+                    cluster_id=_CLUSTER_ID,
+                    storage=trioraft.WalStorage(
+                        trioraft.StorageConfig(base_dir="/data"), disk=host.disk.mount()
+                    ),
+                    transport=MemoryTransport(self.network),
+                    addresses=_ADDRESSES,
+                    config=TIMING,
+                    group_config=self._config,
+                    placement=trioraft.PlacementConfig(objects=[Account], directory=NODES[:3]),
+                ) as host.manager,
+                trio.open_nursery() as host.nursery,
+            ):
+                await trio.sleep_forever()
+
+    def crash(self, node_id: int, *, is_power_cut: bool) -> None:
+        """Kill a node. Unsynced writes may be lost only in a power cut."""
+        host = self.hosts[node_id]
+        if host.scope is None:
+            return
+        if host.manager is not None:
+            counters = host.manager.counters
+            self.totals["elections"] += counters.elections
+            self.totals["snapshots taken"] += counters.snapshots_taken
+            self.totals["snapshots sent"] += counters.snapshots_sent
+        self.network.kill(node_id)
+        host.disk.crash("random" if is_power_cut else "all")
+        host.scope.cancel()
+        self.resume(node_id)  # paused tasks cannot be cancelled
+        host.scope = host.manager = host.nursery = host.task = None
+
+    def pause(self, node_id: int) -> None:
+        if (task := self.hosts[node_id].task) is not None:
+            self._queue.pause(task)
+
+    def resume(self, node_id: int) -> None:
+        if (task := self.hosts[node_id].task) is not None:
+            self._queue.resume(task)
+
+    def set_clock(self, node_id: int, ahead: float) -> None:
+        """Make a host's wall clock jump, even while its node runs."""
+        host = self.hosts[node_id]
+        host.skew, tasks = ahead, [host.task] if host.task else []
+        for task in tasks:
+            task.context.run(wall_clock_skew.set, ahead)
+            tasks += [child for nursery in task.child_nurseries for child in nursery.child_tasks]
+
+    async def run_on(
+        self, node_id: int, program: Callable[[trioraft.MultiRaftManager], Awaitable[object]]
+    ) -> bool:
+        """Run a program in a node's process once that is up. Return False if it died with it."""
+        host, ended, has_returned = self.hosts[node_id], trio.Event(), False
+        while host.nursery is None:  # noqa: ASYNC110  # the node may start several times
+            await trio.sleep(0.3)
+
+        async def run(manager: Any) -> None:
+            nonlocal has_returned
+            wall_clock_skew.set(host.skew)
+            try:
+                await program(manager)
+                has_returned = True
+            finally:
+                ended.set()
+
+        host.nursery.start_soon(run, host.manager)
+        await ended.wait()
+        return has_returned
+
+    def replicas(self, name: str) -> Iterator[tuple[int, trioraft.RaftGroup]]:
+        """Yield the open replicas of a group with their nodes. This opens none."""
+        for node_id, host in self.hosts.items():
+            if host.manager and (group := host.manager.groups.get(self.group_ids[name])):
+                yield node_id, group
+
+    def locked_leaders(self) -> list[tuple[int, trioraft.RaftGroup]]:
+        """Return the leaders whose object is locked by a prepared transaction."""
+        return [
+            (node_id, group)
+            for name in self.group_ids
+            for node_id, group in self.replicas(name)
+            if group.is_leader and is_locked(group)
+        ]
+
+
+def is_locked(group: trioraft.RaftGroup) -> bool:
+    exchange = group.machine._trioraft.exchange
+    return exchange is not None and exchange.transactions.locked() is not None
