@@ -28,7 +28,7 @@ from outcome import capture
 import trioraft
 from trioraft.client import connect_node
 from trioraft.manager import why_not_ready
-from trioraft.objects import Counter as CounterObject, Election, Lock, Map, Queue, Set, _lock
+from trioraft.objects import Counter as CounterObject, Election, Lock, Map, Queue, Set, _leases
 from trioraft.storage import RealDisk, SimulatedDisk
 from trioraft.testing.cluster._world import _own_modules, _replace, virtual_world
 from trioraft.transport import MemoryNetwork, MemoryTransport
@@ -200,7 +200,7 @@ def confined(network: MemoryNetwork, seed: int) -> Iterator[None]:
     def connect(address: str, **options: Any) -> Any:
         return connect_node(address, **options | {"network": network})
 
-    _lock._RANDOM.seed(seed)
+    _leases._RANDOM.seed(seed)
     with ExitStack() as stack:
         # Logging has timers, so a run would depend on the level.
         logger = logging.getLogger("trioraft")
