@@ -13,7 +13,7 @@ import trio
 import trioraft
 from trioraft.manager.placement._directory import DIRECTORY
 
-from .nodes import DELAY, NODES, SYNC_SECONDS, Nodes
+from .nodes import DELAY, NODES, Nodes
 
 _CLIENTS: Final = 0
 _DURATIONS: Final = (0.5, 1, 2, 4, 7, 14)
@@ -130,7 +130,7 @@ class Faults:
         network.set_delay(self._rng.uniform(0.02, 0.2), 0.2)
         network.set_loss(0.1)
         await trio.sleep(seconds)
-        network.set_delay(*DELAY)
+        network.set_delay(DELAY)
         network.set_loss(0)
 
     async def _slow_disks(self, node_ids: Iterable[int], seconds: float) -> None:
@@ -139,7 +139,7 @@ class Faults:
             disk.sync_seconds = self._rng.uniform(0.1, 1)
         await trio.sleep(seconds)
         for disk in disks:
-            disk.sync_seconds = SYNC_SECONDS
+            disk.sync_seconds = 0
 
     async def _jump(self, node_ids: list[int], seconds: float) -> None:
         for node_id in node_ids:

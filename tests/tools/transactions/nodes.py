@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
@@ -11,23 +12,31 @@ import attrs
 import trio
 
 import trioraft
+from tests.tools.models.world import require
 from trioraft.storage import SimulatedDisk
 from trioraft.testing.cluster._world import RunQueue, wall_clock_skew
 from trioraft.transport import MemoryNetwork, MemoryTransport
 
 from .account import Account
+from .checks import Entry, Journals
 
 NODES: Final = (1, 2, 3, 4)
 """One more than a group has replicas, so that each group can move, and has a node without it."""
-TIMING: Final = trioraft.MultiRaftConfig(heartbeat_interval=0.8, election_timeout=4)
+TIMING: Final = trioraft.MultiRaftConfig(heartbeat_interval=0.75, election_timeout=3.75)
 """Slow timers, so that virtual time costs little real time."""
-SYNC_SECONDS: Final = 0.01
-DELAY: Final = 0.01, 0.04
-"""The normal delay of the network and its jitter, in seconds. With them, faults often find a
-transaction in progress.
+DELAY: Final = 0.01
+TICK: Final = 1 / 16
+"""Frames arrive only at multiples of this many seconds. The nodes then work in batches, which costs
+much less CPU time, and a transaction lasts long enough for faults to find it in progress.
 """
 _CLUSTER_ID: Final = "bank"
 _ADDRESSES: Final = {node_id: f"node-{node_id}:1" for node_id in NODES}
+
+
+class _Network(MemoryNetwork):
+    def draw_arrival(self, source: int, target: int, kind: int) -> float | None:
+        time = super().draw_arrival(source, target, kind)
+        return None if time is None else math.ceil(time / TICK) * TICK
 
 
 @attrs.define(eq=False)
@@ -44,18 +53,17 @@ class Host:
 
 class Nodes:
     def __init__(self, nursery: trio.Nursery, queue: RunQueue, seed: int) -> None:
-        self.network: Final = MemoryNetwork(random.Random(f"{seed}/network"))
-        self.network.set_delay(*DELAY)
+        self.network: Final = _Network(random.Random(f"{seed}/network"))
+        self.network.set_delay(DELAY)
         self.hosts: Final = {
             each: Host(SimulatedDisk(random.Random(f"{seed}/disk {each}"))) for each in NODES
         }
-        for host in self.hosts.values():
-            host.disk.sync_seconds = SYNC_SECONDS
         self.totals: Final = Counter[str]()
         self.group_ids: Final[dict[str, int]] = {}
         self._nursery, self._queue = nursery, queue
+        self._longest: dict[str, list[Entry]] = {}
         rng = random.Random(f"{seed}/snapshots")
-        self._config = trioraft.GroupConfig(snapshot_entries=rng.choice((10, 30)), keep_entries=3)
+        self._config = trioraft.GroupConfig(snapshot_entries=rng.choice((25, 60, 1000)), keep_entries=3)
 
     def connect(self) -> Any:
         return trioraft.connect(
@@ -101,6 +109,7 @@ class Nodes:
         if host.scope is None:
             return
         if host.manager is not None:
+            self.journals()  # the node may have applied more than the others
             counters = host.manager.counters
             self.totals["elections"] += counters.elections
             self.totals["snapshots taken"] += counters.snapshots_taken
@@ -153,6 +162,19 @@ class Nodes:
         for node_id, host in self.hosts.items():
             if host.manager and (group := host.manager.groups.get(self.group_ids[name])):
                 yield node_id, group
+
+    def journals(self) -> Journals:
+        """Compare the open replicas, and return the longest journal of each account so far."""
+        for name in self.group_ids:
+            longest = self._longest.setdefault(name, [])
+            for node_id, group in self.replicas(name):
+                text = f"{name} stopped on node {node_id}: {group.failure!r}"
+                require(group.failure is None, "failure", text)
+                journal = [Entry(*each) for each in group.machine.journal.values()]
+                agree = journal[: len(longest)] == longest[: len(journal)]
+                require(agree, "replicas", f"{name} has another journal on node {node_id}")
+                longest += journal[len(longest) :]
+        return {name: [*journal] for name, journal in self._longest.items()}
 
     def locked_leaders(self) -> list[tuple[int, trioraft.RaftGroup]]:
         """Return the leaders whose object is locked by a prepared transaction."""

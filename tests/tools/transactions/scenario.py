@@ -20,7 +20,7 @@ from trioraft.testing import PropertyViolation
 from trioraft.testing.cluster._world import virtual_world
 
 from .account import Account
-from .checks import Entry, Journals, check_history, unfinished
+from .checks import Journals, check_history, unfinished
 from .faults import Faults
 from .nodes import NODES, Nodes, is_locked
 from .workload import Workload
@@ -39,7 +39,6 @@ class Scenario:
         self._nodes, self._report = nodes, report
         self._faults, self._workload = Faults(nodes, seed, report), Workload(NAMES)
         self._rng = random.Random(f"{seed}/scenario")
-        self._longest: dict[str, list[Entry]] = {name: [] for name in NAMES}
 
     async def run(self, faults: int) -> Counter[str]:
         nodes, workload = self._nodes, self._workload
@@ -110,11 +109,11 @@ class Scenario:
         deadline = trio.current_time() + SETTLE_SECONDS
         while True:
             await trio.sleep(0.5)
-            journals = self._journals()
+            journals = self._nodes.journals()
             if not (pending := self._pending(journals)):
                 with self._limit("the last audit"):
                     await self._nodes.run_on(self._rng.choice(NODES), self._audit)
-                if self._journals() == journals:  # else a cancelled call was still on its way
+                if self._nodes.journals() == journals:  # else a cancelled call was still on its way
                     return journals
             text = f"{SETTLE_SECONDS} s after the last call, this is still pending: {pending}"
             require(trio.current_time() < deadline, "liveness", text)
@@ -122,18 +121,6 @@ class Scenario:
     async def _audit(self, manager: Any) -> None:
         call = await self._workload.audit(manager)
         require(call.outcome == "done", "liveness", f"without faults, this failed: {call}")
-
-    def _journals(self) -> Journals:
-        """Compare the open replicas, and return the longest journal of each account so far."""
-        for name, longest in self._longest.items():
-            for node_id, group in self._nodes.replicas(name):
-                text = f"{name} stopped on node {node_id}: {group.failure!r}"
-                require(group.failure is None, "failure", text)
-                journal = [Entry(*each) for each in group.machine.journal.values()]
-                agree = journal[: len(longest)] == longest[: len(journal)]
-                require(agree, "replicas", f"{name} has another journal on node {node_id}")
-                longest += journal[len(longest) :]
-        return {name: [*journal] for name, journal in self._longest.items()}
 
     def _pending(self, journals: Journals) -> list[str]:
         pending = unfinished(journals)
@@ -186,8 +173,10 @@ def run_seed(seed: int, faults: int = FAULTS, *, is_verbose: bool = False) -> Co
                     totals = await Scenario(nodes, seed, report).run(faults)
                 finally:
                     for node_id in NODES:
-                        nodes.crash(node_id, is_power_cut=False)
+                        nodes.resume(node_id)
                     require(not log.errors, "failure", "\n".join(log.errors[:3]))
+                for node_id in NODES:
+                    nodes.crash(node_id, is_power_cut=False)
                 totals["virtual seconds"] = round(trio.current_time())
                 nursery.cancel_scope.cancel()
         require(not queue.busy_task, "liveness", f"{queue.busy_task} loops without waiting")
