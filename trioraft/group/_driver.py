@@ -57,7 +57,7 @@ from ..core import (
 )
 from ..observe import GroupFailed, MachineStuck, ReplicaMismatch, RoleChanged
 from ..sessions import Proposals, Token
-from ..storage import GroupRecord, LogStorage, SnapshotReader
+from ..storage import GroupRecord, LogStorage, SnapshotReader, WriteListener
 from ..wire import Comparison, RequestKind, SnapshotPiece, SnapshotReply, seal
 from ._applier import Applier
 from ._backlog import UNAPPLIED_MIN, Backlog
@@ -127,6 +127,7 @@ class Driver:
         *,
         config: GroupConfig,
         host: Host,
+        listener_for: Callable[[Driver], WriteListener] | None = None,
     ) -> None:
         key = record.key
         self.key: Final = key
@@ -194,7 +195,7 @@ class Driver:
         # step never creates an earlier deadline. A follower on the fast path has none.
         self._next_look = NEVER
         self._configuration = core.configuration
-        log.attach(self)
+        log.attach(self if listener_for is None else listener_for(self))
 
     def _make_requests(self, shared: Shared) -> Requests:
         make = Requests if shared.host.tracing is None else shared.host.tracing.requests

@@ -2,7 +2,7 @@
 
 Starting a node creates no per-group task or state machine. A group on disk is only an entry in the
 storage's metadata index until a message, a caller or `add_group` needs it. Only then does
-`machine_factory` create its state machine.
+`machine_factory` create its state machine. `_resumption` opens those with timers or messages.
 
 - `Hosting` opens, starts, finds and stops groups.
 - `Openings` and `PendingHeartbeatLines` spread the work over several event loop passes when
@@ -34,6 +34,7 @@ from ..storage import RecoveredGroup
 from ..wire import RECORD_HEADER_SIZE, PulseLine
 from ._address_book import PeerRecords
 from ._config import NodeContext, PlacementConfig
+from ._resumption import Resumption
 from ._versions import CodeVersions
 from .admin._checker import StateChecker
 from .admin._inquiry import StoppedMemberProbe
@@ -67,6 +68,7 @@ class Hosting:
         self.reserved: Final[Counter[GroupId]] = Counter()
         """Groups that are currently being opened or removed. Messages must not start them."""
         self.openings: Final = Openings(ring)
+        self.resumption: Final = Resumption(given, self, self._classes.values())
         self._unusable: dict[GroupId, Exception] = {}
         # The error of a caller's last attempt to open each group. Callers may retry.
         self._rejected: dict[GroupId, Exception] = {}
@@ -86,6 +88,7 @@ class Hosting:
         nursery.start_soon(self._close_groups)
         nursery.start_soon(self.startup.run)
         nursery.start_soon(self.checker.run)
+        self.resumption.begin(nursery)
 
     async def _close_groups(self) -> None:
         """Close all groups when the node stops. Idle groups have no task that could do so."""
@@ -380,7 +383,15 @@ class Hosting:
         if self._host is None or self._nursery is None or self.is_stopping or found.record is None:
             raise GroupStoppedError(found.group_id)
         log = self._storage.get_log_storage(found.group_id)
-        driver = Driver(found.record, found.durable, machine, log, config=config, host=self._host)
+        driver = Driver(
+            found.record,
+            found.durable,
+            machine,
+            log,
+            config=config,
+            host=self._host,
+            listener_for=self.resumption.listener_for,
+        )
         handle = RaftGroup(driver, self._guard)
         join_group(machine, LocalGroup(handle, driver, self._guard))
         self._versions.add(type(machine))
@@ -402,6 +413,7 @@ class Hosting:
         if group_id not in self.opened:
             self._rejected.pop(group_id, None)
             self.startup.removed(group_id)
+            self.resumption.forget(group_id)
 
 
 def classes_of(placement: PlacementConfig | None) -> dict[str, type[StateMachine]]:

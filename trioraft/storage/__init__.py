@@ -34,6 +34,7 @@ The modules, in reading order:
 4. `_group_log`: one group's view of the log. `_group_files`, `_folder`, `_segment_files`,
    `_snapshot_files`: the files in a group's directory.
 5. `_cleaner`: reclaims space. `_node_directory`, `_base_dir`: the lock and ``node.toml``.
+   `_resume_markers`: the groups that a node opens when it starts.
 6. `_disk`, `_disk_thread`, `_disk_wrappers`: all file operations.
 7. `_file_storage`, `_memory`: the other two storages, and the simulated disk.
 8. `_legacy`: migration from an earlier format. `offline`: inspection and forced recovery.

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol
 
@@ -452,6 +452,27 @@ class MultiRaftStorage(ABC):
         storage provides none. The directory may not exist yet.
         """
         return None
+
+    @property
+    def resume_markers(self) -> Collection[GroupId] | None:
+        """The groups that the node opens when it starts, so that their timers and messages
+        continue. None if the storage does not keep them.
+
+        Overriding this and `write_resume_markers` is optional. Without them, only named groups
+        whose class sets timers or sends messages are opened.
+        """
+        return None
+
+    async def write_resume_markers(self, changes: Mapping[GroupId, bool]) -> None:
+        """Add groups to `resume_markers` (True) or remove them (False), and return once that is
+        durable. Calls do not overlap. A marker does not require that its group exists.
+
+        Raises:
+            StorageError: the write failed. It is safe to retry.
+
+        *Cancellation:* any of the changes may have been made.
+        """
+        await trio.lowlevel.checkpoint()
 
     @abstractmethod
     def next_sequence(self) -> int:

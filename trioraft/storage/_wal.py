@@ -17,7 +17,7 @@ from __future__ import annotations
 import posixpath
 import secrets
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
@@ -55,6 +55,7 @@ from ._node_directory import (
     write_node_file,
 )
 from ._recovery import Recovery, recover
+from ._resume_markers import RESUME_DIRECTORY, read_markers, write_markers
 from ._segment import encode_group, encode_tombstone
 
 
@@ -330,6 +331,7 @@ class DirectoryStorage(MultiRaftStorage):
         finish it.
         """
         self._node_directory = NodeDirectory(self._disk, self.config.base_dir)
+        self._resume_markers: set[GroupId] = set()
         self._sequence = 0
         self._shared_state: SharedLogState | None = None
         # The logs by group id. The key None is the shared log.
@@ -400,6 +402,8 @@ class DirectoryStorage(MultiRaftStorage):
                 " be the last copy"
             )
             raise StorageError("foreign", posixpath.join(base_dir, data[0]), text)
+        has_markers = RESUME_DIRECTORY in names
+        self._resume_markers = await read_markers(self._disk, base_dir) if has_markers else set()
         return found, names
 
     def _new_node_file(self, node_id: NodeId, cluster_id: str) -> NodeFile:
@@ -504,6 +508,17 @@ class DirectoryStorage(MultiRaftStorage):
 
     async def remember_peer(self, record: PeerRecord) -> None:
         await self._node_directory.remember_peer(record)
+
+    @property
+    def resume_markers(self) -> Collection[GroupId]:
+        return self._resume_markers
+
+    async def write_resume_markers(self, changes: Mapping[GroupId, bool]) -> None:
+        if not self._node_directory.is_open:  # another instance may own the directory by now
+            raise StorageError("closed", self.config.base_dir, "the storage is not open")
+        await write_markers(self._disk, self.config.base_dir, changes)
+        self._resume_markers.difference_update(changes)
+        self._resume_markers.update(each for each, is_marked in changes.items() if is_marked)
 
     # -- writes ------------------------------------------------------------------------------------
 

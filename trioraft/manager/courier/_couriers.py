@@ -54,7 +54,10 @@ class Couriers:
             return
         hosting = self._parts.hosting
         driver = hosting.running.get(group_id)
-        if driver is not None and Replica(driver).is_leader and not hosting.is_stopping:
+        if driver is None:
+            return
+        hosting.resumption.mark(group_id)
+        if Replica(driver).is_leader and not hosting.is_stopping:
             wakeup = self._wakeups[group_id] = Wakeup()
             self._parts.nursery.start_soon(
                 self._serve, driver, wakeup, name=f"courier of group {group_id}"

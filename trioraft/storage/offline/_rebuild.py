@@ -155,6 +155,9 @@ class Renewal:
         *Cancellation:* like a crash; `finish` resumes the work.
         """
         await self.finish()
+        marked = [each for each, source in sources.items() if each in (source.resume_markers or ())]
+        if marked:
+            await self.storage.write_resume_markers(dict.fromkeys(marked, True))
         waiting = sorted(sources.items(), key=lambda each: each[0], reverse=True)
         while waiting:
             folder = self._folder()
