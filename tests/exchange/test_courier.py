@@ -1,9 +1,67 @@
 """Nodes fire timers, deliver messages and finish transactions, in virtual time."""
 
+import time
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from unittest.mock import patch
+
+import pytest
 import trio
 
-from tests.manager.cluster import eventually, running_cluster
-from trioraft import Replicated, command, query
+from tests.manager.cluster import Journal, eventually, running_cluster
+from tests.manager.placement.test_placement import placing
+from trioraft import (
+    BusyError,
+    ConfigError,
+    GroupConfig,
+    MemoryNetwork,
+    MemoryTransport,
+    MultiRaftConfig,
+    NotAllowedError,
+    PlacementConfig,
+    Replicated,
+    StorageConfig,
+    TransactionAbortedError,
+    WalStorage,
+    WireError,
+    command,
+    open_manager,
+    query,
+    step,
+)
+from trioraft.group import driver_of
+from trioraft.manager._parts import parts_of
+from trioraft.manager.courier import Replica, _courier, _sending
+from trioraft.manager.placement._directory import DIRECTORY
+from trioraft.objects import ReplicatedDatabase
+from trioraft.replicated import calls_of
+from trioraft.replicated.exchange import _exchange
+from trioraft.transport import Caller
+from trioraft.wire import encode_value
+
+SLOW_BEAT = MultiRaftConfig(heartbeat_interval=0.5, election_timeout=2.5)
+"""Makes a virtual second cheap."""
+
+
+@dataclass(frozen=True)
+class Parcel:
+    weight: int
+
+
+class Other(Replicated):
+    """What a sender believes about a target whose code is older."""
+
+    @command
+    def missing(self):
+        pass
+
+    @command
+    def put(self, item, extra):
+        pass
+
+    @command
+    def all(self):
+        pass
 
 
 class Box(Replicated):
@@ -16,8 +74,18 @@ class Box(Replicated):
         self.items.append(item)
 
     @command
-    def later(self, delay, item):
-        self.context.call_later(delay, Box.put, item)
+    def weigh(self, parcel: Parcel, unit: str = "kg"):
+        self.items.append(f"{parcel.weight} {unit}")
+
+    @command
+    def later(self, delay, items):
+        for item in items:
+            self.context.call_later(delay, Box.put, item)
+
+    @command
+    def post_later(self, delay, target, items):
+        for item in items:
+            self.context.call_later(delay, Box.post, target, [item])
 
     @command
     def post(self, target, items):
@@ -25,26 +93,386 @@ class Box(Replicated):
             self.context.send(target, Box.put, item).on_error(Box.failed, item)
 
     @command
+    def post_odd(self, target):
+        send = self.context.send
+        send(target, Other.missing).on_error(Box.failed, "method")
+        send(target, Other.put, 1, 2).on_error(Box.failed, "arguments")
+        send(target, Other.all).on_error(Box.failed, "query")
+        send(target, Box.put, "x" * 5000).on_error(Box.failed, "size")
+        send(target, Other.missing)
+        send(target, Box.weigh, Parcel(3))
+
+    @command
     def failed(self, item):
-        self.errors.append((item, *self.context.failure))
+        self.errors.append((item, self.context.failure.class_name))
 
     @query
     def all(self):
         return self.items
 
 
-async def test_first(autojump_clock):
-    from trioraft.replicated import Call, calls_of
-    from trioraft.replicated.exchange import transact
+class ThreadBox(Box):
+    blocking = True
 
-    async with running_cluster(nodes=3, groups=2, machine=Box) as cluster:
-        a, b = (cluster.nodes[1].up.open(id, Box) for id in (1, 2))
-        await a.put(0)
-        await a.later(2, 1)
+
+class Database(ReplicatedDatabase):
+    schema = ("CREATE TABLE items (item)",)
+
+
+@asynccontextmanager
+async def boxes(nodes=1, groups=2, machine=Box, **options):
+    """Yield a cluster, and the objects of its groups on node 1."""
+    async with running_cluster(
+        nodes=nodes, groups=groups, machine=machine, config=SLOW_BEAT, **options
+    ) as cluster:
+        with trio.fail_after(300):
+            found = [cluster.nodes[1].up.open(id, machine) for id in cluster.group_ids]
+            for box in found:
+                await box.later(0, [])
+            yield cluster, *found
+
+
+def is_drained(box):
+    return not [*calls_of(box).exchange.channels.busy()]
+
+
+def last_index(node, group_id):
+    return node.group(group_id).status().last_index
+
+
+def replica_of(node, group_id):
+    return Replica(driver_of(node.group(group_id)))
+
+
+def stuck(node, group_id=1):
+    return parts_of(node.up).couriers.channels(group_id)
+
+
+def courier_tasks(nursery):
+    tasks = [*nursery.child_tasks]
+    inner = [found for task in tasks for each in task.child_nurseries for found in each.child_tasks]
+    return [task for task in tasks + inner if task.name.startswith("courier")]
+
+
+# --- timers ---------------------------------------------------------------------------------------
+
+
+async def test_timers_fire_in_order_and_cost_nothing_while_they_wait(autojump_clock):
+    async with boxes(groups=1) as (cluster, box):
+        nursery = parts_of(cluster.nodes[1].up).nursery
+        assert not courier_tasks(nursery), "a group without an exchange has no courier"
+        await box.later(20, ["last"])
+        await box.later(10, [*range(200)])
+        with patch.object(Replica, "look", autospec=True, side_effect=Replica.look) as look:
+            await trio.sleep(9.9)
+        assert look.call_count <= 1
+        assert box.items == []
+        await trio.sleep(0.2)
+        assert box.items == [*range(200)]
+        await trio.sleep(10)
+        assert box.items[200:] == ["last"]
+        await cluster.nodes[1].up.remove_group(1, force=True)
+        await eventually(lambda: not courier_tasks(nursery), 1)
+
+
+async def test_a_timer_follows_a_jump_of_the_wall_clock(autojump_clock):
+    async with boxes(groups=1) as (_, box):
+        await box.later(3600, ["due"])
+        await trio.sleep(1)
+        now = time.time
+        with patch("time.time", lambda: now() + 3600):
+            await eventually(lambda: box.items == ["due"], 5)
+
+
+async def test_declined_timers_hold_up_no_others(autojump_clock, monkeypatch):
+    monkeypatch.setattr(_exchange, "MESSAGES_MAX", 2)
+    async with boxes() as (cluster, a, b):
+        node = cluster.nodes[1]
+        await replica_of(node, 2).propose("hold", id=1, seconds=8)
+        await a.post_later(1, 2, [*range(20)])
+        await a.later(2, ["other"])
+        await trio.sleep(2.1)
+        assert (a.items, b.items) == (["other"], [])
+        before = last_index(node, 1)
+        await trio.sleep(4)
+        assert last_index(node, 1) - before <= 20, "declined timers are retried one at a time"
+        assert "accepts no messages at the moment" in stuck(node)["u#2"].error
+        await eventually(lambda: len(b.items) == 20)
+        assert b.items == [*range(20)]
+        assert not stuck(node)
+
+
+# --- messages -------------------------------------------------------------------------------------
+
+
+async def test_messages_arrive_once_and_in_order_with_few_confirmations(autojump_clock):
+    async with boxes() as (cluster, a, b):
+        node = cluster.nodes[1]
+        before = last_index(node, 1)
         await a.post(2, [*range(300)])
-        await eventually(lambda: b.items == [*range(300)] and a.items == [0, 1])
-        c = calls_of(a)
-        with trio.fail_after(1):
-            put = Call("put", 1, {"item": 5})
-            assert (await transact(c, c.group, [(1, [put, put]), (2, [put])]))[0]
-        await eventually(lambda: not [*c.exchange.channels.busy()])
+        await eventually(lambda: is_drained(a), 1)
+        assert b.items == [*range(300)]
+        assert last_index(node, 1) - before == 2
+        await a.post(1, ["own"])
+        await eventually(lambda: a.items == ["own"] and is_drained(a), 1)
+        assert len(courier_tasks(parts_of(node.up).nursery)) == 4, "idle channels have no task"
+
+
+async def test_failovers_and_lost_responses_repeat_nothing(autojump_clock, monkeypatch, seed):
+    async with running_cluster(groups=2, machine=Box, config=SLOW_BEAT, seed=seed) as cluster:
+        result = Replica.result
+
+        async def lose_some(replica, submitted):
+            found = await result(replica, submitted)
+            if cluster.rng.random() < 0.3:
+                raise BusyError("lost")
+            return found
+
+        monkeypatch.setattr(Replica, "result", lose_some)
+        with trio.fail_after(300):
+            for turn, group_id in enumerate((1, 2)):
+                box = (await cluster.leader(1)).up.open(1, Box)
+                await box.later(1, [turn])
+                await box.post(2, [*range(10 * turn, 10 * turn + 10)])
+                await trio.sleep(cluster.rng.uniform(0, 0.01))
+                victim = (await cluster.leader(group_id)).node_id
+                await cluster.crash(victim)
+                await trio.sleep(5)
+                await cluster.start(victim)
+            a, b = (cluster.nodes[1].up.open(id, Box) for id in (1, 2))
+            await eventually(lambda: len(a.items) >= 2 and is_drained(a))
+            assert (await a.all(), await b.all()) == ([0, 1], [*range(20)])
+
+
+async def test_two_groups_with_full_outboxes_drain_each_other(autojump_clock, monkeypatch):
+    monkeypatch.setattr(_exchange, "MESSAGES_MAX", 4)
+    async with boxes() as (cluster, a, b):
+        for id in 1, 2:
+            await replica_of(cluster.nodes[1], id).propose("hold", id=1, seconds=2)
+        for box, target in (a, 2), (b, 1):
+            await box.post_later(1, target, [10, 11])
+            await box.post(target, [*range(10)])
+            with pytest.raises(BusyError, match="undelivered messages"):
+                await box.post(target, [0])
+        await eventually(lambda: a.items == b.items == [*range(12)])
+
+
+async def test_no_message_stops_its_target(autojump_clock, caplog):
+    async with boxes(groups=1) as (cluster, a):
+        b, config = Box(), GroupConfig(entry_bytes_max=4096)
+        group = await cluster.nodes[1].up.add_group(2, b, members={1}, config=config)
+        await a.post_odd(2)
+        await eventually(lambda: len(a.errors) == 4 and is_drained(b))
+        assert a.errors == [
+            ("method", "VersionError"),
+            ("arguments", "VersionError"),
+            ("query", "VersionError"),
+            ("size", "EntryTooLargeError"),
+        ]
+        assert (b.items, group.failure) == (["3 kg"], None)
+        assert caplog.text.count("the message missing() to group 2 has failed") == 1
+
+
+async def test_a_target_that_can_never_accept_fails_its_messages(autojump_clock):
+    async with boxes(groups=1) as (cluster, a):
+        manager = cluster.nodes[1].up
+        await manager.add_group(2, Journal(), members={1})
+        for target in 2, 9, "name":
+            await a.post(target, [target])
+        await trio.sleep(_sending.ABSENT_SECONDS - 1)
+        assert a.errors == [(2, "ConfigError")]
+        await eventually(lambda: len(a.errors) == 3, 5)
+        assert {*a.errors[1:]} == {(9, "GroupNotFoundError"), ("name", "ConfigError")}
+        await a.post(9, ["late"])
+        await trio.sleep(3)
+        await manager.add_group(9, late := Box(), members={1})
+        await eventually(lambda: late.items == ["late"], 5)
+
+
+async def test_an_absent_group_is_not_assumed_while_a_node_is_down(autojump_clock):
+    async with boxes(nodes=2, groups=1, members={1}) as (cluster, a):
+        await cluster.crash(2)
+        await a.post(9, [0])
+        await trio.sleep(2 * _sending.ABSENT_SECONDS)
+        assert a.errors == []
+        await cluster.start(2)
+        await eventually(lambda: a.errors == [(0, "GroupNotFoundError")], 60)
+
+
+async def test_a_target_at_a_lower_feature_level_is_waited_for(autojump_clock):
+    async with boxes() as (cluster, a, b):
+        with patch.object(calls_of(b), "level", 3):
+            await a.post(2, [0])
+            await trio.sleep(3)
+            assert "feature level" in stuck(cluster.nodes[1])["u#2"].error
+            assert (a.errors, b.items) == ([], [])
+        await eventually(lambda: b.items == [0], 1)
+
+
+async def test_messages_follow_a_name(autojump_clock):
+    def placement(_node_id):
+        return PlacementConfig(objects=[Box], directory=[1])
+
+    async with placing(2, placement=placement) as cluster:
+        manager = cluster.nodes[1].up
+        await manager.create_group("a", Box, replicas=2)
+        group = await manager.create_group("b", Box, replicas=1)
+        a = manager.open("a", Box)
+
+        async def expect(items):
+            with trio.fail_after(10):
+                while await manager.open("b", Box).all() != items:
+                    await trio.sleep(0.1)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: manager.rebalance(without=group.nodes, wait=True))
+            for item in range(10):
+                await a.post("b", [item])
+                await trio.sleep(0.1)
+        await expect([*range(10)])
+        await manager.delete_group("b")
+        await manager.create_group("b", Box, replicas=1)
+        await a.post("b", ["new"])
+        await expect(["new"])
+        await manager.delete_group("b")
+        for target in "b", group.id, DIRECTORY:
+            await a.post(target, [target])
+        source = (await cluster.leader((await manager.find_group("a")).id)).up
+        box = source.get_group((await manager.find_group("a")).id).machine
+        await eventually(lambda: len(box.errors) == 3, 5)
+        assert dict(box.errors) == {
+            "b": "GroupNotFoundError",
+            group.id: "GroupNotFoundError",
+            DIRECTORY: "ConfigError",
+        }
+
+
+async def test_a_channel_with_mismatched_ends_stops_until_it_is_closed(autojump_clock, caplog):
+    async with boxes() as (cluster, a, _):
+        node = cluster.nodes[1]
+        await a.post(2, [0])
+        await eventually(lambda: is_drained(a))
+        await node.up.remove_group(2, force=True)
+        await node.up.add_group(2, b := Box(), members={1}, incarnation=2)
+        await a.post(2, [1])
+        await eventually(lambda: any(each.is_stopped for each in stuck(node).values()))
+        await a.post(2, [2])
+        await trio.sleep(2)
+        assert b.items == []
+        assert caplog.text.count("the messages to group 2 have stopped") == 1
+        birth = calls_of(a).exchange.channels.channel("u#2").birth
+        await replica_of(node, 1).propose("close", key="u#2", birth=birth, failure=None)
+        await eventually(lambda: b.items == [1, 2] and not stuck(node), 1)
+
+
+async def test_a_held_group_postpones_its_confirmations(autojump_clock):
+    async with boxes() as (cluster, a, b):
+        await replica_of(cluster.nodes[1], 1).propose("hold", id=1, seconds=2)
+        await a.post(2, [0])
+        await trio.sleep(1.5)
+        assert (b.items, is_drained(a)) == ([0], False)
+        await eventually(lambda: is_drained(a), 1)
+
+
+async def test_only_nodes_deliver_and_only_valid_messages(autojump_clock):
+    async with boxes(nodes=2, groups=1) as (cluster, _):
+        service, place = cluster.nodes[1].up.service, [7, "birth", "l#1", [0, 0]]
+        arguments = [1, 1, place, [[1, 1, encode_value(["decide", 5, True])]]]
+        for caller, method, before, error in (
+            (Caller("here", "ada"), "deliver", [], NotAllowedError),
+            (Caller("here"), "relayed", ["ada", "deliver"], NotAllowedError),
+            (Caller("here"), "relay", [2, "deliver"], ConfigError),
+        ):
+            with pytest.raises(error, match="only a node|cannot be relayed"):
+                await service.call(caller, method, [*before, *arguments], None)
+        for message in ["decide", 5], ["vote", 5, True, []], ["call", encode_value(1), None]:
+            with pytest.raises(WireError, match="malformed"):
+                rows = [[1, 1, encode_value(message)]]
+                await service.call(Caller("here"), "deliver", [1, 1, place, rows], None)
+        answer = await service.call(Caller("here"), "deliver", arguments, None)
+        assert answer == {"position": [1, 1]}
+
+
+async def test_a_bug_in_a_courier_stops_nothing(autojump_clock, caplog):
+    async with boxes() as (_, a, b):
+        with (
+            patch.object(_sending, "_read", side_effect=KeyError("bug")),
+            patch.object(_courier.Courier, "_log_failures", side_effect=KeyError("bug")),
+        ):
+            await a.post(2, [0])
+            await a.later(0, [1])
+            await trio.sleep(1)
+        await eventually(lambda: (a.items, b.items) == ([1], [0]), 1)
+        assert caplog.text.count("unexpected error") == 1
+
+
+async def test_blocking_objects_and_a_database(tmp_path):
+    storage = WalStorage(StorageConfig(base_dir=tmp_path))
+    transport = MemoryTransport(MemoryNetwork())
+    async with open_manager(node_id=1, cluster_id="c", storage=storage, transport=transport) as m:
+        a, b = ThreadBox(), ThreadBox()
+        for id, machine in enumerate((a, b, Database()), 1):
+            await m.add_group(id, machine, members={1})
+        with trio.fail_after(30):
+            await a.post_later(0, 2, [0, 1, 2])
+            await a.post(3, ["row"])
+            await eventually(lambda: b.items == [0, 1, 2] and a.errors == [("row", "ConfigError")])
+            assert await m.atomically(step(a.put, 3), step(b.all)) == (None, [0, 1, 2])
+        assert m.get_group(3).failure is None
+
+
+# --- transactions ---------------------------------------------------------------------------------
+
+
+async def test_a_transaction_takes_a_few_round_trips(autojump_clock):
+    async with boxes(nodes=3) as (cluster, a, b):
+        manager = cluster.nodes[1].up
+        for id in 1, 2:
+            if (await cluster.leader(id)).node_id != id:
+                await manager.get_group(id).transfer_leadership(id)
+        await manager.atomically(step(a.put, 0), *[step(b.put, item) for item in range(9)])
+        assert await b.all() == [*range(9)]
+        begun = trio.current_time()
+        for item in range(10):
+            await a.put(item)
+        commands, begun = trio.current_time() - begun, trio.current_time()
+        for item in range(10):
+            await manager.atomically(step(a.put, item), step(b.put, item))
+        print("RATIO", (trio.current_time() - begun) / commands)
+        assert trio.current_time() - begun < 6 * commands
+
+
+async def test_a_coordinator_aborts_when_a_participant_does_not_vote(autojump_clock):
+    async with boxes() as (cluster, a, b):
+        node = cluster.nodes[1]
+        await replica_of(node, 2).propose("hold", id=1, seconds=12)
+        begun = trio.current_time()
+        with pytest.raises(TransactionAbortedError, match="group 2 did not vote within 10 s"):
+            await node.up.atomically(step(a.put, 0), step(b.put, 0))
+        assert trio.current_time() - begun < 10.1
+        await eventually(lambda: is_drained(a))
+        assert (await a.all(), await b.all()) == ([], [])
+
+
+async def test_a_step_that_a_participant_cannot_run_aborts(autojump_clock):
+    async with boxes() as (cluster, a, b):
+        plan = [[1, [encode_value(["put", 1, {"item": 0}])]]]
+        for call in ["missing", 1, {}], ["put", 2, {"item": 0}], ["all", 0, {"x": 1}], ["", 2, {}]:
+            await replica_of(cluster.nodes[1], 1).propose(
+                "begin", key=1, plan=[*plan, [2, [encode_value(call)]]], is_atomic=True
+            )
+            with trio.fail_after(1):
+                assert (await a.all(), await b.all()) == ([], [])
+
+
+async def test_a_locked_participant_reports_a_deleted_coordinator(autojump_clock, caplog):
+    async with boxes() as (cluster, a, b):
+        node = cluster.nodes[1]
+        await replica_of(node, 1).propose("hold", id=1, seconds=60)
+        with trio.move_on_after(1):
+            await node.up.atomically(step(a.put, 0), step(b.put, 0))
+        await node.up.remove_group(1, force=True)
+        await trio.sleep(3 * _courier.INQUIRY_INTERVAL)
+        assert "group 1, no longer exists" in parts_of(node.up).couriers.lock_problem(2)
+        assert caplog.text.count("has locked the object") == 1
+        assert calls_of(b).exchange.transactions.locked() is not None

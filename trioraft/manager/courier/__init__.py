@@ -7,6 +7,7 @@ it. A courier keeps nothing that must survive it, and all its entries may be rep
 - `_couriers`: starts a courier when this node leads such a group, and offers their status.
 - `_courier`: one group's courier, which also advances the line and ends overdue transactions.
 - `_replica`: reads the exchange, and proposes its entries.
+- `_tasks`: retries a courier's tasks, and logs for them.
 - `_firing`: fires timers.
 - `_sending`: delivers and confirms the messages of a group's channels.
 - `_routes`: finds a target's node, and tells an absent target from an unreachable one.

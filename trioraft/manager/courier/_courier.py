@@ -117,6 +117,7 @@ class Courier:
 
     async def _inquire(self, lock: Lock) -> None:
         """Contact the coordinator, which opens its replicas if they are closed."""
+        has_warned = False
         while self._lock == (lock.key, lock.first):
             problem, is_gone = None, False
             self._routes.forget(lock.coordinator)
@@ -129,7 +130,9 @@ class Courier:
                 problem = f"its coordinator, group {lock.coordinator}, {state}: {explain(error)}"
             if self._lock == (lock.key, lock.first):
                 self.lock_problem = problem
-                if is_gone:
-                    text = f"an operator has to settle transaction {lock.key}, because {problem}"
-                    self._tasks.warn("lost coordinator", text)
+                if is_gone and not has_warned:
+                    has_warned, text = True, f"transaction {lock.key:016x} has locked the object"
+                    self._tasks.warn(
+                        "lost coordinator", f"{text}, and {problem}. Run `trioraft in-doubt`"
+                    )
             await trio.sleep(INQUIRY_INTERVAL)

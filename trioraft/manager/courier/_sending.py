@@ -27,6 +27,8 @@ ABSENT_SECONDS: Final = 15.0
 
 _CALL_TIMEOUT: Final = 3.0
 _WARN_AFTER: Final = 10.0
+_BUSY_PAUSE_MAX: Final = 1.0
+"""A target that has declined a message is reachable, and may have room at any moment."""
 
 
 class ChannelStatus(NamedTuple):
@@ -55,6 +57,7 @@ class _Cursor:
     error: str = ""
     backoff: Backoff | None = None
     """Set while attempts fail."""
+    has_warned: bool = False
     absent_since: float = math.inf
     is_stopped: bool = False
 
@@ -105,15 +108,19 @@ class Sender:
 
     def _note_failure(self, cursor: _Cursor, error: Exception) -> float:
         """Record why an attempt has failed, and return the pause before the next."""
-        cursor.error, cursor.backoff = explain(error), cursor.backoff or Backoff()
+        if cursor.backoff is None:
+            cursor.backoff, cursor.has_warned = Backoff(), False
+        cursor.error = explain(error)
         if not isinstance(error, UnusableTargetError):
             cursor.absent_since = math.inf
         if not isinstance(error, RaftError):
             self._tasks.log_bug(error)
-        elif trio.current_time() >= cursor.backoff.since + _WARN_AFTER:
+        elif trio.current_time() >= cursor.backoff.since + _WARN_AFTER and not cursor.has_warned:
+            cursor.has_warned = True
             text = f"the messages to group {cursor.key[2:]} are still waiting: {cursor.error}"
             self._tasks.warn("waiting messages", text)
-        return cursor.backoff.next()
+        pause = cursor.backoff.next()
+        return min(pause, _BUSY_PAUSE_MAX) if isinstance(error, BusyError) else pause
 
     # --- one batch --------------------------------------------------------------------------------
 
@@ -147,12 +154,12 @@ class Sender:
             cursor.absent_since = min(cursor.absent_since, trio.current_time())
             if not error.is_certain and trio.current_time() < cursor.absent_since + ABSENT_SECONDS:
                 raise
-            await self._close(cursor, Failure.of(error.cause))
+            await self._close(cursor, channel, Failure.of(error.cause))
             return
         cursor.absent_since, target = math.inf, route.key
         if cursor.target_id not in (None, target.group_id):
             if target.group_id > (cursor.target_id or 0):  # the name now means a new group
-                await self._close(cursor, None)
+                await self._close(cursor, channel, None)
                 return
             self._routes.forget(channel.target)
             raise BusyError(f"the lookup of group {channel.target!r} is outdated")
@@ -173,7 +180,7 @@ class Sender:
                 f"group {target.group_id} did not respond within {_CALL_TIMEOUT:g} s"
             )
         if "failure" in answer:
-            await self._close(cursor, Failure(*answer["failure"]))
+            await self._close(cursor, channel, Failure(*answer["failure"]))
         else:
             await self._advance(cursor, target.group_id, Position(*answer["position"]), batch)
 
@@ -204,22 +211,31 @@ class Sender:
             f" of this group (message {cursor.position.number}): one of them was recovered,"
             " restored or re-created"
         )
-        text = f"the messages to group {target_id} have stopped until an operator resolves this"
-        self._tasks.warn("stopped messages", f"{text}: {cursor.error}")
+        text = f"the messages to group {target_id} have stopped, because {cursor.error}"
+        self._tasks.warn("stopped messages", f"{text}. Run `trioraft in-doubt`")
 
     # --- entries at the source --------------------------------------------------------------------
 
-    async def _close(self, cursor: _Cursor, failure: Failure | None) -> None:
-        """End a channel. The messages that are known to have been accepted are not affected."""
+    async def _close(self, cursor: _Cursor, channel: Channel, failure: Failure | None) -> None:
+        """End a channel. Messages that are known to have been accepted do not fail, nor do those
+        sent since `channel` was read: their target may have been created meanwhile.
+        """
         if cursor.key in self._unconfirmed:
             await self._confirm([cursor])
         await self._replica.propose(
-            "close", key=cursor.key, birth=cursor.birth, failure=failure and [*failure]
+            "close",
+            key=cursor.key,
+            birth=cursor.birth,
+            failure=failure and [*failure],
+            last=channel.sent[0],
         )
 
     async def _confirm_all(self) -> None:
         while self._unconfirmed:
             await trio.sleep(CONFIRM_DELAY)
+            # A backup has to start over if a group confirms a message to a target that it missed.
+            if await self._replica.look(partial(_is_held, self._replica.time())):
+                continue
             cursors = iter([*self._unconfirmed.values()])
             while some := [*islice(cursors, BATCH_MAX)]:
                 await self._confirm([each for each in some if each.key in self._unconfirmed])
@@ -251,6 +267,10 @@ def _read(
         return None, []
     pending = exchange.channels.pending(key, after if channel.birth == birth else 0)
     return channel, take_batch(pending, lambda message: len(message.payload), count)
+
+
+def _is_held(now: float, exchange: Exchange) -> bool:
+    return any(until > now for until in exchange.holds.values())
 
 
 def _has_sent(key: str, position: Position, exchange: Exchange) -> bool:

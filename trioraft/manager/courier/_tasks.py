@@ -17,6 +17,8 @@ logger = logging.getLogger("trioraft.node")
 _PAUSE_MIN: Final = 0.01
 _PAUSE_USUAL: Final = 0.25
 _PAUSE_MAX: Final = 5.0
+_WARNINGS: Final = 10
+"""Per subject and minute."""
 
 
 class Backoff:
@@ -59,4 +61,6 @@ class Tasks:
 
     def warn(self, subject: str, text: str) -> None:
         """Log a warning, rate-limited for each subject over all groups."""
-        self._repeats.log(logger, logging.WARNING, subject, "group %d: %s", self._group_id, text)
+        self._repeats.log(
+            logger, logging.WARNING, subject, "group %d: %s", self._group_id, text, times=_WARNINGS
+        )
