@@ -31,7 +31,7 @@ from trioraft import (
 )
 from trioraft.group import driver_of
 from trioraft.manager._parts import parts_of
-from trioraft.manager.courier import Replica, _courier, _sending
+from trioraft.manager.courier import Replica, _courier, _receiving, _routes, _sending
 from trioraft.manager.placement._directory import DIRECTORY
 from trioraft.objects import ReplicatedDatabase
 from trioraft.replicated import calls_of
@@ -111,12 +111,27 @@ class Box(Replicated):
         return self.items
 
 
+class NewBox(Box):
+    @command(version=2)
+    def note(self, text, mark="!"):
+        self.items.append(text + mark)
+
+    @note.version(1)
+    def _note_1(self, text):
+        self.items.append(text)
+
+    @command
+    def post_notes(self, target):
+        self.context.send(target, NewBox.note, "plain")
+        self.context.send(target, NewBox.note, "marked", "?").on_error(Box.failed, "marked")
+
+
 class ThreadBox(Box):
     blocking = True
 
 
 class Database(ReplicatedDatabase):
-    schema = ("CREATE TABLE items (item)",)
+    schema = {1: "CREATE TABLE items (item)"}
 
 
 @asynccontextmanager
@@ -273,6 +288,33 @@ async def test_no_message_stops_its_target(autojump_clock, caplog):
         assert caplog.text.count("the message missing() to group 2 has failed") == 1
 
 
+async def test_a_message_runs_the_version_that_its_target_has_in_use(autojump_clock):
+    async with boxes(machine=NewBox) as (_, a, b):
+        await a.post_notes(2)
+        await eventually(lambda: a.errors == [("marked", "VersionError")], 1)
+        await b.upgrade()
+        await a.post_notes(2)
+        await eventually(lambda: b.items == ["plain", "plain!", "marked?"], 1)
+
+
+async def test_a_hanging_target_holds_up_no_other(autojump_clock, monkeypatch):
+    monkeypatch.setattr(_routes, "_CALLS_MAX", 2)
+    monkeypatch.setattr(_routes, "_SHARE_MAX", 1)
+    check = _receiving._check_target
+
+    async def hang(replica):
+        await (trio.sleep_forever() if replica.id == 3 else check(replica))
+
+    monkeypatch.setattr(_receiving, "_check_target", hang)
+    async with boxes(groups=3) as (cluster, a, b, c):
+        for box in a, b, c:
+            await box.post(3, ["lost"])
+        await a.post(2, [0])
+        await eventually(lambda: b.items == [0], 1)
+        await trio.sleep(4)
+        assert "did not respond" in stuck(cluster.nodes[1])["u#3"].error
+
+
 async def test_a_target_that_can_never_accept_fails_its_messages(autojump_clock):
     async with boxes(groups=1) as (cluster, a):
         manager = cluster.nodes[1].up
@@ -315,9 +357,8 @@ async def test_messages_follow_a_name(autojump_clock):
 
     async with placing(2, placement=placement) as cluster:
         manager = cluster.nodes[1].up
-        await manager.create_group("a", Box, replicas=2)
+        await manager.add_group(1, a := Box(), members={1})
         group = await manager.create_group("b", Box, replicas=1)
-        a = manager.open("a", Box)
 
         async def expect(items):
             with trio.fail_after(10):
@@ -337,10 +378,8 @@ async def test_messages_follow_a_name(autojump_clock):
         await manager.delete_group("b")
         for target in "b", group.id, DIRECTORY:
             await a.post(target, [target])
-        source = (await cluster.leader((await manager.find_group("a")).id)).up
-        box = source.get_group((await manager.find_group("a")).id).machine
-        await eventually(lambda: len(box.errors) == 3, 5)
-        assert dict(box.errors) == {
+        await eventually(lambda: len(a.errors) == 3, 5)
+        assert dict(a.errors) == {
             "b": "GroupNotFoundError",
             group.id: "GroupNotFoundError",
             DIRECTORY: "ConfigError",
@@ -438,7 +477,6 @@ async def test_a_transaction_takes_a_few_round_trips(autojump_clock):
         commands, begun = trio.current_time() - begun, trio.current_time()
         for item in range(10):
             await manager.atomically(step(a.put, item), step(b.put, item))
-        print("RATIO", (trio.current_time() - begun) / commands)
         assert trio.current_time() - begun < 6 * commands
 
 

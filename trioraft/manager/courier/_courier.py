@@ -122,7 +122,7 @@ class Courier:
             problem, is_gone = None, False
             self._routes.forget(lock.coordinator)
             try:
-                async with self._routes.retries:
+                async with self._routes.slot(str(lock.coordinator), is_retry=True):
                     await self._routes.find(lock.coordinator)
             except RaftError as error:
                 is_gone = isinstance(error, UnusableTargetError)

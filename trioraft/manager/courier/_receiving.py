@@ -66,6 +66,11 @@ async def deliver(
 
 
 async def _check_target(replica: Replica) -> None:
+    """Raise `ConfigError` if a group can never accept a message, or another error if not now."""
+    driver = replica.driver
+    if driver.leader is None:
+        driver.requests.seek_leader()  # a replica that was removed unawares learns it this way
+        raise driver.requests.no_leader()
     try:
         check_exchange(replica.machine)
     except VersionError:

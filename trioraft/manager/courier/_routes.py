@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final, cast
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -18,8 +21,8 @@ if TYPE_CHECKING:
     from .._parts import NodeParts
 
 _KEPT_MAX: Final = 4096
-_FIRST_ATTEMPTS_MAX: Final = 128
-_RETRIES_MAX: Final = 32
+_CALLS_MAX: Final = 128
+_SHARE_MAX: Final = 32
 
 
 class UnusableTargetError(RaftError):
@@ -41,11 +44,19 @@ class Routes:
         self._parts, self._service = parts, service
         self._pool: ConnectionPool | None = None
         self._groups: OrderedDict[GroupId | str, RemoteGroup] = OrderedDict()
-        self.first_attempts: Final = trio.CapacityLimiter(_FIRST_ATTEMPTS_MAX)
-        self.retries: Final = trio.CapacityLimiter(_RETRIES_MAX)
-        """Limits on the batches in flight. There are two, so that unreachable targets do not hold
-        up the others.
+        self._limits = {is_retry: trio.CapacityLimiter(_CALLS_MAX) for is_retry in (False, True)}
+        self._shares = WeakValueDictionary[tuple[str, bool], trio.CapacityLimiter]()
+
+    @asynccontextmanager
+    async def slot(self, key: str, *, is_retry: bool) -> AsyncIterator[None]:
+        """Limit the calls in flight. Retries have a limit of their own, and all channels with one
+        key get only a share, so that an unreachable target does not hold up the others.
         """
+        share = self._shares.get((key, is_retry))
+        if share is None:
+            share = self._shares[key, is_retry] = trio.CapacityLimiter(_SHARE_MAX)
+        async with share, self._limits[is_retry]:
+            yield
 
     async def find(self, target: GroupId | str) -> Route:
         """Return the route to the group that has this id or name now.

@@ -93,7 +93,7 @@ class Sender:
         while cursor.is_touched:
             is_retry = cursor.backoff is not None
             try:
-                async with self._routes.retries if is_retry else self._routes.first_attempts:
+                async with self._routes.slot(cursor.key, is_retry=is_retry):
                     await self._send_next(cursor, 1 if is_retry else BATCH_MAX)
             except Exception as error:  # noqa: BLE001  # reported, and retried
                 cursor.is_touched = True
