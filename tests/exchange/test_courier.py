@@ -131,7 +131,7 @@ class ThreadBox(Box):
 
 
 class Database(ReplicatedDatabase):
-    schema = {1: "CREATE TABLE items (item)"}
+    pass
 
 
 @asynccontextmanager
@@ -303,7 +303,9 @@ async def test_a_hanging_target_holds_up_no_other(autojump_clock, monkeypatch):
     check = _receiving._check_target
 
     async def hang(replica):
-        await (trio.sleep_forever() if replica.id == 3 else check(replica))
+        if replica.id == 3:
+            await trio.sleep_forever()
+        await check(replica)
 
     monkeypatch.setattr(_receiving, "_check_target", hang)
     async with boxes(groups=3) as (cluster, a, b, c):

@@ -47,8 +47,9 @@ class Firing:
 
     def act(self, survey: tuple[bool, float] | None) -> float:
         """Fire what is due. Return the time on Trio's clock at which to survey again."""
-        if survey is None:
-            self._backoff, self._retry_at = None, -math.inf  # the declined ones come first
+        if survey is None or not survey[0]:
+            # Timers that a full line has declined come first as soon as it has room.
+            self._backoff, self._retry_at = None, -math.inf
         if survey is None or self._has_task or survey == (False, math.inf):
             return math.inf
         (has_declined, due), now, log_time = survey, trio.current_time(), self._replica.time()
