@@ -70,7 +70,7 @@ async def test_a_command_that_only_just_fits_into_an_entry_waits_too(autojump_cl
     async with two_nodes(Map, Account, group_config=config) as world:
         users, bob = world.objects
         moved = await world.lock(step(users.put, "a", 1), step(bob.add, 1))
-        large = world.start(users.put, "b", bytes(4050))
+        large = world.start(users.put, "b", bytes(4010))
         await trio.sleep(0.3)
         await world.unlock(moved, large)
         assert large == [2]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from trioraft import NotAllowedError, Rights, VersionError, WireError, step
+from trioraft import NotAllowedError, Rights, VersionError, step
 from trioraft.manager import DIRECTORY
 from trioraft.manager.admin._service import NodeService
 from trioraft.replicated import QUERY_STEP, Call, CallCodec, open_answer
@@ -26,6 +26,7 @@ class Client:
     """Calls group 1 as a client with `name` in its certificate, directly or through node 2."""
 
     def __init__(self, world, name, route="direct"):
+        self.world, self.name = world, name
         self.caller, self.key = Caller("test", name), world.replica(1).key
         self.service = NodeService(world.node_of(2 if route == "relay" else 1), CLIENTS)
         self.prefix = {"direct": (), "relay": ("relay", 1), "relayed": ("relayed", name)}[route]
@@ -42,7 +43,8 @@ class Client:
     async def begin(self, plan, *, is_atomic=True, recode=lambda command: command):
         arguments = {"key": 7, "plan": plan, "is_atomic": is_atomic}
         command = recode(encode(Call("trioraft/begin", 1, arguments)))
-        session = await self.ask(RequestKind.SESSION, encode_open(1))
+        opener = Client(self.world, self.name)  # the real node 1 does not know these clients
+        session = await opener.ask(RequestKind.SESSION, encode_open(1))
         return await self.ask(RequestKind.SESSION, encode_call(session, 1, 0, command))
 
     async def outcome(self, key=7):
@@ -67,7 +69,7 @@ async def test_each_step_needs_its_right(autojump_clock, route):
         ]:
             with pytest.raises(NotAllowedError, match=text):
                 await Client(world, name, route).begin([[1, [ADD]], other])
-        with pytest.raises((NotAllowedError, WireError)):
+        with pytest.raises(NotAllowedError, match="may only access these groups"):
             await Client(world, "first", route).begin(
                 [[1, [ADD]], [2, [ADD]]], recode=with_long_header
             )

@@ -62,8 +62,11 @@ class Transactor:
 
         All steps take effect at one moment, or none does. The steps of one group run in the given
         order, and each sees the changes of those before it. A transaction has up to 100 steps in up
-        to 16 groups, and up to 1 MiB each of arguments and of results per group. Calls of an object
-        wait while a transaction has locked it, except ``stale`` queries.
+        to 16 groups. Each group may have 1 MiB of arguments and 1 MiB of results, and all together
+        4 MiB of results. Calls of an object wait while a transaction has locked it, except
+        ``stale`` queries.
+
+        Only an exception aborts a transaction. A result such as the None of `Map.put_if` does not.
 
         A client needs access to all the groups, the ``command`` right, and the ``query`` right if
         a step is a query.
