@@ -226,6 +226,10 @@ class StateMachine:
         """Return one-sentence warnings for this replica's status. Called like `_trioraft_usage`."""
         return ()
 
+    def _trioraft_has_exchange(self) -> bool:
+        """Whether it has used timers, messages or transactions. Called like `_trioraft_usage`."""
+        return False
+
     def _trioraft_is_result(self, error: Exception) -> bool:
         """Whether `error`, raised by `apply`, is deterministic and so counts as a result."""
         return isinstance(error, self.declared_errors) and not is_process_local_error(error)

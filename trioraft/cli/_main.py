@@ -45,6 +45,7 @@ from . import (
     _placement,
     _recover,
     _serve,
+    _settle,
     _sql,
 )
 from ._connect import with_advice
@@ -70,6 +71,7 @@ _SUBJECTS: Final = (
     _admit,
     _placement,
     _objects,
+    _settle,
     _inspect,
     _fsck,
     _recover,

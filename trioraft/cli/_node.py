@@ -51,7 +51,7 @@ from ._output import (
     EXIT_OK,
     EXIT_PROBLEM,
     NONE,
-    counted,
+    duration,
     finish,
     listed,
     print_error,
@@ -65,6 +65,7 @@ from ._parsing import (
     add_online,
     group_argument,
 )
+from ._pending import pending_lines, pending_status_lines
 
 _PROGRESS_INTERVAL: Final = 1.0
 """Seconds between progress checks during a slow operation."""
@@ -178,6 +179,7 @@ def status_lines(report: Report) -> Iterator[str]:
         left = first["expires_at"] - report["time"]
         when = f"expires in {duration(left)}" if left > 0 else "has expired"
         yield f"tls        the certificate of {first['subject']} {when}"
+    yield from pending_status_lines(report.get("pending"))
     yield from _software_lines(report["nodes"])
     for move in report["snapshots"]:
         direction = "to" if move["is_sent"] else "from"
@@ -213,18 +215,6 @@ def _state(node: Report) -> str:
     return (
         "never seen" if node["silence"] is None else f"unreachable for {duration(node['silence'])}"
     )
-
-
-def duration(seconds: float) -> str:
-    """Format a duration."""
-    if seconds < 0.1:
-        return f"{seconds * 1000:.1f} ms"
-    if seconds < 10:
-        return f"{seconds:.2g} s"
-    for unit, name in ((86400, "day"), (3600, "hour"), (60, "minute")):
-        if seconds >= 2 * unit:
-            return counted(int(seconds / unit), name)
-    return f"{seconds:.0f} s"
 
 
 def top_lines(before: Report | None, report: Report) -> Iterator[str]:
@@ -324,6 +314,7 @@ def group_lines(rows: Sequence[Report]) -> Iterator[str]:
     if not rows:
         yield "no groups"
         return
+    pending = ("timers", "messages") if any("timers" in row for row in rows) else ()
     cells = [
         (
             row["group"],
@@ -332,11 +323,12 @@ def group_lines(rows: Sequence[Report]) -> Iterator[str]:
             ", ".join(map(str, row.get("voters", ()))) or NONE,
             ", ".join(map(str, row.get("learners", ()))) or NONE,
             row.get("commit_index", NONE),
+            *(row.get(key, NONE) for key in pending),
             _trouble(row),
         )
         for row in rows
     ]
-    titles = ("group", "leader", "term", "voters", "learners", "committed", "problem")
+    titles = ("group", "leader", "term", "voters", "learners", "committed", *pending, "problem")
     if any("name" in row for row in rows):  # some are named groups
         named = [(row.get("name", NONE), *cell) for row, cell in zip(rows, cells, strict=True)]
         yield from table(("name", *titles), named, indent="")
@@ -440,8 +432,10 @@ def _behind(last: int, index: int | None, at_most: str = "") -> str:
 async def explain(options: Namespace) -> int:
     async with _at_leader(options, is_explaining=True) as (_, report):
         trouble = report["trouble"]
-    document = {"group": report["group"], "trouble": trouble}
-    return finish(options, document, [explain_text(report)], EXIT_PROBLEM if trouble else EXIT_OK)
+    pending = report.get("pending")
+    document = {"group": report["group"], "trouble": trouble, "pending": pending}
+    lines = [explain_text(report), *(f"  {line}" for line in pending_lines(pending))]
+    return finish(options, document, lines, EXIT_PROBLEM if trouble else EXIT_OK)
 
 
 def explain_text(report: Report) -> str:
@@ -641,7 +635,7 @@ def _add_explain(commands: Commands) -> None:
         commands,
         "explain",
         explain,
-        "explain why a group cannot commit or serve requests",
+        "explain why a group cannot serve requests, and what it waits for",
         group_argument(),
     )
 

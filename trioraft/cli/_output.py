@@ -126,6 +126,18 @@ def counted(count: int, what: str, plural: str | None = None) -> str:
     return f"{count:,} {what if count == 1 else plural or what + 's'}"
 
 
+def duration(seconds: float) -> str:
+    """Format a duration."""
+    if seconds < 0.1:
+        return f"{seconds * 1000:.1f} ms"
+    if seconds < 10:
+        return f"{seconds:.2g} s"
+    for unit, name in ((86400, "day"), (3600, "hour"), (60, "minute")):
+        if seconds >= 2 * unit:
+            return counted(int(seconds / unit), name)
+    return f"{seconds:.0f} s"
+
+
 def size(count: int) -> str:
     """Format a number of bytes with a binary unit."""
     if count < 1024:

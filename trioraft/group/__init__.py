@@ -57,6 +57,13 @@ from ._group import RaftGroup as RaftGroup, driver_of as driver_of
 from ._leadership import LeaderChange as LeaderChange
 from ._local_group import QUIET as QUIET, LocalGroup as LocalGroup
 from ._parking import ROUND_SECONDS as ROUND_SECONDS, Condition as Condition, Parking as Parking
+from ._pending import (
+    Pending as Pending,
+    PendingChannel as PendingChannel,
+    PendingLock as PendingLock,
+    PendingWatch as PendingWatch,
+    pending_of as pending_of,
+)
 from ._problems import Trouble as Trouble, find_warnings as find_warnings
 from ._queries import LocalQuestion as LocalQuestion
 from ._requests import ReadLevel as ReadLevel, StaleRead as StaleRead

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from ._divergence import ComparisonPace
     from ._inbox import Inbox
     from ._nursery import Nursery
+    from ._pending import DeliveryError
     from ._tracing import Tracing
 
 
@@ -208,6 +209,15 @@ class Host(Protocol):
 
     async def code_versions(self, group_id: GroupId) -> dict[NodeId, int | None]:
         """Return the newest class version that each member's code supports, or None if unknown."""
+
+    def name_of(self, group_id: GroupId) -> str | None:
+        """Return a named group's name, if this node knows it."""
+
+    def delivery_errors(self, group_id: GroupId) -> Mapping[str, DeliveryError]:
+        """Return the last errors of a group's channels, by key. Only its leader has any."""
+
+    def lock_error(self, group_id: GroupId) -> str | None:
+        """Return why a locked group's leader cannot contact its coordinator, if it runs here."""
 
     def knows_address(self, node_id: NodeId) -> bool:
         """Whether a node's address is known. Always true for this node."""

@@ -67,6 +67,7 @@ from ._divergence import DivergenceDetector, ReplicaRepair
 from ._inbox import Inbox
 from ._leadership import Leadership, OutcomeResolver, RequestTimeouts
 from ._nursery import GroupNursery, Work
+from ._pending import PendingWatch
 from ._problems import Trouble, explain as explain_problem, find_trouble
 from ._requests import Requests
 from ._retries import Retries
@@ -116,6 +117,7 @@ class Driver:
         *("_sender", "_taken", "_stepper", "accepted", "applier", "apply", "backlog", "codec"),
         *("core", "failure", "inbox", "key", "leadership", "machine", "next_sequence"),
         *("patience", "proposals", "requests", "state_check", "stopped_members", "taker"),
+        "pending",
     )
 
     def __init__(
@@ -171,6 +173,7 @@ class Driver:
         self.stopped_members: tuple[tuple[NodeId, str], ...] = ()
         """Peers whose replicas have stopped, with the reason. Collected only during a problem."""
         # Created on demand, since most groups never need them.
+        self.pending: PendingWatch | None = None
         self._agreement: DivergenceDetector | None = None
         self._retries: Retries | None = None
         self._sender: SnapshotSender | None = None

@@ -19,6 +19,7 @@ from .._errors import StateMachineError, explain as explain_error, name_nodes
 from .._types import Millis
 from ..core import Role, age_of, why_behind, why_not_changed, why_not_committed
 from ._leadership import why_not_applied
+from ._pending import pending_of
 
 if TYPE_CHECKING:
     from ._driver import Driver
@@ -43,6 +44,8 @@ class Trouble(enum.Enum):
     """This replica is the leader, and cannot replicate an entry to a majority."""
     MACHINE = "machine"
     """The local state machine is hung or too slow."""
+    LOCKED = "locked"
+    """A transaction has locked the object, and is stuck."""
 
     # The group remains available with these.
     MEMBER_BEHIND = "member-behind"
@@ -56,6 +59,10 @@ class Trouble(enum.Enum):
     """The state cannot be serialized, or a query has changed it."""
     QUOTA = "quota"
     """The state uses at least `QUOTA_WARNING_PERCENT` of its quota."""
+    DELIVERY = "delivery"
+    """A channel to another group has stopped or is stuck."""
+    BACKLOG = "backlog"
+    """The backlog of messages or timers is full, or a timer is long overdue."""
     WARNING = "warning"
     """Any other warning."""
 
@@ -70,7 +77,7 @@ class Trouble(enum.Enum):
         return self in _WARNINGS
 
 
-_WARNINGS = {Trouble.STATE, Trouble.QUOTA, Trouble.WARNING}
+_WARNINGS = {Trouble.STATE, Trouble.QUOTA, Trouble.DELIVERY, Trouble.BACKLOG, Trouble.WARNING}
 _AVAILABLE = {
     *_WARNINGS,
     Trouble.MEMBER_BEHIND,
@@ -103,7 +110,12 @@ def find_trouble(driver: Driver, now: Millis) -> Trouble | None:
     is_needed = core.role is Role.LEADER or not driver.applier.is_restoring
     if is_needed and driver.backlog.delay * 1000 >= timeout:
         return Trouble.MACHINE
-    return _find_degradation(driver, now)
+    return Trouble.LOCKED if _why_locked(driver) else _find_degradation(driver, now)
+
+
+def _why_locked(driver: Driver) -> str | None:
+    watch = pending_of(driver)
+    return None if watch is None else watch.why_locked()
 
 
 def _find_degradation(driver: Driver, now: Millis) -> Trouble | None:
@@ -151,6 +163,9 @@ def find_warnings(driver: Driver) -> Iterator[tuple[Trouble, str]]:
                 " that exceed the quota are rejected: store less, or raise it with set_quota()"
             )
             yield Trouble.QUOTA, text
+    if (watch := pending_of(driver)) is not None:
+        yield from ((Trouble.DELIVERY, text) for text in watch.delivery_problems())
+        yield from ((Trouble.BACKLOG, text) for text in watch.backlog_problems())
     for text in machine._trioraft_warnings():
         yield Trouble.WARNING, text
 
@@ -220,8 +235,9 @@ def explain(driver: Driver, trouble: Trouble, now: Millis) -> str:
                 "a snapshot failed, so the log is not compacted:"
                 f" {explain_error(driver.taker.failure)}"
             )
-        case _ if trouble.is_warning:
-            text = next((text for kind, text in find_warnings(driver) if kind is trouble), None)
+        case _:
+            found_kinds = ((Trouble.LOCKED, _why_locked(driver)), *find_warnings(driver))
+            text = next((text for kind, text in found_kinds if kind is trouble), None)
     return text or "it has just recovered"
 
 

@@ -22,6 +22,7 @@ from ..sessions import LoopGuard, command_of
 from ..storage import LogStorage
 from ..wire import original
 from ._applier import Applier
+from ._pending import pending_of
 from ._problems import find_warnings
 
 if TYPE_CHECKING:
@@ -128,6 +129,10 @@ class GroupStatus:
     """
     parked: int = 0
     """The number of queries that wait on this replica for a notification; see `NotYet`."""
+    pending: dict[str, Any] | None = None
+    """The timers, undelivered messages, lock and unhandled failures, or None if the group has never
+    used timers, messages or transactions. The monitoring guide lists the keys.
+    """
 
 
 def describe(driver: Driver, explanation: str | None) -> GroupStatus:
@@ -138,7 +143,7 @@ def describe(driver: Driver, explanation: str | None) -> GroupStatus:
         driver.agreement_if_created,
         driver.retries_if_created,
     )
-    configuration = core.configuration
+    configuration, watch = core.configuration, pending_of(driver)
     return GroupStatus(
         group_id=key.group_id,
         incarnation=key.incarnation,
@@ -178,6 +183,7 @@ def describe(driver: Driver, explanation: str | None) -> GroupStatus:
         failure=driver.failure,
         explanation=explanation,
         warnings=tuple(text for _, text in find_warnings(driver)),
+        pending=None if watch is None else watch.report(),
     )
 
 

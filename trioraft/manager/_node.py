@@ -48,6 +48,8 @@ from ._snapshot_traffic import NodeSnapshotTraffic
 from ._ticker import DeadlineQueue, LoopWatch
 from ._versions import CodeVersions
 from .admin._monitor import HealthMonitor
+from .courier import Couriers
+from .placement._directory import DIRECTORY, Directory
 
 
 class Node:
@@ -68,7 +70,7 @@ class Node:
         monitor: HealthMonitor,
         due_at_pulse: set[GroupId],
         versions: CodeVersions,
-        exchange_changed: Callable[[GroupId], None],
+        couriers: Couriers,
     ) -> None:
         config, storage, transport = given.config, given.storage, given.transport
         announcer = given.announcer
@@ -106,7 +108,8 @@ class Node:
         self.set_address = book.set
         self.loop_blocked = watch.blocked_by
         self.doubt = monitor.doubt
-        self.exchange_changed = exchange_changed
+        self.exchange_changed = couriers.notice
+        self.delivery_errors, self.lock_error = couriers.channels, couriers.lock_problem
         self._monitor = monitor
         self.versions: Final = versions
         self.level_of = peers.level_of
@@ -210,6 +213,12 @@ class Node:
                 token.fail(BusyError(f"node {peer} is not connected"))
 
         return await self.versions.ask(group, forward)
+
+    def name_of(self, group_id: GroupId) -> str | None:
+        group = self._groups.get(DIRECTORY)
+        directory = None if group is None else group.machine
+        row = directory.groups.get(group_id) if isinstance(directory, Directory) else None
+        return None if row is None else row["name"]
 
     def knows_address(self, node_id: NodeId) -> bool:
         return node_id == self.node_id or node_id in self._peers

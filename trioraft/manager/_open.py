@@ -133,7 +133,7 @@ class NodeRuntime:
             monitor=self._monitor,
             due_at_pulse=due_at_pulse,
             versions=versions,
-            exchange_changed=self._couriers.notice,
+            couriers=self._couriers,
         )
         self._router = Router(
             given,

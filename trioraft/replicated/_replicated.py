@@ -12,7 +12,7 @@ import functools
 import itertools
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, ClassVar, Final, TypeVar, cast
 
@@ -21,7 +21,7 @@ import trio
 from .._errors import ConfigError, VersionError, WireError, check_flag, repr_of
 from .._machine import ApplyContext, Codec, Digest, StateMachine, is_process_local_error
 from .._types import GroupId, Index
-from ..group import Condition, LocalGroup, LocalQuestion, PrefixedView, refuse_generator
+from ..group import Condition, LocalGroup, LocalQuestion, Pending, PrefixedView, refuse_generator
 from ._annotated import Annotations
 from ._by_name import PREPARE, prepare
 from ._bytecode import exchange_users
@@ -61,7 +61,7 @@ from ._state import (
 from ._typed import TYPED_LEVEL
 from ._unknown import unknown_attributes
 from ._upgrade import upgrade_to
-from .exchange import Exchange, answer_query, apply_entry
+from .exchange import Exchange, answer_query, apply_entry, summarize
 
 _log = logging.getLogger("trioraft.node")
 
@@ -463,6 +463,13 @@ class Replicated(StateMachine):
             " `__init__` again, and rename or drop it with a @migration"
         )
         return [text]
+
+    def _trioraft_has_exchange(self) -> bool:
+        return self._trioraft.exchange is not None
+
+    def _trioraft_pending(self, keys: Collection[str]) -> Pending | None:
+        exchange = self._trioraft.exchange
+        return None if exchange is None else summarize(exchange, keys)
 
     def _trioraft_upgrade_level(self, version: int) -> int:
         """Return the feature level below which an upgrade to `version` is unsafe."""

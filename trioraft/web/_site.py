@@ -23,6 +23,7 @@ import binascii
 import hmac
 import json
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -426,6 +427,25 @@ GAUGES: Final = {
     "snapshots_moving": ("", "Snapshot transfers in progress"),
     "group_size_bytes": ("group name", "Snapshot and log size of the largest groups on this node"),
     "group_writes_per_second": ("group name", "Write rate of the busiest groups on this node"),
+    "timers_pending": ("", "Pending timers of the groups that this node leads"),
+    "timer_overdue_seconds": ("", "How late the most overdue of those timers is"),
+    "undelivered_messages": ("", "Undelivered messages of the groups that this node leads"),
+    "undelivered_age_seconds": ("", "Age of the oldest of those messages"),
+    "channels_stopped": ("", "Channels of the groups led here that need an operator"),
+    "groups_locked": ("", "Groups led here that a transaction has locked"),
+    "lock_age_seconds": ("", "Age of the oldest of those locks"),
+    "unhandled_failures": (
+        "",
+        "Timers, and messages without an error handler, that have failed in the groups led here",
+    ),
+    "group_undelivered_messages": (
+        "group name target",
+        "Undelivered messages of the groups led here that have waited longest, by target",
+    ),
+    "group_lock_age_seconds": (
+        "group name waits_for awaited",
+        "Age of the oldest locks, with the group whose vote or decision each awaits",
+    ),
     "certificate_expiry_timestamp_seconds": (
         "depth subject",
         "When each certificate of this node's chain expires; its own has depth 0",
@@ -444,6 +464,28 @@ def _by_group(rows: list[dict[str, Any]], key: str) -> dict[tuple[int, str], flo
 
 def _by_depth(chain: list[dict[str, Any]], key: str) -> dict[tuple[int, str], float]:
     return {(depth, each["subject"]): each[key] for depth, each in enumerate(chain)}
+
+
+def _pending_values(pending: dict[str, Any]) -> dict[str, Any]:
+    messages, locks = Counter[tuple[Any, ...]](), {}
+    for row in pending["groups"]:
+        group = row["group"], row["name"] or ""
+        for channel in row["channels"]:
+            messages[*group, channel["name"] or str(channel["target"])] += channel["messages"]
+        if (lock := row["lock"]) is not None:
+            locks[*group, lock["waits_for"], lock["name"] or lock["group"]] = lock["age"]
+    return {
+        "timers_pending": pending["timers"],
+        "timer_overdue_seconds": pending["overdue"],
+        "undelivered_messages": pending["messages"],
+        "undelivered_age_seconds": pending["age"],
+        "channels_stopped": pending["stopped"],
+        "groups_locked": pending["locked"],
+        "lock_age_seconds": pending["lock_age"],
+        "unhandled_failures": pending["failed"],
+        "group_undelivered_messages": messages,
+        "group_lock_age_seconds": locks,
+    }
 
 
 @attrs.frozen(eq=False)
@@ -485,6 +527,7 @@ class _Metrics:
             "groups_exposed": groups["exposed"],
             "group_size_bytes": _by_group(report["largest"], "size"),
             "group_writes_per_second": _by_group(report["busiest"], "rate"),
+            **_pending_values(report["pending"]),
             "certificate_expiry_timestamp_seconds": _by_depth(report["certificates"], "expires_at"),
             "certificate_warning_timestamp_seconds": _by_depth(report["certificates"], "warns_at"),
         }

@@ -3,6 +3,7 @@
 A group notifies the checker once when its state machine is used. About a second later, the checker
 collects warnings (`find_warnings`), queues a state check (`StateCheck`) and re-arms the
 notification. A busy group therefore costs one notification per second, and an idle one nothing.
+A group that is locked or has undelivered messages counts as busy, because it may get stuck.
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ import trio
 
 from ..._machine import StateMachine
 from ..._types import GroupId
-from ...group import SIZE_CLASSES, Driver, Host, StateCheck, defines, find_warnings
+from ...group import SIZE_CLASSES, Driver, Host, StateCheck, Trouble, defines, find_warnings
 from ...observe import Event, Instrument, ReplicaHealed
 from ...replicated import Query, Replicated
+from ._pending import PendingGroups
 
 INTERVAL: Final = 1.0
 """Seconds from the use of a group to its check, if the budget allows."""
@@ -78,6 +80,7 @@ class StateChecker(Instrument):
         self._permits = threading.Semaphore(_SAMPLES_MAX)
         self._names: dict[type[Replicated], frozenset[str]] = {}
         self._on_use = self._note_use  # one bound method for all groups
+        self.pending: Final = PendingGroups(running, host)
         host.announcer.add(self)
 
     def attach(self, driver: Driver) -> None:
@@ -126,7 +129,12 @@ class StateChecker(Instrument):
 
     def _check_warnings(self, driver: Driver) -> None:
         try:
-            if any(find_warnings(driver)):
+            may_get_stuck = self.pending.note(driver)
+            if may_get_stuck:
+                self._note_use(driver)
+            if any(find_warnings(driver)) or (
+                may_get_stuck and driver.find_problem() is Trouble.LOCKED
+            ):
                 self._host.doubt(driver.key.group_id)
         except Exception as error:  # noqa: BLE001  # a monitoring bug must not stop the node
             self._host.announcer.log_failure("warnings", "the check for warnings failed", error)

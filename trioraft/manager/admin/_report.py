@@ -26,7 +26,7 @@ import trio
 from ..._errors import GroupNotFoundError, explain, name_nodes
 from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS
-from ...group import Driver, Trouble
+from ...group import Driver, Trouble, pending_of
 from ...replicated import Replicated
 from .._certificates import warning_period
 from .._parts import NodeParts, parts_of
@@ -41,6 +41,7 @@ from ._cluster_problems import (
 )
 from ._memory import find_shortage
 from ._monitor import EventHistory
+from ._pending import report_pending
 
 if TYPE_CHECKING:
     from .._manager import MultiRaftManager
@@ -64,6 +65,7 @@ def node_report(manager: MultiRaftManager) -> Report:
     parts = parts_of(manager)
     monitor, hosting, storage = parts.monitor, parts.hosting, parts.storage
     hosting.checker.look()
+    pending = hosting.checker.pending.report()
     monitor.watch()
     parts.census.update()
     parts.usage.update()
@@ -109,6 +111,7 @@ def node_report(manager: MultiRaftManager) -> Report:
         ],
         "exposed": [each._asdict() | {"name": each.name or None} for each in exposed[:_SHOWN]],
         **_rankings(manager),
+        "pending": pending,
         "certificates": [
             {"subject": each.subject, "path": str(each.path), "expires_at": each.expires_at}
             | {"warns_at": each.expires_at - warning_period(each)}
@@ -198,7 +201,9 @@ def group_report(manager: MultiRaftManager, group_id: GroupId) -> Report:
         return row
     status, peers = group.status(), parts.peer_status()
     versions = parts.node.versions.announced(group)
+    watch = pending_of(group)
     return row | {
+        "pending": None if watch is None else report_pending(watch),
         "incarnation": status.incarnation,
         "feature_level": status.feature_level,
         "version_in_use": group.machine.version_in_use
@@ -250,6 +255,8 @@ def _row(parts: NodeParts, group_id: GroupId, name: str | None) -> Report:
             "applied_index": status.applied_index,
             "warnings": list(status.warnings),
         }
+        if (pending := status.pending) is not None:
+            row |= {"timers": pending["timers"], "messages": pending["messages"]}
     row["trouble"] = _trouble(parts, group_id, group)
     return row
 
@@ -397,6 +404,8 @@ def _node_warnings(parts: NodeParts) -> Iterator[Report]:
 _WARNING_KINDS: Final = {
     Trouble.STATE: "state",
     Trouble.QUOTA: "quota",
+    Trouble.DELIVERY: "delivery",
+    Trouble.BACKLOG: "backlog",
     Trouble.WARNING: "group-warning",
 }
 """The problem kind under which each group warning is reported."""
@@ -406,6 +415,8 @@ _GROUP_TITLES: Final = {
     "groups-impaired": ("is degraded", "are degraded"),
     "state": ("has a problem with its state", "have a problem with their state"),
     "quota": ("is running out of quota", "are running out of quota"),
+    "delivery": ("cannot deliver messages", "cannot deliver messages"),
+    "backlog": ("has a backlog", "have a backlog"),
     "group-warning": ("needs attention", "need attention"),
 }
 """The predicate of each kind's title, in singular and plural."""

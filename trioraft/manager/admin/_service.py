@@ -60,7 +60,7 @@ from .._parts import parts_of
 from ..courier import deliver
 from ..placement._decommission import groups_with
 from ..placement._directory import DIRECTORY, Directory
-from . import _plans
+from . import _doubts, _plans
 from ._access import Access, covers
 from ._backup import send_backup
 from ._report import ROWS_MAX, group_rankings, group_report, group_rows, node_report
@@ -493,6 +493,14 @@ METHODS: Final[dict[str, Method]] = {
     "upgrade": Method(_upgrade, "operate", of_group=True),
     "quota": Method(_quota, "read", of_group=True),
     "set-quota": Method(_set_quota, "operate", of_group=True),
+    "pending-groups": Method(_doubts.pending_groups, "read"),
+    "channel-ends": Method(_doubts.list_channel_ends, "read"),
+    "find-transaction": Method(_doubts.find_transaction, "read"),
+    "transaction-state": Method(_doubts.transaction_state, "read", of_group=True),
+    "accepted-position": Method(_doubts.accepted_position, "read", of_group=True),
+    "channel-state": Method(_doubts.channel_state, "read", of_group=True),
+    "settle": Method(_doubts.settle, "operate", of_group=True),
+    "close-channel": Method(_doubts.close_channel, "operate", of_group=True),
     "read": Method(_read, "query", of_group=True),
     "wait": Method(_wait, "query", of_group=True),
     "wait-applied": Method(_wait_applied, "query", of_group=True),

@@ -12,6 +12,7 @@ Each such entry is idempotent, so it may be repeated, also by a former leader.
 - `_entries`: the log entries and queries of this package.
 - `_callers`: the caller's side of transactions and locks.
 - `_deferred`: calls that are stored now and matched with a method body later.
+- `_summary`: what operators see.
 """
 
 from .._checking import (
@@ -28,5 +29,12 @@ from ._channels import Channel as Channel, Message as Message, Position as Posit
 from ._deferred import Failure as Failure, defer as defer, resolve as resolve
 from ._entries import answer_query as answer_query, apply_entry as apply_entry
 from ._exchange import Exchange as Exchange
+from ._summary import (
+    channel_ends as channel_ends,
+    describe_channel as describe_channel,
+    state_of as state_of,
+    summarize as summarize,
+    undelivered_decision as undelivered_decision,
+)
 from ._timers import Timer as Timer
 from ._transactions import Lock as Lock

@@ -87,6 +87,7 @@ function showReport(report) {
   showNodes(report.nodes);
   showRankings(report);
   showGroups(report);
+  showPending(report.pending);
   showWrites(report);
   showDisk(report);
 }
@@ -146,6 +147,33 @@ function nameGroups(ids) {
   if (ids.length === 1) return `Group ${ids[0]}`;
   const others = ids.length > 4 ? ` and ${ids.length - 3} others` : "";
   return `Groups ${ids.slice(0, others ? 3 : 4).join(", ")}${others}`;
+}
+
+function showPending({ timers, messages, locked, failed, groups }) {
+  // Once shown, the section stays, because brief locks and messages would make it flicker.
+  if (groups.length) get("pending").hidden = false;
+  const totals = [count(timers, "timer"), count(messages, "undelivered message"), count(locked, "lock"), count(failed, "unhandled failure")];
+  setText(get("pending-text"), `In the groups led here: ${totals.join(", ")}.`);
+  showRows(get("pending-rows"), groups, ({ group }) => group, (row, each) => {
+    const isStuck = each.lock?.is_stuck || each.channels.some((channel) => channel.is_stuck || channel.is_stopped);
+    row.dataset.severity = isStuck ? "warning" : "info";
+    fill(row, { name: `Group ${each.name ?? each.group}.`, text: describePending(each) });
+  });
+}
+
+/** Return a sentence, with a space before it, for each thing that a group waits for. */
+function describePending({ timers, overdue, channels, lock, failed, failures }) {
+  const parts = [];
+  if (lock) parts.push(`locked for ${duration(lock.age)} by transaction ${lock.transaction}, which waits for the ${lock.waits_for} of group ${lock.name ?? lock.group}${lock.error ? `: ${lock.error}` : ""}`);
+  for (const channel of channels) {
+    const what = count(channel.messages, channel.is_internal ? "internal message" : "message");
+    const state = channel.is_stopped ? ", stopped" : "";
+    parts.push(`${what} to group ${channel.name ?? channel.target}, the oldest for ${duration(channel.age)}${state}${channel.error ? `: ${channel.error}` : ""}`);
+  }
+  if (timers) parts.push(count(timers, "timer") + (overdue >= 1 ? `, the first overdue by ${duration(overdue)}` : ""));
+  const last = failures.at(-1);
+  if (last) parts.push(`${count(failed, "unhandled failure")}, the latest in ${last.call}: ${last.class_name}${last.text ? `: ${last.text}` : ""}`);
+  return parts.map((part) => ` ${sentence(part)}`).join("");
 }
 
 function showRankings({ largest, busiest }) {
@@ -245,11 +273,12 @@ get("find").addEventListener("submit", async (submitted) => {
   }
 });
 
-function describeGroup({ group, role, leader, voters, trouble }) {
-  if (trouble) return `Group ${group}: ${sentence(trouble.text)}`;
+function describeGroup({ group, role, leader, voters, trouble, pending }) {
+  const waits = pending ? describePending(pending) : "";
+  if (trouble) return `Group ${group}: ${sentence(trouble.text)}${waits}`;
   if (!role) return `Group ${group} is on this node's disk and will be opened on demand.`;
   const led = leader === null ? "" : ` Node ${leader} leads.`;
-  return `Group ${group} is healthy.${led} Its voters are nodes ${voters.join(", ")}.`;
+  return `Group ${group} is healthy.${led} Its voters are nodes ${voters.join(", ")}.${waits}`;
 }
 
 // --- the stream ----------------------------------------------------------------------------------

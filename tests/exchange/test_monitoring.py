@@ -1,0 +1,242 @@
+"""Timers, messages and locks in the status, `explain` and the metrics."""
+
+import threading
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+import trioraft
+from tests.web.browser import open_browser
+from tests.web.kit import ask, value_of
+from trioraft import command
+from trioraft.cli._node import group_lines, status_lines
+from trioraft.cli._pending import pending_lines
+from trioraft.group import driver_of
+from trioraft.manager import group_report, group_rows, node_report
+from trioraft.manager.admin import _doubts
+from trioraft.replicated import Call, CallCodec
+from trioraft.replicated.exchange import _exchange, _summary
+from trioraft.web._site import Site
+
+SHOP, PEER, LOST = 1, 2, 3
+RELEASE = threading.Event()
+
+
+class Shop(trioraft.Replicated):
+    declared_errors = (ValueError,)
+
+    def __init__(self):
+        self.count = 0
+
+    @command
+    def add(self) -> None:
+        self.count += 1
+
+    @command
+    def fail(self) -> None:
+        raise ValueError("the secret of a customer")
+
+    @command
+    def send(self, target: int | str) -> None:
+        self.context.send(target, Shop.add)
+
+    @command
+    def fail_later(self, delay: float) -> None:
+        self.context.call_later(delay, Shop.fail)
+
+
+class SlowShop(Shop):
+    blocking = True
+
+    @command
+    def hang(self) -> None:
+        self.context.send(LOST, Shop.add)
+        RELEASE.wait(30)
+
+
+@asynccontextmanager
+async def open_shops(kind=Shop):
+    """Yield a node and the object of `SHOP`. The group `LOST` has no majority."""
+    with trio.fail_after(300):
+        async with trioraft.open_manager(
+            node_id=1,
+            cluster_id="shops",
+            storage=trioraft.MemoryStorage(),
+            transport=trioraft.MemoryTransport(trioraft.MemoryNetwork()),
+            addresses={1: "one:1", 2: "two:1"},
+        ) as manager:
+            shop = kind()
+            for group_id, machine in ((SHOP, shop), (PEER, Shop())):
+                await manager.add_group(group_id, machine, members={1})
+                await machine.add()
+            await manager.add_group(LOST, Shop(), members={1, 2})
+            yield manager, shop
+
+
+async def prepare(manager, key, number=1):
+    """Lock `SHOP` for a transaction that `LOST` coordinates."""
+    step = CallCodec().encode(Call("add", 1, {}))
+    arguments = {"source": LOST, "birth": f"{number}@0", "key": "l#1", "failure": None}
+    arguments |= {"previous": [0, 0], "position": [1, 1], "message": ["prepare", key, [step]]}
+    await manager.get_group(SHOP).propose(Call("trioraft/deliver", 1, arguments))
+
+
+def problems_of(manager, kind):
+    return [each for each in node_report(manager)["problems"] if each["kind"] == kind]
+
+
+def metrics_of(manager):
+    lines = ask(Site(manager), "/metrics").body.decode().splitlines()
+    pairs = (line.removeprefix("trioraft_").rpartition(" ") for line in lines if line[0] != "#")
+    return {name: float(value) for name, _, value in pairs}
+
+
+async def test_a_group_without_an_exchange_has_nothing_pending(autojump_clock):
+    async with open_shops() as (manager, _):
+        await trio.sleep(2)
+        assert manager.get_group(SHOP).status().pending is None
+        assert node_report(manager)["pending"]["groups"] == []
+        assert "timers" not in group_rows(manager)[0]
+        assert driver_of(manager.get_group(SHOP)).pending is None
+        with pytest.raises(trioraft.ConfigError, match="no messages or transactions"):
+            await _doubts.settle(manager, SHOP, 1, True)
+        with pytest.raises(trioraft.ConfigError, match="of type int, not '1'"):
+            await _doubts.settle(manager, SHOP, "1", True)
+
+
+async def test_timers_and_failures_are_shown_and_are_no_problem(autojump_clock):
+    async with open_shops() as (manager, shop):
+        for delay in (1, 900, 901):
+            await shop.fail_later(delay)
+        await shop.send(PEER)
+        await trio.sleep(30)
+        report = group_report(manager, SHOP)
+        assert report["trouble"] is None
+        assert [*pending_lines(report["pending"])] == [
+            "2 pending timers",
+            "1 unhandled failure, the latest first:",
+            "  timer fail(): ValueError",
+        ]
+        [failure] = manager.get_group(SHOP).status().pending["failures"]
+        assert "secret" in failure["text"]
+        status = ask(Site(manager), "/status")
+        assert b"secret" not in status.body
+        assert "timers     2 pending" in [*status_lines(value_of(status))]
+        head, first, *_ = group_lines(group_rows(manager))
+        assert (head.split()[-3:-1], first.split()[-2:]) == (["timers", "messages"], ["2", "0"])
+        metrics = metrics_of(manager)
+        assert (metrics["timers_pending"], metrics["unhandled_failures"]) == (2, 1)
+
+
+async def test_a_delivery_becomes_a_problem_when_it_is_stuck(autojump_clock):
+    async with open_shops() as (manager, shop):
+        await shop.send(LOST)
+        await trio.sleep(10)
+        await shop.send(LOST)  # sending is not progress
+        assert not problems_of(manager, "delivery")
+        await trio.sleep(15)
+        assert SHOP in [row["group"] for row in group_rows(manager, troubled=True)]
+        [problem] = problems_of(manager, "delivery")
+        assert problem["title"] == "Group 1 cannot deliver messages"
+        [channel] = group_report(manager, SHOP)["pending"]["channels"]
+        assert (channel["target"], channel["messages"], round(channel["age"])) == (LOST, 2, 25)
+        assert channel["error"] in problem["text"]
+        metrics = metrics_of(manager)
+        assert metrics['group_undelivered_messages{group="1",name="",target="3"}'] == 2
+        assert metrics["undelivered_age_seconds"] == channel["age"]
+
+
+async def test_one_long_lock_is_a_problem_and_many_brief_ones_are_not(autojump_clock):
+    async with open_shops() as (manager, shop):
+        group = manager.get_group(SHOP)
+        for key in range(1, 4):
+            await prepare(manager, key, key)
+            await trio.sleep(15)
+            assert group.explain() is None
+            assert await _doubts.settle(manager, SHOP, key, False)
+        await prepare(manager, 255, 4)
+        await trio.sleep(26)
+        assert group_rows(manager, troubled=True)[0]["trouble"]["kind"] == "locked"
+        assert group.explain().startswith(
+            "transaction 00000000000000ff has locked the group for 26 s, and waits for the"
+            " decision of group 3"
+        )
+        labels = 'awaited="3",group="1",name="",waits_for="decision"'
+        assert round(metrics_of(manager)[f"group_lock_age_seconds{{{labels}}}"]) == 26
+        assert await _doubts.settle(manager, SHOP, 255, True)
+        assert (group.explain(), shop.count) == (None, 2)
+
+
+async def test_a_full_backlog_and_the_timer_behind_it_are_problems(autojump_clock, monkeypatch):
+    monkeypatch.setattr(_exchange, "MESSAGES_MAX", 3)
+    monkeypatch.setattr(_exchange, "LINE_MAX", 1)
+    async with open_shops() as (manager, shop):
+        for delay in (5, 6):
+            await shop.fail_later(delay)
+        for _ in range(3):
+            assert not problems_of(manager, "backlog")
+            await shop.send(LOST)
+        await trio.sleep(2)
+        [problem] = problems_of(manager, "backlog")
+        assert "commands that send get BusyError" in problem["text"]
+        await prepare(manager, 1)
+        await trio.sleep(30)
+        assert "the first timer is overdue by 26 s" in manager.get_group(SHOP).status().warnings[-1]
+        assert round(metrics_of(manager)["timer_overdue_seconds"]) == 26
+
+
+async def test_lists_of_channels_are_bounded(autojump_clock, monkeypatch):
+    monkeypatch.setattr(_summary, "CHANNELS_MAX", 2)
+    monkeypatch.setattr(_doubts, "_ENDS_MAX", 2)
+    async with open_shops() as (manager, shop):
+        await shop.send(PEER)
+        await trio.sleep(1)
+        for target in range(10, 15):
+            await shop.send(target)
+        *channels, rest = pending_lines(manager.get_group(SHOP).status().pending)
+        assert (len(channels), rest) == (2, "3 undelivered messages in other channels")
+        await prepare(manager, 1)
+        ends, after = [], []
+        while page := await _doubts.list_channel_ends(manager, *after):
+            assert len(page) <= 2
+            ends += [(group_id, end.split()[-1]) for group_id, _, end, _ in page]
+            after = page[-1][0], page[-1][2]
+        sent = ["l#3", *(f"u#{target}" for target in range(10, 15)), "u#2"]
+        assert ends == [(SHOP, "l#1"), *((SHOP, key) for key in sent), (PEER, "u#2")]
+
+
+async def test_a_blocking_object_is_read_only_between_commands():
+    RELEASE.clear()
+    async with open_shops(SlowShop) as (manager, shop), trio.open_nursery() as nursery:
+        group = manager.get_group(SHOP)
+        nursery.start_soon(shop.hang)
+        while not (shop._trioraft.exchange and shop._trioraft.exchange.channels.backlog):
+            await trio.sleep(0.001)
+        try:
+            assert [group.status().pending["messages"] for _ in range(3)] == [0, 0, 0]
+        finally:
+            RELEASE.set()
+        [row] = await _doubts.pending_groups(manager)
+        assert row["channels"][0]["messages"] == 1
+
+
+@pytest.mark.slow
+async def test_the_page_shows_what_a_group_waits_for_as_text():
+    name = "<img src=x onerror=alert(1)>" + "x" * 80
+    async with open_browser() as browser, open_shops() as (manager, shop):
+        await shop.fail_later(0)
+        await shop.fail_later(900)
+        while not manager.get_group(SHOP).status().pending["failed"]:
+            await trio.sleep(0.01)
+        await shop.send(name)
+        await prepare(manager, 255)
+        await browser.resize(390)
+        async with trioraft.open_http(manager, "127.0.0.1:0") as url:
+            await browser.go(url)
+            await browser.wait_text(f"1 message to group {name}, the oldest for", 20)
+            await browser.wait_text("00000000000000ff, which waits for the decision of group 3")
+            await browser.wait_text("1 timer, 2 undelivered messages, 1 lock, 1 unhandled failure")
+            assert await browser.evaluate("document.documentElement.scrollWidth") <= 390
+            assert await browser.evaluate("document.images.length") == 0
+            assert not browser.complaints
