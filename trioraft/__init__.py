@@ -96,7 +96,7 @@ from .observe import (
 )
 from .replicated import (
     CommandContext as CommandContext,
-    Failure as Failure,
+    MessageFailure as MessageFailure,
     NotYet as NotYet,
     Replicated as Replicated,
     SentMessage as SentMessage,

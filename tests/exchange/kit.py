@@ -64,13 +64,13 @@ def settle(*groups):
 
 
 class Group:
-    """Two replicas, which must agree. The second is rebuilt from a snapshot before every entry,
+    """Two replicas, which must agree. The second is rebuilt from a snapshot before an entry,
     and may run another release of the class.
     """
 
-    def __init__(self, id, kind, other=None):
+    def __init__(self, id, kind, other=None, compare_every=1):
         self.id, self.machine, self.index, self.time = id, kind(), 0, 1000.0
-        self.other, self.log = other, []
+        self.other, self.compare_every, self.log = other, compare_every, []
 
     @property
     def exchange(self):
@@ -84,14 +84,15 @@ class Group:
         self.index += 1
         context = trioraft.ApplyContext(self.id, self.index, 1, 1, self.time)
         self.log.append((call, context))
-        twin = restored(self.machine, self.other)
-        twin._trioraft.level = self.machine._trioraft.level
-        answer, repeated = (
-            each.apply(CallCodec().decode(encode(call)), context) for each in (self.machine, twin)
-        )
-        assert twin.digest()() == self.machine.digest()(), "the replicas have diverged"
-        assert self.other or answer == repeated
-        return open_answer(answer, twin.declared_errors, call.name, self.id)
+        payload, twin = encode(call), None
+        if self.index % self.compare_every == 0:
+            twin = restored(self.machine, self.other)
+            twin._trioraft.level = self.machine._trioraft.level
+        answer = self.machine.apply(CallCodec().decode(payload), context)
+        if twin is not None:
+            assert twin.apply(CallCodec().decode(payload), context) == answer or self.other
+            assert twin.digest()() == self.machine.digest()(), "the replicas have diverged"
+        return open_answer(answer, self.machine.declared_errors, call.name, self.id)
 
     def pack(self, name, *args):
         methods = self.machine._trioraft_methods

@@ -193,10 +193,11 @@ async def test_a_command_with_a_timer_stays_out_of_the_log_below_the_level(autoj
     async with nodes(new=[1, 2], machine=Account) as cluster:
         account = machine(cluster, 1)
         assert await account.add(1) == 11
-        applied = cluster.nodes[1].group().status().applied_index
+        leader = (await cluster.leader()).group()
+        applied = leader.status().applied_index
         with pytest.raises(VersionError, match="with timers or messages needs feature level 4"):
             await account.add_later("bonus", 0, 1)
-        assert cluster.nodes[1].group().status().applied_index == applied
+        assert leader.status().applied_index == applied
         with pytest.raises(BusyError, match="level 4"):
             check_call(account, encode(Group(1, Account).pack("pay", 2, 1)))
         await cluster.start(3)

@@ -166,7 +166,8 @@ def test_a_trial_does_not_restart_the_age_of_a_lease():
     lock.call("_take", "door", "ada", 1, 10.0, [])
     now[0] = 100.0
     lock.begin(7, (lock, "_take", "gate", "bob", 2, 10.0, []))
-    assert [lock.ask("_in_the_way", name)[0][3] for name in ("door", "gate")] == [0, 10]
+    left = [next(lock.machine._trioraft_leases(name))[2] for name in ("door", "gate")]
+    assert left == [12.5 - 100, 12.5]
 
 
 def test_a_trial_that_overflows_a_backlog_fails_even_if_the_body_catches_that(monkeypatch):

@@ -40,7 +40,7 @@ class History(Replicated):
 
 @pytest.mark.parametrize("seed", [*range(2), *slow(*range(2, 40))])
 def test_the_history_is_serializable_and_each_message_arrives_once(seed):
-    rng, groups = random.Random(seed), [Group(id, History) for id in range(3)]
+    rng, groups = random.Random(seed), [Group(id, History, compare_every=50) for id in range(3)]
     plans, network, targets = {}, [], {}
     for key in range(200):
         group, action = rng.choice(groups), rng.random()

@@ -299,6 +299,17 @@ class Shelf(trioraft.Replicated):
         self.context.notify(title)
         return context.index
 
+    @trioraft.command
+    def lend(self, title: str) -> None:
+        self.context.call_later(900, Shelf.put, title, pages=1)
+        self.context.set_timer(title, 900, Shelf.burn, title)
+        self.context.cancel_timer(title)
+        self.context.send("prices", Map[Decimal].put, title, Decimal(1))
+        sent = self.context.send(7, Queue[dict[str, str]].put, {"title": title}, delay=5)
+        assert_type(sent, trioraft.SentMessage)
+        sent.on_error(Shelf.burn, title)
+        assert_type(self.context.failure, trioraft.MessageFailure | None)
+
     @trioraft.query
     def pages_of(self, title: str) -> int:
         if title not in self.books:

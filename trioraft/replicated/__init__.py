@@ -137,4 +137,4 @@ from ._values import (
     with_advice as with_advice,
 )
 from ._waiting import NotYet as NotYet
-from .exchange import Failure as Failure
+from .exchange import MessageFailure as MessageFailure

@@ -10,7 +10,7 @@ from .._types import GroupId
 from ._checking import check_exchange
 from ._methods import Command
 from ._waiting import check_topic
-from .exchange import Exchange, Failure, defer
+from .exchange import Exchange, MessageFailure, defer
 
 if TYPE_CHECKING:
     from ._calls import Calls
@@ -48,6 +48,9 @@ class CommandContext(ApplyContext):
         Raises:
             TypeError, WireError: the arguments do not fit the method.
             ConfigError: `delay` is negative or above 100 years, or this object is a database.
+            EntryTooLargeError: the arguments exceed 1 MiB.
+            BusyError: the group has far too many timers. Usually, the command is rejected before
+                its body runs.
         """
         self._set_timer(None, delay, method, args, kwargs)
 
@@ -72,9 +75,12 @@ class CommandContext(ApplyContext):
         """Call a command of another group, given by id or name, exactly once. Messages to one
         address are applied in the order in which they were sent. The result is discarded.
 
+        For a built-in type, name the value type, as in ``Queue[Mail].put``.
+
         Raises:
             TypeError, WireError: the arguments do not fit the method.
             ConfigError: `group` is invalid, or this object is a database.
+            EntryTooLargeError, BusyError: as for `call_later`.
         """
         if type(group) is not int or not 0 <= group < 2**63:
             _check_name("group", group)
@@ -83,7 +89,7 @@ class CommandContext(ApplyContext):
         return SentMessage(self, exchange.send(command, group, call, self))
 
     @property
-    def failure(self) -> Failure | None:
+    def failure(self) -> MessageFailure | None:
         """In a command that runs as the error handler of a message, why that failed."""
         return None if self._calls.exchange is None else self._calls.exchange.failure
 

@@ -26,7 +26,12 @@ from .._checking import (
 )
 from ._callers import read_after as read_after, run_in_line as run_in_line, transact as transact
 from ._channels import Channel as Channel, Message as Message, Position as Position
-from ._deferred import Failure as Failure, defer as defer, resolve as resolve
+from ._deferred import (
+    Failure as Failure,
+    MessageFailure as MessageFailure,
+    defer as defer,
+    resolve as resolve,
+)
 from ._entries import answer_query as answer_query, apply_entry as apply_entry
 from ._exchange import Exchange as Exchange
 from ._summary import (

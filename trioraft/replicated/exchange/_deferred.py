@@ -34,19 +34,24 @@ _TEXT_MAX: Final = 1000
 _signature: Final = functools.lru_cache(maxsize=1024)(inspect.signature)
 
 
-class Failure(NamedTuple):
-    """Why a message or a timer had no effect, or what its method raised."""
+class MessageFailure(NamedTuple):
+    """Why a message had no effect, or what its method raised; see `SentMessage.on_error`."""
 
     class_name: str
     """The name of the exception's class."""
     text: str
+    """Its message, truncated to 1,000 characters."""
 
     @classmethod
-    def of(cls, error: Exception) -> Failure:
+    def of(cls, error: Exception) -> MessageFailure:
         """:meta private:"""
         if isinstance(error, CommandFailedError | ResultError) and "class_name" in vars(error):
             return cls(vars(error)["class_name"], vars(error)["text"][:_TEXT_MAX])
         return cls(type(error).__name__, str(error)[:_TEXT_MAX])
+
+
+Failure = MessageFailure
+"""Its name within the library, where it also describes a timer or a step."""
 
 
 def size_of(payload: bytes) -> int:
