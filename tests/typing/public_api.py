@@ -523,6 +523,6 @@ async def use_transactions(
     assert_type(await manager.atomically(get, add, add), tuple[Decimal | None, int, int])
     steps = [trioraft.step(visits.add, amount) for amount in range(9)]
     assert_type(await cluster.atomically(add, add, add, add, *steps), tuple[int, ...])
-    trioraft.step(visits.add, "5")  # type: ignore[call-overload]  # not an int
+    trioraft.step(visits.add, "5")  # type: ignore[arg-type]  # not an int
     put = trioraft.step(portal.open("prices", BlockingPrices).put, "tea", Decimal(1))
     assert_type(portal.atomically(put, put), tuple[int, int])
