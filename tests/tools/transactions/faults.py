@@ -16,7 +16,7 @@ from trioraft.manager.placement._directory import DIRECTORY
 from .nodes import DELAY, NODES, Nodes
 
 _CLIENTS: Final = 0
-_DURATIONS: Final = (0.5, 1, 2, 4, 7, 14)
+_DURATIONS: Final = (0.5, 1, 2, 3, 6, 13)
 """In seconds. Some outlast an election, and one a coordinator's timeout."""
 
 
@@ -48,15 +48,15 @@ class Faults:
                 )
                 self._report(f"{name}: nodes {node_ids}, {seconds} s")
                 nursery.start_soon(faults[name], node_ids, seconds)
-                await trio.sleep(rng.uniform(0.3, 1) * seconds)
+                await trio.sleep(rng.uniform(0, 0.7) * seconds)
 
     async def operate(self) -> None:
         """Move groups, transfer leaderships and take snapshots, until cancelled."""
         while True:
-            await trio.sleep(self._rng.uniform(0, 5))
+            await trio.sleep(self._rng.uniform(0, 3))
             node_id, group = await self._aim()
             if group is not None:
-                operation = self._rng.choice((self._move, self._transfer, self._snapshot))
+                operation = self._rng.choice((self._move, self._move, self._transfer, self._snapshot))
                 self._report(f"{operation.__name__[1:]}: group {group.id} on node {node_id}")
                 await self._nodes.run_on(node_id, partial(self._try, operation, group))
 

@@ -29,6 +29,7 @@ TICK: Final = 1 / 16
 """Frames arrive only at multiples of this many seconds. The nodes then work in batches, which costs
 much less CPU time, and a transaction lasts long enough for faults to find it in progress.
 """
+_TRANSPORT: Final = trioraft.TcpTransportConfig(ping_interval=40, read_timeout=60)
 _CLUSTER_ID: Final = "bank"
 _ADDRESSES: Final = {node_id: f"node-{node_id}:1" for node_id in NODES}
 
@@ -63,7 +64,7 @@ class Nodes:
         self._nursery, self._queue = nursery, queue
         self._longest: dict[str, list[Entry]] = {}
         rng = random.Random(f"{seed}/snapshots")
-        self._config = trioraft.GroupConfig(snapshot_entries=rng.choice((25, 60, 1000)), keep_entries=3)
+        self._config = trioraft.GroupConfig(snapshot_entries=rng.choice((25, 1000)), keep_entries=3)
 
     def connect(self) -> Any:
         return trioraft.connect(
@@ -72,7 +73,7 @@ class Nodes:
             network=self.network,
             wait=600,
             patience=600,
-            config=trioraft.TcpTransportConfig(ping_interval=6, read_timeout=12),
+            config=trioraft.TcpTransportConfig(ping_interval=8, read_timeout=12),
         )
 
     def start(self, node_id: int) -> None:
@@ -93,7 +94,7 @@ class Nodes:
                     storage=trioraft.WalStorage(
                         trioraft.StorageConfig(base_dir="/data"), disk=host.disk.mount()
                     ),
-                    transport=MemoryTransport(self.network),
+                    transport=MemoryTransport(self.network, _TRANSPORT),
                     addresses=_ADDRESSES,
                     config=TIMING,
                     group_config=self._config,

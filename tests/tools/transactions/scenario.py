@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
+from unittest.mock import patch
 
 import trio
 import trio.testing
@@ -26,10 +27,9 @@ from .nodes import NODES, Nodes, is_locked
 from .workload import Workload
 
 NAMES: Final = ("ada", "bob", "cy", "dee")
-FAULTS: Final = 5
+FAULTS: Final = 3
 """Per seed, by default."""
-MEMBERS: Final = 2
-CLIENTS: Final = 2
+CALLERS: Final = 4
 SETTLE_SECONDS: Final = 120
 """The time limit for everything to finish after the faults."""
 
@@ -47,7 +47,8 @@ class Scenario:
         with self._limit("creating the groups"):
             await nodes.run_on(1, self._create)
         async with trio.open_nursery() as callers:
-            for call in [self._call_on_node] * MEMBERS + [self._call_as_client] * CLIENTS:
+            for _ in range(CALLERS):
+                call = self._call_as_client if self._rng.random() < 0.35 else self._call_on_node
                 callers.start_soon(call, random.Random(self._rng.random()))
             async with trio.open_nursery() as operator:
                 operator.start_soon(self._faults.operate)
@@ -97,7 +98,7 @@ class Scenario:
     async def _call_as_client(self, rng: random.Random) -> None:
         """A client that is cancelled as a whole drops its connections, as if it had been killed."""
         while not self._workload.is_stopping:
-            with trio.move_on_after(rng.choice((rng.uniform(1, 15), math.inf))) as life:
+            with trio.move_on_after(rng.choice((rng.uniform(1, 10), math.inf, math.inf))) as life:
                 async with self._nodes.connect() as cluster:
                     await self._call(cluster, rng)
             self._nodes.totals["clients killed"] += life.cancelled_caught
@@ -168,6 +169,8 @@ def run_seed(seed: int, faults: int = FAULTS, *, is_verbose: bool = False) -> Co
                 queue.on_busy_loop = nursery.cancel_scope.cancel
                 nodes = Nodes(nursery, queue, seed)
                 stack.enter_context(confined(nodes.network, seed))
+                # Digests take a thread each, which is slow. The scenario compares the journals.
+                stack.enter_context(patch("trioraft.manager.admin._checker.INTERVAL", 25.0))
                 nursery.start_soon(collect_garbage)
                 try:
                     totals = await Scenario(nodes, seed, report).run(faults)

@@ -134,8 +134,9 @@ class Workload:
             steps = [
                 (name, rng.choice(("append", "append", "read")), self._key(rng)) for name in names
             ]
-        for _ in range(rng.choice((0, 0, 1, 2))):
-            steps.append(rng.choice((self._draw_command, self._draw_query))(rng, rng.choice(names)))
+        for _ in range(rng.choice((0, 1, 2, 3))):
+            draw = self._draw_command if rng.random() < 0.75 else self._draw_query
+            steps.append(draw(rng, rng.choice(names[:2])))
         if rng.random() < 0.1:
             steps.append((rng.choice(names), "fail", rng.choice(self.names)))
         rng.shuffle(steps)
