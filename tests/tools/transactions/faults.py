@@ -56,7 +56,9 @@ class Faults:
             await trio.sleep(self._rng.uniform(0, 3))
             node_id, group = await self._aim()
             if group is not None:
-                operation = self._rng.choice((self._move, self._move, self._transfer, self._snapshot))
+                operation = self._rng.choice(
+                    (self._move, self._move, self._transfer, self._snapshot)
+                )
                 self._report(f"{operation.__name__[1:]}: group {group.id} on node {node_id}")
                 await self._nodes.run_on(node_id, partial(self._try, operation, group))
 

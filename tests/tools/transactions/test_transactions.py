@@ -50,7 +50,7 @@ def participant_gives_up(patch: pytest.MonkeyPatch) -> None:
 
     def decide_in_time(self: Transactions, at: Any, source: int, key: int, commits: bool) -> None:
         lock = self.locked(key)
-        decide(self, at, source, key, commits and not (lock and at.time > lock.time + 3))
+        decide(self, at, source, key, commits and not (lock and at.time > lock.time + 1))
 
     patch.setattr(Transactions, "decide", decide_in_time)
 
@@ -83,6 +83,7 @@ def run_until_found() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "plant, names",
     [

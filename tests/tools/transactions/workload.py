@@ -83,7 +83,9 @@ class Workload:
         accounts = {name: caller.open(name, Account) for name in self.names}
         while not self.is_stopping:
             with trio.move_on_after(rng.uniform(0, impatience) if rng.random() < 0.2 else math.inf):
-                await self._call(caller, accounts, self._draw(rng))
+                await self._call(caller, accounts, plan := self._draw(rng))
+                if len(plan) > 1:  # a participant may not have learned the decision yet
+                    await self._call(caller, accounts, [self._draw_query(rng, rng.choice(plan)[0])])
             await trio.sleep(rng.uniform(0, pause))
 
     async def audit(self, caller: Any) -> Call:
@@ -119,14 +121,14 @@ class Workload:
     def _draw(self, rng: random.Random) -> list[Any]:
         """Return the steps of a call, each as an account, a method, and arguments without a tag."""
         kind = rng.random()
-        if kind < 0.3:
+        if kind < 0.15:
             return [self._draw_query(rng, rng.choice(self.names))]
-        if kind < 0.5:
+        if kind < 0.45:
             return [self._draw_command(rng, rng.choice(self.names))]
-        if kind < 0.56:
+        if kind < 0.52:
             return [(name, "audit") for name in rng.sample(self.names, len(self.names))]
         names = rng.sample(self.names, rng.choice((2, 2, 2, 3, 3, 4)))
-        if kind < 0.78:
+        if kind < 0.76:
             amount = rng.randint(1, 60)
             steps = [(names[0], "withdraw", amount * (len(names) - 1))]
             steps += [(name, "deposit", amount) for name in names[1:]]
