@@ -255,8 +255,10 @@ class Calls:
             topic: None wakes all queries.
             mark: a number that rises with each notification; see `LocalGroup.wait_here`.
         """
-        if self.parking is not None and not (self.exchange and self.exchange.transactions.is_trial):
-            self.parking.notify(index, topic, mark)
+        exchange = self.exchange
+        if self.parking is not None and not (exchange and exchange.transactions.is_trial):
+            # A call from the line has the index of an earlier entry, which is applied already.
+            self.parking.notify((exchange and exchange.applying) or index, topic, mark)
 
     @property
     def running(self) -> Running | None:
