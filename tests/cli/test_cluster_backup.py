@@ -33,8 +33,10 @@ async def inline(function: Callable[..., Any], *arguments: Any) -> Any:
 class Nodes:
     """A cluster with placement on one simulated disk."""
 
-    def __init__(self, cluster_id: str, ids: Iterable[int], disk: SimulatedDisk) -> None:
-        self.cluster_id, self.ids, self.disk = cluster_id, tuple(ids), disk
+    def __init__(
+        self, cluster_id: str, ids: Iterable[int], disk: SimulatedDisk, machine: Any = Counter
+    ) -> None:
+        self.cluster_id, self.ids, self.disk, self.machine = cluster_id, tuple(ids), disk, machine
         self.network = trioraft.MemoryNetwork(random.Random(0))
         self.managers: dict[int, trioraft.MultiRaftManager] = {}
         self.scopes: dict[int, trio.CancelScope] = {}
@@ -56,9 +58,9 @@ class Nodes:
                 storage=trioraft.WalStorage(config, self.disk.mount()),
                 transport=trioraft.MemoryTransport(self.network),
                 addresses={each: f"node-{each}:1" for each in self.ids},
-                placement=trioraft.PlacementConfig(objects=[Counter], directory=self.ids[:3]),
+                placement=trioraft.PlacementConfig(objects=[self.machine], directory=self.ids[:3]),
                 config=trioraft.MultiRaftConfig(heartbeat_interval=0.25, election_timeout=1.5),
-                machine_factory=lambda _: Counter(),
+                machine_factory=lambda _: self.machine(),
             ) as self.managers[node_id]:
                 task_status.started()
                 await trio.sleep_forever()
@@ -119,9 +121,12 @@ class Observed:
 
 @asynccontextmanager
 async def running(
-    ids: Iterable[int], disk: SimulatedDisk | None = None, cluster_id: str = "old"
+    ids: Iterable[int],
+    disk: SimulatedDisk | None = None,
+    cluster_id: str = "old",
+    machine: Any = Counter,
 ) -> AsyncIterator[Nodes]:
-    nodes = Nodes(cluster_id, ids, disk or SimulatedDisk(random.Random(0)))
+    nodes = Nodes(cluster_id, ids, disk or SimulatedDisk(random.Random(0)), machine)
     with trio.fail_after(600):
         async with trio.open_nursery() as nursery:
             for node_id in nodes.ids:
@@ -134,13 +139,15 @@ async def running(
 
 
 @asynccontextmanager
-async def restored(paths: list[Path], ids: Iterable[int], **more: Any) -> AsyncIterator[Nodes]:
+async def restored(
+    paths: list[Path], ids: Iterable[int], machine: Any = Counter, **more: Any
+) -> AsyncIterator[Nodes]:
     disk, contents = SimulatedDisk(random.Random(0)), await read_contents(paths, inline)
     targets = {node_id: f"/{node_id}" for node_id in ids}
     await make_cluster(
         contents, targets, cluster_id="new", disk=disk.mount(), run_sync=inline, **more
     )
-    async with running(targets, disk, "new") as nodes:
+    async with running(targets, disk, "new", machine) as nodes:
         yield nodes
 
 

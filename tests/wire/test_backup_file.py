@@ -140,7 +140,7 @@ def test_a_partly_written_group_can_be_restarted() -> None:
 
 def test_a_later_version_is_named() -> None:
     data = bytearray(backup())
-    data[8] = 4
+    data[8] = 5
     data[12:16] = crc32(data[:12]).to_bytes(4, "little")
     with pytest.raises(WireError, match="later version"):
         read(bytes(data))
@@ -150,7 +150,14 @@ def test_a_later_version_is_named() -> None:
 
 @pytest.mark.parametrize(
     ("gaps", "version"),
-    [(BackupGaps((7, 9)), 2), (BackupGaps((7,), (2,), (8,)), 3), (BackupGaps(deleted=(8,)), 3)],
+    [
+        (BackupGaps((7, 9)), 2),
+        (BackupGaps((7,), (2,), (8,)), 3),
+        (BackupGaps(deleted=(8,)), 3),
+        (BackupGaps(exchanging=(7,)), 4),
+        (BackupGaps((7,), (), (), (9,), (1, 2), True), 4),
+        (BackupGaps(is_cut=False), 4),
+    ],
 )
 def test_gaps_are_listed_just_before_the_end(gaps: BackupGaps, version: int) -> None:
     assert BackupWriter.prefix(gaps)[8] == version

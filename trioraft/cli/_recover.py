@@ -82,6 +82,11 @@ from ._parsing import (
 PROBE_TIMEOUT: Final = 3.0
 """How long to wait for a member to respond."""
 
+IN_DOUBT: Final = (
+    "If groups use messages or transactions, run `trioraft in-doubt` once the nodes are up, and"
+    " resolve what it lists with `trioraft settle`."
+)
+
 GROUPS_SHOWN: Final = 50
 
 
@@ -442,7 +447,7 @@ def next_steps(plan: Plan) -> list[str]:
         which = "numbered group" if len(numbered) < len(plan.groups) else "group"
         voters = ",".join(map(str, sorted([me, *others])))
         steps.append(f"Add them to each {which}: trioraft change-members GROUP --voters {voters}")
-    return steps
+    return [*steps, IN_DOUBT]
 
 
 def _document(plan: Plan, recovered: Mapping[GroupId, GroupKey], steps: Sequence[str]) -> Any:

@@ -15,6 +15,7 @@ the snapshot, and a group end marker. A group may have no snapshot or no entries
 - An interrupted backup can resume after its last complete part (`BackupReader.continued`).
 - What the backup lacks (`BackupGaps`) is listed just before the final marker. A file has the lowest
   format version that can express its gaps, so older releases reject only what they would misread.
+- A copy of a group with an exchange replaces any earlier copy of that group in the file.
 - Files are untrusted: lengths are checked before anything is allocated.
 """
 
@@ -41,6 +42,7 @@ BACKUP_VERSION: Final = 1
 """The format version of a backup without gaps."""
 _VERSION_MISSING: Final = 2
 _VERSION_GAPS: Final = 3
+_VERSION_CUT: Final = 4
 
 CLASS_BYTES_MAX: Final = 255
 """The maximum length of a state machine's class name, in UTF-8 bytes."""
@@ -99,6 +101,8 @@ class GroupCopy:
     """The replica's current term, which is at least that of `last`."""
     class_name: str = ""
     """The state machine's class name, for a named group."""
+    has_exchange: bool = False
+    """Whether the group uses timers, messages or transactions across groups."""
 
 
 @attrs.frozen
@@ -120,10 +124,18 @@ class BackupGaps:
     """The groups that were deleted during the backup. They are not part of it, even if the file has
     a copy, or if its group directory lists them.
     """
+    created: tuple[GroupId, ...] = ()
+    """The groups that its group directory lists, but that were created too late to be in it."""
+    exchanging: tuple[GroupId, ...] = ()
+    """The groups whose copies have an exchange."""
+    is_cut: bool | None = None
+    """Whether those copies are a consistent cut. None if the backup did not try to make one."""
 
     @property
     def version(self) -> int:
         """The lowest format version that can express these gaps."""
+        if self.created or self.exchanging or self.is_cut is not None:
+            return _VERSION_CUT
         if self.unreachable or self.deleted:
             return _VERSION_GAPS
         return _VERSION_MISSING if self.missing else BACKUP_VERSION
@@ -229,8 +241,10 @@ class BackupWriter:
 
     def begin_group(self, copy: GroupCopy) -> bytes:
         numbers = [*copy.key, *copy.snapshot, copy.snapshot_bytes]
-        name = [copy.class_name] if copy.class_name else []
-        body = _body(_Kind.GROUP, [*numbers, *copy.last, copy.commit, copy.term, *name])
+        more: list[Any] = [copy.class_name] if copy.class_name else []
+        if copy.has_exchange:
+            more = [copy.class_name, True]
+        body = _body(_Kind.GROUP, [*numbers, *copy.last, copy.commit, copy.term, *more])
         self._progress.begin(copy, body)
         return encode_frame([body])
 
@@ -259,8 +273,9 @@ class BackupWriter:
         if progress.copy is not None:
             raise InvariantError("a backup ends inside a group")
         listed = b""
-        if gaps.version == _VERSION_GAPS:
-            listed = _body(_Kind.GAPS, [gaps.missing, gaps.unreachable, gaps.deleted])
+        if gaps.version >= _VERSION_GAPS:
+            cut = [gaps.created, gaps.exchanging, gaps.is_cut] * (gaps.version >= _VERSION_CUT)
+            listed = _body(_Kind.GAPS, [gaps.missing, gaps.unreachable, gaps.deleted, *cut])
         elif gaps.missing:
             listed = _body(_Kind.MISSING, list(gaps.missing))
         return (listed and encode_frame([listed])) + encode_frame([progress.last_part(listed)])
@@ -368,7 +383,7 @@ class BackupReader:
             progress.whole.update(body)
             return self.head
         if kind == _Kind.GROUP:
-            copy = _open_copy(_fields(body, 9, 10))
+            copy = _open_copy(_fields(body, 9, 11))
             progress.begin(copy, body)
             self.group_start = self.offset
             return copy
@@ -397,10 +412,10 @@ def _check_prefix(prefix: bytes) -> None:
         raise WireError("not a trioraft backup")
     if checksum != crc32(prefix[:_PREFIX_CHECKED]):
         raise WireError("the file prefix does not match its checksum")
-    if not BACKUP_VERSION <= version <= _VERSION_GAPS:
+    if not BACKUP_VERSION <= version <= _VERSION_CUT:
         raise WireError(
             f"written by a later version of trioraft: format version {version}; this one reads"
-            f" up to version {_VERSION_GAPS}"
+            f" up to version {_VERSION_CUT}"
         )
 
 
@@ -414,14 +429,19 @@ def _fields(body: bytes, count: int, known: int = 0) -> list[Any]:
 
 def _open_gaps(body: bytes) -> BackupGaps:
     if body[0] == _Kind.MISSING:
-        lists = [_fields(body, 1, len(body)), [], []]
+        lists: Any = [_fields(body, 1, len(body)), [], []]
     else:
         lists = decode_strict(body[1:], depth_max=2)
         if type(lists) is not list or [type(each) for each in lists[:3]] != [list] * 3:
             raise WireError("the list of gaps is not an array of 3 arrays")
-    return BackupGaps(
-        *(tuple(checked_number(each, "each id of a gap") for each in ids) for ids in lists[:3])
+    cut = lists[3:6] if len(lists) >= 6 else [[], [], None]
+    if [*map(type, cut)] not in ([list, list, bool], [list, list, type(None)]):
+        raise WireError("the description of the cut is not 2 arrays and a flag")
+    missing, unreachable, deleted, created, exchanging = (
+        tuple(checked_number(each, "each id of a gap") for each in ids)
+        for ids in (*lists[:3], *cut[:2])
     )
+    return BackupGaps(missing, unreachable, deleted, created, exchanging, cut[2])
 
 
 def _open_head(fields: list[Any]) -> BackupHead:
@@ -439,6 +459,7 @@ def _open_head(fields: list[Any]) -> BackupHead:
 
 
 def _open_copy(fields: list[Any]) -> GroupCopy:
+    has_exchange = len(fields) > 10 and fields.pop() is True
     class_name = fields.pop() if len(fields) > 9 else ""
     if type(class_name) is not str or len(class_name.encode()) > CLASS_BYTES_MAX:
         raise WireError("a group has an invalid class name")
@@ -448,4 +469,4 @@ def _open_copy(fields: list[Any]) -> GroupCopy:
     if not 1 <= incarnation <= INCARNATION_MAX or (snapshot == NOTHING) != (size == 0):
         raise WireError("a group has an invalid description")
     key = GroupKey(group_id, incarnation)
-    return GroupCopy(key, snapshot, size, last, commit, now, class_name)
+    return GroupCopy(key, snapshot, size, last, commit, now, class_name, has_exchange)

@@ -3,6 +3,7 @@
 - `_commands`: the arguments and the output.
 - `_back_up`: decides which groups a backup needs. `_survey` finds them on the nodes, `_copier`
   copies them, and `_part_file` writes the file.
+- `_cut`: copies the groups that exchange messages as a consistent cut.
 - `_contents`: verifies files, and determines what they contain and lack together.
 - `_restore`: creates the directories of a new cluster.
 """

@@ -9,6 +9,8 @@ copies the groups that the file still lacks from any of their replicas.
 - **Numbered groups** are those that any node lists. There are at least two rounds, because a group
   may move between the responses of two nodes. A node that never responds may hold a group that no
   other node knows, so it makes the backup incomplete.
+
+Groups with an exchange are copied after the rounds, as a consistent cut (`_cut`).
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from typing import Final
 import attrs
 import trio
 
-from ..._errors import ConfigError, GroupNotFoundError, RaftError, TransportError
+from ..._errors import ConfigError, GroupNotFoundError, RaftError
 from ..._types import GroupId, NodeId
 from ...client import PLACED_IDS, Connection
 from ...manager import DIRECTORY
@@ -30,6 +32,7 @@ from ...wire import BackupGaps, GroupCopy
 from .._names import ids_of
 from .._output import nodes
 from ._copier import Copier, FetchedDirectory
+from ._cut import Cut, CutError
 from ._part_file import PartFile, RunSync
 from ._survey import Dial, Survey, open_tasks
 
@@ -52,10 +55,19 @@ class Outcome:
     missing: dict[GroupId, RaftError]
     unreachable: dict[NodeId, RaftError]
     deleted: list[GroupId]
+    is_cut: bool | None = None
+    """Whether the groups with an exchange are a consistent cut. None if there are none, or if this
+    kind of backup makes no cut.
+    """
+    cut_error: RaftError | None = None
+
+    @property
+    def exchanging(self) -> list[GroupId]:
+        return [copy.key.group_id for copy in self.copies if copy.has_exchange]
 
     @property
     def is_complete(self) -> bool:
-        return not (self.missing or self.unreachable)
+        return not (self.missing or self.unreachable or self.cut_error)
 
 
 async def back_up(
@@ -94,9 +106,20 @@ async def back_up(
             copier = Copier(survey, file, stale=stale, scope=scope)
             run = _Run(survey, copier, chosen, stale, dial is None)
             await run.copy_all(patience)
+            if copier.defers:
+                await run.copy_cut(patience)
             outcome = await run.conclude()
-            lists = outcome.missing, outcome.unreachable, outcome.deleted
-            await file.finish(BackupGaps(*(tuple(sorted(each)) for each in lists)))
+            gaps = BackupGaps(
+                missing=tuple(sorted(outcome.missing)),
+                unreachable=tuple(sorted(outcome.unreachable)),
+                deleted=tuple(outcome.deleted),
+                created=tuple(sorted(run.created - {*outcome.deleted})),
+                exchanging=tuple(
+                    sorted({c.key.group_id for c in file.copies.values() if c.has_exchange})
+                ),
+                is_cut=outcome.is_cut,
+            )
+            await file.finish(gaps)
         finally:
             file.close()
         connections.cancel_scope.cancel()
@@ -166,6 +189,10 @@ class _Run:
         self._absent = set[GroupId]()
         """The groups that no node listed in the previous round."""
         self._names: dict[GroupId, str] = {}
+        self.created = set[GroupId]()
+        """The named groups that were created after the rounds, and that the cut does not need."""
+        self._is_cut: bool | None = None
+        self._cut_error: RaftError | None = None
 
     async def copy_all(self, patience: float) -> None:
         survey, copier = self._survey, self._copier
@@ -177,22 +204,71 @@ class _Run:
             self._names |= _names(survey)
             if DIRECTORY in self._found:
                 await self._read_directory(is_open=is_open)
-            pending = {each for each in self._lacking() if not copier.is_hopeless(each)}
+            if copier.defers:
+                copier.deferred |= survey.exchanging() & self._wanted()
+            lacking = self._lacking() - copier.deferred
+            pending = {each for each in lacking if not copier.is_hopeless(each)}
             if not pending and (number > 1 or self._chosen):
                 return
             if number > _OPEN_ROUNDS and trio.current_time() >= deadline:
                 return
-            before = len(copier.copies)
+            before = len(copier.copies) + len(copier.deferred)
             # A copy must not be older than the end of a creation that the directory records.
             early = self._unbegun() if number < _OPEN_ROUNDS else set()
             await copier.copy(pending - early - {DIRECTORY})
-            if len(copier.copies) > before:
+            if len(copier.copies) + len(copier.deferred) > before:
                 deadline = trio.current_time() + patience
             elif pending and trio.current_time() < deadline:
                 await trio.sleep(_PAUSE)
             elif pending and not early and number > 1:
                 return
             await _refresh(survey)
+
+    async def copy_cut(self, patience: float) -> None:
+        """Copy the groups with an exchange. If no cut succeeds, copy them one by one."""
+        copier = self._copier
+        resumed = {each for each, copy in copier.copies.items() if copy.has_exchange}
+        members = (copier.deferred | resumed) - self._deleted
+        if not members:
+            return
+        cut = Cut(self._survey, copier, members, self._lacking() - members, self._find_gone)
+        try:
+            await cut.make(patience)
+        except CutError as error:
+            self._cut_error, copier.defers = error, False
+            await copier.discard(cut.members)
+            await _refresh(self._survey)
+            await copier.copy(cut.members)
+        self._is_cut = self._cut_error is None
+        self.created -= cut.members
+        self._found |= cut.members - self._wanted()
+
+    async def _find_gone(self, group_ids: set[GroupId]) -> set[GroupId]:
+        """Return which of these groups no longer exist. The directory then lists the named ones
+        among the others.
+
+        Raises:
+            CutError: the directory is needed, and unavailable.
+        """
+        survey, copier = self._survey, self._copier
+        known, before = self._wanted() | copier.copies.keys() | copier.deferred, {*survey.replicas}
+        await _refresh(survey)
+        absent = group_ids - before - survey.replicas.keys()
+        if survey.failures:  # a node that was never listed makes the backup incomplete anyway
+            absent = absent - known if survey.listed.isdisjoint(survey.failures) else set()
+        gone = absent
+        if self._directory is not None and not self._is_doubtful():
+            named = {each for each in group_ids - self._found if each in PLACED_IDS}
+            if (newest := await copier.fetch_directory(stale=False)) is not None:
+                self._directory, listed = newest, newest.state.groups
+                self._names |= {group.id: group.name for group in listed.values()}
+                self.created = listed.keys() - known - self._deleted
+            unlisted = named - self._directory.state.groups.keys()
+            if newest is None and unlisted - absent:
+                raise CutError(f"the group directory is unavailable: {copier.reason(DIRECTORY)}")
+            gone = (absent - named) | unlisted
+        self._deleted |= gone & known
+        return gone
 
     def _note_replicas(self, *, is_open: bool) -> None:
         """Take new and removed groups from the latest survey."""
@@ -241,7 +317,7 @@ class _Run:
             return self._found - self._deleted
         listed = self._directory.state.groups.keys() if self._directory else set()
         seen = self._seen if self._is_doubtful() else set()
-        return (self._found | listed | seen) - self._deleted
+        return (self._found | listed | seen) - self._deleted - self.created
 
     def _lacking(self) -> set[GroupId]:
         has_directory = set() if self._is_doubtful() else {DIRECTORY}
@@ -250,7 +326,7 @@ class _Run:
     async def conclude(self) -> Outcome:
         """Write the directory, and determine what the backup lacks."""
         survey, copier, directory = self._survey, self._copier, self._directory
-        missing = {group_id: self._reason(group_id) for group_id in sorted(self._lacking())}
+        missing = {group_id: copier.reason(group_id) for group_id in sorted(self._lacking())}
         if directory is not None:
             await copier.store_directory(directory)
             if not self._chosen and not self._is_doubtful():
@@ -271,8 +347,7 @@ class _Run:
             if node_id not in survey.listed and not self._chosen
         }
         copies = [copy for each, copy in sorted(copier.copies.items()) if each not in self._deleted]
-        return Outcome(copies, self._names, missing, unreachable, sorted(self._deleted))
-
-    def _reason(self, group_id: GroupId) -> RaftError:
-        error = self._copier.errors.get(group_id)
-        return error or TransportError("away", None, "no reachable node has a replica of it")
+        deleted = sorted(self._deleted)
+        return Outcome(
+            copies, self._names, missing, unreachable, deleted, self._is_cut, self._cut_error
+        )

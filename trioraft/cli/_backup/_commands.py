@@ -31,11 +31,11 @@ from .._output import (
     size,
 )
 from .._parsing import INSECURE_HELP, Commands, add_command, connection_options, group_filter
-from .._recover import directories_of
+from .._recover import IN_DOUBT, directories_of
 from .._s3 import local_sources, local_target
 from ._back_up import TIMEOUT, back_up
 from ._contents import BackupFile, Contents, read_contents
-from ._restore import labels, lacks, make_cluster
+from ._restore import gaps_of, labels, lacks, make_cluster, name_groups
 
 
 async def back_up_groups(options: Namespace) -> int:
@@ -71,15 +71,22 @@ async def back_up_groups(options: Namespace) -> int:
     for node_id, error in outcome.unreachable.items():
         text = f"node {node_id} is unreachable, and may hold groups that the backup lacks"
         print_error(f"{text}: {error}. Start it or, if it is gone for good, run forget-node")
+    if outcome.cut_error is not None:
+        print_error(f"cannot take a consistent cut: {outcome.cut_error}. Run the backup again")
+    outside_cut = [] if outcome.is_cut else outcome.exchanging
     lines = [
         *(_line(copy, names) for copy in outcome.copies),
         *_deleted(outcome.deleted, names),
         f"{options.file}: {counted(len(outcome.copies), 'group')}, {size(total)}",
+        *_no_cut(outside_cut, names),
     ]
+    if outside_cut and outcome.is_cut is None:
+        lines.append("For a consistent cut, back up without --group, --local and --stale.")
     if not outcome.is_complete:
-        lines.append(
-            f"INCOMPLETE: it lacks {lacks([*outcome.missing], outcome.unreachable, names)}"
+        gaps = lacks(
+            [*outcome.missing], outcome.unreachable, names, outside_cut if outcome.cut_error else ()
         )
+        lines.append(f"INCOMPLETE: it lacks {gaps}")
     document = {
         "file": options.file,
         "bytes": total,
@@ -93,6 +100,7 @@ async def back_up_groups(options: Namespace) -> int:
             {"node": node_id, "error": str(error)} for node_id, error in outcome.unreachable.items()
         ],
         "deleted": outcome.deleted,
+        "outside_cut": outside_cut,
     }
     return finish(options, document, lines, EXIT_OK if outcome.is_complete else EXIT_PROBLEM)
 
@@ -103,15 +111,16 @@ async def verify_files(options: Namespace) -> int:
             contents = await read_contents(paths)
     except StorageError as error:  # `main` would take it for the error of a node
         raise CommandError(str(error), EXIT_UNUSABLE, error) from error
-    names = contents.names
+    names, outside_cut = contents.names, contents.outside_cut(contents.sources)
     lines = [
         *(_line(copy, names) for copy in contents.copies),
         *_deleted(contents.deleted, names),
         *map(_summary, options.verify, contents.files),
         *_unnamed(contents),
+        *_no_cut(outside_cut, names),
     ]
     if not contents.is_complete:
-        lines.append(f"INCOMPLETE: it lacks {lacks(contents.missing, contents.unreachable, names)}")
+        lines.append(f"INCOMPLETE: it lacks {gaps_of(contents)}")
     elif contents.is_cluster_wide:
         lines.append("All checksums match, and no group is missing.")
     else:
@@ -131,6 +140,7 @@ async def verify_files(options: Namespace) -> int:
         "missing": [{"group": each, "name": names.get(each)} for each in contents.missing],
         "unreachable": [{"node": node_id} for node_id in contents.unreachable],
         "deleted": contents.deleted,
+        "outside_cut": outside_cut,
     }
     return finish(options, document, lines, EXIT_OK if contents.is_complete else EXIT_PROBLEM)
 
@@ -153,7 +163,9 @@ async def restore(options: Namespace) -> int:
     cluster_id, names = restored.cluster_id, contents.names
     lines = [*map(_summary, files, contents.files), *_unnamed(contents)]
     if not contents.is_complete and not options.group:
-        lines.append(f"Restored without {lacks(contents.missing, contents.unreachable, names)}.")
+        lines.append(f"Restored without {gaps_of(contents)}.")
+    if outside_cut := contents.outside_cut(restored.members):
+        lines += [*_no_cut(outside_cut, names), IN_DOUBT]
     lines += [
         f"group {group_id}: open it with add_group on {nodes(members)}"
         for group_id, members in restored.members.items()
@@ -176,6 +188,7 @@ async def restore(options: Namespace) -> int:
         "token_floor": restored.floor,
         "missing": contents.missing,
         "unreachable": contents.unreachable,
+        "outside_cut": outside_cut,
         "old_cluster_id": contents.cluster_id,
         "cluster_id": cluster_id,
         "directories": targets,
@@ -214,6 +227,14 @@ def _row(copy: GroupCopy, names: Mapping[GroupId, str]) -> dict[str, Any]:
 
 def _deleted(group_ids: list[GroupId], names: Mapping[GroupId, str]) -> list[str]:
     return [f"Deleted during the backup: {labels(group_ids, names)}"] if group_ids else []
+
+
+def _no_cut(group_ids: list[GroupId], names: Mapping[GroupId, str]) -> list[str]:
+    text = (
+        f"Not a consistent cut: the messages and transactions of {name_groups(group_ids, names)}"
+        " may not match those of other groups."
+    )
+    return [text] if group_ids else []
 
 
 def _unnamed(contents: Contents) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import aclosing, asynccontextmanager
 from typing import Any, Final
 
@@ -85,7 +85,8 @@ class Contents:
         for group_id in deleted:
             self.sources.pop(group_id, None)
         sound = {each for file in files for each in file.copies.keys() - {*file.gaps.missing}}
-        needed = {each for file in files for each in file.gaps.missing} | listed.keys()
+        late = self.sources[DIRECTORY].gaps.created if self.directory else ()
+        needed = {each for file in files for each in file.gaps.missing} | (listed.keys() - {*late})
         self.missing: Final[list[GroupId]] = sorted(needed - sound - deleted)
         # NB: a resumed backup has the header of its first run, whose scope may be narrower.
         wide = [file for file in files if file.head.scope == "cluster" or file.gaps.unreachable]
@@ -96,10 +97,27 @@ class Contents:
         )
         self.is_cluster_wide: Final = bool(silent)
         """If false, nothing records which numbered groups the cluster had."""
+        self.inconsistent: Final = [
+            group_id
+            for group_id, file in self.sources.items()
+            if file.gaps.is_cut is False and file.copies[group_id].has_exchange
+        ]
+        """The groups whose backup has failed to make a consistent cut."""
 
     @property
     def is_complete(self) -> bool:
-        return not (self.missing or self.unreachable)
+        return not (self.missing or self.unreachable or self.inconsistent)
+
+    def outside_cut(self, group_ids: Collection[GroupId]) -> list[GroupId]:
+        """Return those of the groups that have an exchange, unless they are one whole cut."""
+        files = {each: self.sources[each] for each in sorted(group_ids)}
+        found = [each for each, file in files.items() if file.copies[each].has_exchange]
+        if found and not (self.missing or self.unreachable):
+            file = files[found[0]]
+            whole = sorted({*file.gaps.exchanging} - {*file.gaps.deleted})
+            if file.gaps.is_cut and found == whole and all(files[each] is file for each in found):
+                return []
+        return found
 
     @property
     def copies(self) -> list[GroupCopy]:
@@ -193,9 +211,12 @@ async def _read_file(path: str, run_sync: RunSync) -> BackupFile:
         raise StorageError("unreadable", path, error.strerror or str(error)) from None
     if not isinstance(head, BackupHead):
         raise StorageError("backup", path, "it has no backup header")
-    copies = {copy.key.group_id: copy for copy in found}
-    if len(copies) < len(found):
-        raise StorageError("backup", path, "it has two copies of one group: the backup is not used")
+    copies: dict[GroupId, GroupCopy] = {}
+    for copy in found:
+        if copy.key.group_id in copies and not copy.has_exchange:
+            text = "it has two copies of one group: the backup is not used"
+            raise StorageError("backup", path, text)
+        copies[copy.key.group_id] = copy
     try:
         directory = None if rest.directory is None else DirectoryCopy(*rest.directory)
     except (SnapshotBytesError, RaftError) as error:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from typing import Any, Final
 
 import attrs
@@ -21,6 +21,7 @@ from ..._errors import (
     TransportError,
 )
 from ..._types import EntryId, GroupId, GroupKey, NodeId
+from ...client import Connection
 from ...manager import DIRECTORY, DirectoryCopy
 from ...wire import BackupHead, GroupCopy, SnapshotBytesError, decode_value
 from .._output import progress, size
@@ -66,6 +67,16 @@ class FetchedDirectory:
     is_stale: bool
 
 
+@attrs.frozen
+class Pin:
+    """A snapshot that a node keeps for a backup."""
+
+    node_id: NodeId
+    snapshot: list[int]
+    """Its index and term."""
+    backup: int
+
+
 class _FatalError(Exception):
     """Carries an error that no other replica can help with, such as one of the local file."""
 
@@ -82,7 +93,10 @@ class Copier:
         self._writing = trio.Lock()
         self._unable = defaultdict[GroupId, set[NodeId]](set)
         """The replicas that failed in a way that a retry would not change."""
-        self.copies = {copy.key.group_id: copy for copy in file.copies}
+        self.copies = {copy.key.group_id: copy for copy in file.copies.values()}
+        self.defers = scope == "cluster" and not stale
+        """Whether groups with an exchange are left to a consistent cut."""
+        self.deferred = set[GroupId]()
         self.errors: dict[GroupId, RaftError] = {}
         """The most telling error of each group that has failed."""
 
@@ -117,7 +131,47 @@ class Copier:
                 with trio.move_on_after(_STAGGER):
                     await done.wait()
 
+    async def discard(self, group_ids: Collection[GroupId]) -> None:
+        """Forget the copies of groups that will be copied again."""
+        self.deferred.update(group_ids)
+        for group_id in group_ids:
+            self.copies.pop(group_id, None)
+        await self._file.drop_last(group_ids)
+
+    async def copy_pinned(self, group_id: GroupId, pin: Pin) -> bool:
+        """Copy a pinned snapshot, and return whether that has succeeded."""
+
+        async def request(connection: Connection) -> None:
+            await self._request(
+                connection, group_id, (False, pin.snapshot, 0, pin.backup), self._write
+            )
+
+        return await self._try(group_id, [pin.node_id], request)
+
+    async def ask(self, group_id: GroupId, method: str, *more: Any) -> tuple[NodeId, Any] | None:
+        """Call a method on a replica. Return its node and the result, or None if all fail."""
+        found: tuple[NodeId, Any] | None = None
+
+        async def request(connection: Connection) -> None:
+            nonlocal found
+            found = connection.node_id, await connection.call(method, group_id, *more)
+
+        await self._try(group_id, self._survey.sources(group_id), request)
+        return found
+
+    def reason(self, group_id: GroupId) -> RaftError:
+        """Return why a group has failed."""
+        error = self.errors.get(group_id)
+        return error or TransportError("away", None, "no reachable node has a replica of it")
+
     async def _store(self, offer: _Offer) -> None:
+        if self.defers and offer.copy.has_exchange:
+            self.deferred.add(offer.copy.key.group_id)
+            await trio.lowlevel.checkpoint()
+        else:
+            await self._write(offer)
+
+    async def _write(self, offer: _Offer) -> None:
         file, copy = self._file, offer.copy
         async with self._writing:
             if offer.offset and (file.begun, file.begun_bytes) != (copy, offer.offset):
@@ -175,17 +229,33 @@ class Copier:
             rows = self._survey.replicas.get(group_id, {})
             sources.sort(key=lambda node_id: -rows.get(node_id, {}).get("applied_index", 0))
         begun = self._file.begun if resumes else None
+
+        async def request(connection: Connection) -> None:
+            nonlocal begun
+            known = None if begun is None else [begun.snapshot.index, begun.snapshot.term]
+            have, begun = 0 if begun is None else self._file.begun_bytes, None
+            await self._request(connection, group_id, (stale, known, have), take)
+
+        await self._try(group_id, sources, request)
+
+    async def _try(
+        self,
+        group_id: GroupId,
+        sources: list[NodeId],
+        request: Callable[[Connection], Awaitable[None]],
+    ) -> bool:
+        """Send a request to one node after the other, and return whether one has served it."""
         for node_id in sources:
-            if node_id in self._unable[group_id]:
+            connection = self._survey.connections.get(node_id)
+            if connection is None or node_id in self._unable[group_id]:
                 continue
             try:
-                await self._request(node_id, group_id, stale, begun, take)
+                await request(connection)
             except _FatalError as fatal:
                 raise fatal.error from fatal.error.__cause__
             except NotAllowedError:
                 raise
             except RaftError as error:
-                begun = None
                 is_transient = isinstance(error, _TRANSIENT) or (
                     isinstance(error, StorageError) and error.kind == "missing"
                 )
@@ -194,27 +264,29 @@ class Copier:
                 if not is_transient or group_id not in self.errors:
                     self.errors[group_id] = error
             else:
-                return
+                return True
+        return False
 
     async def _request(
         self,
-        node_id: NodeId,
+        connection: Connection,
         group_id: GroupId,
-        stale: bool,
-        begun: GroupCopy | None,
+        arguments: tuple[Any, ...],
         take: Callable[[_Offer], Awaitable[None]],
     ) -> None:
-        known = None if begun is None else [begun.snapshot.index, begun.snapshot.term]
-        have = 0 if begun is None else self._file.begun_bytes
-        connection = self._survey.connections[node_id]
-        async with connection.stream("backup", group_id, stale, known, have) as pieces:
+        async with connection.stream("backup", group_id, *arguments) as pieces:
             with trio.move_on_after(_SNAPSHOT_SECONDS) as waiting:
                 head: dict[str, Any] = decode_value(await anext(pieces))
             if waiting.cancelled_caught:
-                raise RaftError(f"node {node_id} took no snapshot within {_SNAPSHOT_SECONDS:g} s")
+                raise RaftError(
+                    f"node {connection.node_id} took no snapshot within {_SNAPSHOT_SECONDS:g} s"
+                )
             index, term = head["snapshot"]
             at, key = EntryId(term, index), GroupKey(group_id, head["incarnation"])
-            copy = GroupCopy(key, at, head["size"], at, index, term, head.get("class", ""))
+            # Whatever replaces an earlier copy must have the flag.
+            has_exchange = head.get("has_exchange", False) or group_id in self.deferred
+            name = head.get("class", "")
+            copy = GroupCopy(key, at, head["size"], at, index, term, name, has_exchange)
             source = BackupHead(
                 head["cluster"], self._survey.first.node_id, head["time"], self._scope
             )

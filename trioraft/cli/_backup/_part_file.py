@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -16,6 +16,7 @@ import attrs
 
 from ..._errors import StorageError, WireError
 from ..._platform import require_posix_files
+from ..._types import GroupId
 from ...core import Configuration
 from ...manager import DIRECTORY
 from ...wire import (
@@ -68,8 +69,8 @@ class PartFile:
     run_sync: RunSync
     reader: BackupReader
     writer: BackupWriter
-    copies: list[GroupCopy]
-    """The complete copies that an interrupted run left."""
+    copies: dict[int, GroupCopy]
+    """The complete copies by file offset, including those that an interrupted run left."""
     begun: GroupCopy | None
     """The group whose copy is incomplete."""
     begun_at: int
@@ -139,7 +140,22 @@ class PartFile:
 
     async def end_group(self) -> None:
         await self._write(self.writer.end_group())
-        self.begun = None
+        if self.begun is not None:
+            self.copies[self.begun_at], self.begun = self.begun, None
+
+    async def drop_last(self, group_ids: Collection[GroupId]) -> None:
+        """Free the space of outdated copies of these groups, as far as they end the file."""
+        start = None
+        for offset, copy in reversed(self.copies.items()):
+            if copy.key.group_id not in group_ids:
+                break
+            start = offset
+        if start is not None:
+            await self.run_sync(self.file.truncate, start)
+            await self.run_sync(self.file.seek, 0)
+            found = await self.run_sync(_read_usable, self.file, self.path)
+            self.reader, self.copies, self.check = found
+            self.writer, self.begun = self.reader.continued(), None
 
     async def _drop_group(self) -> None:
         if self.begun is not None:
@@ -182,17 +198,19 @@ class PartFile:
         self.file.close()
 
 
-def _read_usable(file: Any, path: Path) -> tuple[BackupReader, list[GroupCopy], _SnapshotCheck]:
+def _read_usable(
+    file: Any, path: Path
+) -> tuple[BackupReader, dict[int, GroupCopy], _SnapshotCheck]:
     """Read a partial file up to its first torn part, or up to the group directory.
 
     The directory decides which named groups a backup needs, so each run copies it anew.
     """
-    reader, copies, check = BackupReader(), list[GroupCopy](), _SnapshotCheck(None)
+    reader, copies, check = BackupReader(), dict[int, GroupCopy](), _SnapshotCheck(None)
     try:
         while data := file.read(PIECE_BYTES):
             for part in reader.feed(data):
                 if isinstance(part, GroupCopied):
-                    copies.append(part.copy)
+                    copies[reader.group_start] = part.copy
                 elif isinstance(part, GroupCopy) and part.key.group_id == DIRECTORY:
                     reader.drop_group()
                     return reader, copies, check

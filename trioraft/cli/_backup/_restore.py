@@ -63,6 +63,11 @@ def labels(group_ids: Sequence[GroupId], names: Mapping[GroupId, str]) -> str:
     return listed(shown + [f"{len(group_ids) - _SHOWN:,} more"] * (len(group_ids) > _SHOWN))
 
 
+def name_groups(group_ids: Sequence[GroupId], names: Mapping[GroupId, str]) -> str:
+    """Format groups as ``groups 7 and 'users'``."""
+    return f"group{'s' * (len(group_ids) > 1)} {labels(group_ids, names)}"
+
+
 async def make_cluster(
     contents: Contents,
     targets: Mapping[NodeId, str],
@@ -130,10 +135,15 @@ async def make_cluster(
 
         async def take(file: BackupFile, copy: GroupCopy, parts: AsyncIterator[BackupPart]) -> None:
             group_id = copy.key.group_id
-            if group_id in mine and group_id != DIRECTORY and contents.sources[group_id] is file:
+            is_wanted = group_id in mine and group_id != DIRECTORY
+            if is_wanted and contents.sources[group_id] is file and file.copies[group_id] == copy:
+                mine.remove(group_id)  # a copy may be followed by an equal one
                 await create(storage, me, copy, parts)
 
         async with at_work(storage, me, new_id):
+            # Pending timers, messages and transactions must continue without a call.
+            if resumed := mine & {c.key.group_id for c in contents.copies if c.has_exchange}:
+                await storage.write_resume_markers(dict.fromkeys(sorted(resumed), True))
             for file in contents.files:
                 async with open_parts(file.path, run_sync) as parts:
                     await take_groups(parts, partial(take, file))
@@ -167,13 +177,22 @@ async def _parts_of(copy: GroupCopy, snapshot: bytes) -> AsyncGenerator[BackupPa
 
 
 def lacks(
-    missing: Sequence[GroupId], unreachable: Collection[NodeId], names: Mapping[GroupId, str]
+    missing: Sequence[GroupId],
+    unreachable: Collection[NodeId],
+    names: Mapping[GroupId, str],
+    inconsistent: Sequence[GroupId] = (),
 ) -> str:
     """Describe what an incomplete backup lacks."""
-    parts = [f"group{'s' * (len(missing) > 1)} {labels(missing, names)}"] if missing else []
+    parts = [name_groups(missing, names)] if missing else []
     if unreachable:
         parts.append(f"any groups that only {nodes(unreachable)} held")
+    if inconsistent:
+        parts.append(f"a consistent cut of {name_groups(inconsistent, names)}")
     return ", and ".join(parts)
+
+
+def gaps_of(contents: Contents) -> str:
+    return lacks(contents.missing, contents.unreachable, contents.names, contents.inconsistent)
 
 
 def _choose(
@@ -183,7 +202,7 @@ def _choose(
     known = list(contents.sources)
     if not groups:
         if not contents.is_complete and not incomplete:
-            gaps = lacks(contents.missing, contents.unreachable, contents.names)
+            gaps = gaps_of(contents)
             raise RefusedError(
                 f"the backup is incomplete: it lacks {gaps}. Add backups that have them,"
                 " or restore without them: pass --incomplete, or name each group with --group"

@@ -44,7 +44,7 @@ class _Relayed:
     """Stands in for a connection, and calls a node through another."""
 
     def __init__(self, via: Connection, node_id: NodeId) -> None:
-        self._via = via
+        self._via, self.node_id = via, node_id
         self.call = partial(via.call, "relay", node_id)
         self.stream = partial(via.stream, "relay", node_id)
 
@@ -149,6 +149,14 @@ class Survey:
                 node_id,
             ),
         )
+
+    def exchanging(self) -> set[GroupId]:
+        """Return the groups with an open replica that has an exchange."""
+        return {
+            group_id
+            for group_id, rows in self.replicas.items()
+            if any(row.get("has_exchange") for row in rows.values())
+        }
 
     def separate_groups(self, group_id: GroupId) -> list[NodeId]:
         """Return the leaders if an id belongs to several groups that share no voter."""

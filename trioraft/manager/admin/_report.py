@@ -31,6 +31,7 @@ from ...replicated import Replicated
 from .._certificates import warning_period
 from .._parts import NodeParts, parts_of
 from .._peers import PeerStatus
+from ._backup import has_exchange
 from ._cluster_problems import (
     Problem,
     describe_loss,
@@ -257,6 +258,8 @@ def _row(parts: NodeParts, group_id: GroupId, name: str | None) -> Report:
         }
         if (pending := status.pending) is not None:
             row |= {"timers": pending["timers"], "messages": pending["messages"]}
+        if has_exchange(group.machine):
+            row["has_exchange"] = True
     row["trouble"] = _trouble(parts, group_id, group)
     return row
 

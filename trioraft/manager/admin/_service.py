@@ -62,7 +62,7 @@ from ..placement._decommission import groups_with
 from ..placement._directory import DIRECTORY, Directory
 from . import _doubts, _plans
 from ._access import Access, covers
-from ._backup import send_backup
+from ._backup import hold_deliveries, keep_pins, pin_snapshot, read_exchange, send_backup
 from ._report import ROWS_MAX, group_rankings, group_report, group_rows, node_report
 
 if TYPE_CHECKING:
@@ -486,6 +486,10 @@ METHODS: Final[dict[str, Method]] = {
     "cancel-decommission": Method(_cancel_decommission, "operate"),
     "groups-with": Method(_groups_with, "read"),
     "backup": Method(send_backup, "operate", of_group=True, is_stream=True),
+    "backup-read": Method(read_exchange, "operate", of_group=True),
+    "backup-hold": Method(hold_deliveries, "operate", of_group=True),
+    "backup-pin": Method(pin_snapshot, "operate", of_group=True),
+    "backup-keep": Method(keep_pins, "operate"),
     "nodes": Method(lambda manager: dict(manager.addresses), None),
     "topology": Method(_topology, None),
     "object": Method(_object, None, of_group=True),
@@ -508,7 +512,7 @@ METHODS: Final[dict[str, Method]] = {
     "deliver": Method(deliver, "operate", of_group=True, is_for_nodes=True),
 }
 
-_REPORTS: Final = frozenset({"status", "groups", "nodes"})
+_REPORTS: Final = frozenset({"status", "groups", "nodes", "backup-keep"})
 """The methods that can be relayed although they are not about one group."""
 
 _REQUEST_RIGHTS: Final[dict[RequestKind, Right]] = {
