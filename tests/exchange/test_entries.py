@@ -160,6 +160,24 @@ def test_a_trial_leaves_no_trace(kind):
     assert topics.count("mail") == 1
 
 
+@pytest.mark.parametrize(
+    ("raised", "expected"),
+    [(KeyError, trioraft.TransactionAbortedError), (MemoryError, MemoryError)],
+)
+def test_a_state_that_cannot_be_copied_aborts_unless_the_cause_is_local(raised, expected):
+    class Unsaved(Office):
+        def save(self):
+            raise raised
+
+    def run():
+        office.begin(7, (office, "remind"))
+        office.results(7)
+
+    office = Group(1, Unsaved, compare_every=1000)
+    with pytest.raises(expected):
+        run()
+
+
 def test_a_trial_does_not_restart_the_age_of_a_lease():
     lock, now = Group(1, Lock), [0.0]
     lock.machine._trioraft.clock = lambda: now[0]

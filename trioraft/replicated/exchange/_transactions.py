@@ -205,12 +205,15 @@ class Transactions:
     def _try(self, steps: Steps, turn: ApplyContext) -> list[bytes]:
         """Run steps until one fails, undo them, and return their results."""
         machine, answers = self._machine, list[bytes]()
+        undo, failure = None, None
         try:
             undo = None if all(map(self._is_query, steps)) else _save(machine)
-        except Exception as error:
-            if not is_result(error, machine._trioraft_is_local):
-                raise
-            text = f"the state of group {turn.group_id} cannot be copied: {explain(error)}"
+        except Exception as error:  # noqa: BLE001  # classified below, outside this block
+            failure = error
+        if failure is not None:
+            if not is_result(failure, machine._trioraft_is_local):
+                raise failure
+            text = f"the state of group {turn.group_id} cannot be copied: {explain(failure)}"
             return [_aborted(text)]
         # NB: a built-in type builds new local state for the trial. Keeping that would restart the
         # ages of all leases, so they would never expire under a stream of transactions.
