@@ -219,7 +219,9 @@ async def test_an_unavailable_coordinator_and_an_older_node(
     recovered, tmp_path, addresses, monkeypatch
 ):
     async with open_survivor(recovered, tmp_path, addresses, groups=[3]) as (_, cli):
-        [found] = (await cli("in-doubt", "--json")).document["transactions"]
+        document = (await cli("in-doubt", "--json")).document
+        assert [each["group"] for each in document["unread"]] == [1, 2]
+        [found] = document["transactions"]
         assert found["coordinator"]["state"] == "unavailable"
         assert (await cli("settle", found["id"], "abort", "--yes")).code == 1
         monkeypatch.delitem(METHODS, "pending-groups")

@@ -217,7 +217,8 @@ async def test_a_blocking_object_is_read_only_between_commands():
             assert [group.status().pending["messages"] for _ in range(3)] == [0, 0, 0]
         finally:
             RELEASE.set()
-        [row] = await _doubts.pending_groups(manager)
+        row, lost = await _doubts.pending_groups(manager)
+        assert (lost["group"], lost["leader"]) == (LOST, None)
         assert row["channels"][0]["messages"] == 1
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -19,6 +20,9 @@ from .._types import GroupId, NodeId
 from ._connect import Nodes, Report
 
 DECISIONS: Final = ("committed", "aborted")
+
+_FAILURES_MAX: Final = 10
+"""The number of unavailable groups after which the others without a leader are not waited for."""
 
 
 @attrs.frozen
@@ -143,13 +147,26 @@ class Survey:
 
     async def begin(self) -> None:
         """Collect the groups that are locked or have undelivered messages."""
+        unsure, current = await self._collect(), set[GroupId]()
+        for group_id in sorted(unsure):
+            if len(self._failures) < _FAILURES_MAX:
+                with suppress(RaftError):  # any read opens the group, and waits for its replay
+                    await self._ask("channel-state", group_id, "")
+                    current.add(group_id)
+        if current:
+            unsure = await self._collect() - current
+        self.unread = {each: self._names[each] for each in unsure}
+
+    async def _collect(self) -> set[GroupId]:
+        """Read the leaders' rows, and return the groups whose leaders may not have reported."""
+        self._rows, unsure = {}, set[GroupId]()
         for node_id, row in await self._list("pending-groups", following=lambda r: [r["group"]]):
             self._names[row["group"]] = row["name"]
             if row["leader"] == node_id:
                 self._rows[row["group"]], self._homes[row["group"]] = row, node_id
             elif row["leader"] is None or row["leader"] in self.missed:
-                self.unread[row["group"]] = row["name"]
-        self.unread = {each: name for each, name in self.unread.items() if each not in self._rows}
+                unsure.add(row["group"])
+        return unsure - self._rows.keys()
 
     # --- transactions -----------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """The service methods behind ``trioraft in-doubt`` and ``trioraft settle``.
 
-Three of them page through all open groups of the node without contacting other nodes, to find
+Three of them page through the groups of the node without contacting other nodes, to find
 candidates. The others concern one group, and are linearizable. Only the CLI sees the whole cluster,
 so it decides whether a choice is safe.
 """
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import trio
 
 from ..._errors import BusyError, ConfigError, check_flag, repr_of
-from ..._types import GroupId
+from ..._types import EntryId, GroupId
 from ...group import Driver, driver_of, pending_of
 from ...replicated.exchange import (
     Exchange,
@@ -48,9 +48,8 @@ _FAILURE: Final = (
 def _with_exchange(manager: MultiRaftManager, first: GroupId) -> Iterator[Driver]:
     running = parts_of(manager).hosting.running
     for group_id in sorted(each for each in running if each >= first):
-        if (
-            driver := running.get(group_id)
-        ) is not None and driver.machine._trioraft_has_exchange():
+        driver = running.get(group_id)
+        if driver is not None and driver.machine._trioraft_has_exchange():
             yield driver
 
 
@@ -82,23 +81,43 @@ def _check(*arguments: tuple[Any, type]) -> None:
 
 
 async def pending_groups(manager: MultiRaftManager, after: GroupId = -1) -> list[dict[str, Any]]:
-    """Return a page of the groups that have a lock, undelivered messages or no leader."""
+    """Return a page of the groups that have a lock or undelivered messages, or may have. The
+    ``leader`` of the latter is None.
+    """
     _check((after, int))
-    rows = list[dict[str, Any]]()
-    for driver in _with_exchange(manager, after + 1):
-        await trio.lowlevel.checkpoint()
-        if (watch := pending_of(driver)) is None or driver.core.is_out:
-            continue
-        if not driver.applier.is_idle:
-            await _read(driver, bool)  # served after the watch's own request
-            watch.refresh()
-        if watch.may_get_stuck or driver.leader is None:
-            report = report_pending(watch)
-            row = {"group": driver.id, "name": manager.name_of(driver.id), "leader": driver.leader}
-            rows.append(row | {"lock": report["lock"], "channels": report["channels"]})
+    hosting, rows = parts_of(manager).hosting, list[dict[str, Any]]()
+    for group_id in sorted(each for each in hosting.on_disk() if each > after):
+        driver = hosting.running.get(group_id)
+        has_exchange = driver is not None and driver.machine._trioraft_has_exchange()
+        if has_exchange or hosting.resumption.may_have_work(group_id):
+            await trio.lowlevel.checkpoint()
+            if (row := await _pending_row(driver)) is not None:
+                rows.append({"group": group_id, "name": manager.name_of(group_id), **row})
             if len(rows) == _GROUPS_MAX:
                 break
     return rows
+
+
+async def _pending_row(driver: Driver | None) -> dict[str, Any] | None:
+    if driver is not None and driver.core.is_out:
+        return None
+    if driver is None or driver.leader is None or _is_replaying(driver):
+        return {"leader": None, "lock": None, "channels": []}
+    if (watch := pending_of(driver)) is None:
+        return None
+    if not driver.applier.is_idle:
+        await _read(driver, bool)  # served after the watch's own request
+        watch.refresh()
+    if not watch.may_get_stuck:
+        return None
+    report = report_pending(watch)
+    return {"leader": driver.leader, "lock": report["lock"], "channels": report["channels"]}
+
+
+def _is_replaying(driver: Driver) -> bool:
+    """Whether a replica has not applied an entry of the current term yet."""
+    log, applied = driver.core.log, driver.applier.applied_index
+    return driver.applier.is_restoring or not log.holds(EntryId(driver.core.term, applied))
 
 
 async def list_channel_ends(
