@@ -79,7 +79,7 @@ async def test_all_nodes_restart_and_nobody_opens_the_group(autojump_clock, mark
 
 
 async def test_the_timer_is_lost_if_no_group_is_resumed(autojump_clock, monkeypatch):
-    monkeypatch.setattr(Resumption, "_resume", lambda _: trio.sleep_forever())
+    monkeypatch.setattr(Resumption, "may_have_work", lambda *_: False)
     assert await rings_after_a_power_cut() == [None, None]
 
 
@@ -98,6 +98,7 @@ async def test_named_groups_continue_after_a_move_and_plain_ones_stay_closed(aut
             alarm = await manager.create_group("alarm", Alarm, replicas=1)
             await manager.open("alarm", Alarm).set(8)
             await manager.resize_group("alarm", replicas=3)
+            await manager.rebalance()
             await eventually(lambda: rung(cluster, alarm.id) == [0, 0, 0])
             await trio.sleep(2)
         await restart_all(cluster, *{1, 2, 3} - {*alarm.nodes})

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from ._hosting import Hosting
 
 _RETRY_SECONDS: Final = 1.0
-_SCANNED_AT_ONCE: Final = 1024
+_SCANNED_AT_ONCE: Final = 256
 
 _log = logging.getLogger("trioraft.node")
 
