@@ -31,8 +31,9 @@ from ..objects import Map, ShardedMap, view_as
 from ..observe import Counters, SettingDiffers
 from ..replicated import Calls, Replicated, Transactor, calls_of
 from ._balance import hand_over, plan_balance
-from ._calling import GroupCaller
+from ._calling import GroupCaller, Relay
 from ._config import Rights
+from ._draining import drain_named
 from ._parts import ManagerBase, NodeParts
 from ._peers import PeerStatus
 from .admin._service import NodeService
@@ -85,6 +86,7 @@ class MultiRaftManager(ManagerBase, Transactor):
     ) -> None:
         super().__init__(parts, NodeService(self, clients), placement)
         self._caller = GroupCaller(parts, self.service)
+        self._trioraft_relay = Relay(parts, self.service)
         self.bound_addresses: tuple[str, ...] = ()
         """The addresses that the node listens on, with the ports actually bound."""
 
@@ -413,7 +415,8 @@ class MultiRaftManager(ManagerBase, Transactor):
         """Delete a named group **and all its data**.
 
         The name can be reused once this returns. Nodes remove their replicas shortly afterwards, or
-        when they are next up.
+        when they are next up. A group with unfinished transactions or undelivered messages first
+        gets up to 15 seconds for them, and takes part in no new transaction.
 
         Raises:
             GroupNotFoundError: no group has this name.
@@ -422,6 +425,7 @@ class MultiRaftManager(ManagerBase, Transactor):
         *Cancellation:* the group may still be deleted.
         """
         self._guard.check()
+        await drain_named(self, self._trioraft_relay, name)
         await self.placement.delete(name)
         self._caller.renew(name, None)
 

@@ -56,6 +56,7 @@ from ...transport import Caller, Reply, SendPiece
 from ...wire import Ask, RequestKind
 from .._calling import Relay
 from .._config import Right, Rights
+from .._draining import drain
 from .._parts import parts_of
 from ..courier import deliver
 from ..placement._decommission import groups_with
@@ -510,6 +511,7 @@ METHODS: Final[dict[str, Method]] = {
     "wait-applied": Method(_wait_applied, "query", of_group=True),
     "tail": Method(_tail, "query", of_group=True),
     "deliver": Method(deliver, "operate", of_group=True, is_for_nodes=True),
+    "drain": Method(drain, "operate", of_group=True, is_for_nodes=True),
 }
 
 _REPORTS: Final = frozenset({"status", "groups", "nodes", "backup-keep"})

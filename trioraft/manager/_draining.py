@@ -1,0 +1,80 @@
+"""Lets a named group finish its transactions and messages before it is deleted.
+
+A coordinator that is deleted before it has delivered its decision would leave the other groups
+locked. Waiting for an idle moment is not enough, so the ``drain`` entry also keeps the group out of
+new transactions for a while. A group without an exchange is neither opened nor written to.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from .._errors import GroupStoppedError, RaftError
+from .._types import GroupId
+from ..group import driver_of
+from ..replicated import Replicated, calls_of
+from ._calling import Relay
+from ._parts import parts_of
+from .courier import Replica
+
+if TYPE_CHECKING:
+    from ._manager import MultiRaftManager
+
+DRAIN_TIMEOUT: Final = 15.0
+"""Seconds. This outlasts the timeout of a transaction whose participant is unavailable."""
+
+_PAUSE_MIN: Final = 0.01
+_PAUSE_MAX: Final = 0.5
+
+
+async def drain_named(manager: MultiRaftManager, relay: Relay, name: str) -> None:
+    """Drain a group through one of its nodes. Errors are ignored, so that a broken group can still
+    be deleted.
+    """
+    if type(name) is not str:
+        return  # the deletion reports it
+    with trio.move_on_after(DRAIN_TIMEOUT), suppress(RaftError):
+        group = await manager.find_group(name)
+        hosting, me = parts_of(manager).hosting, manager.node_id
+        is_usable = hosting.key_of(group.id) and hosting.failure_of(group.id) is None
+        if is_usable and me in hosting.members_of(group.id):
+            await drain(manager, group.id)
+            return
+        for node_id in sorted({*group.nodes} - {me}):
+            with suppress(RaftError):
+                if await relay.call(None, node_id, "drain", [group.id], None):
+                    return
+
+
+async def drain(manager: MultiRaftManager, group_id: GroupId) -> bool:
+    """Wait up to `DRAIN_TIMEOUT` until a group has no lock and no undelivered message.
+
+    Returns:
+        False at once if the local replica shows no sign of an exchange, or has stopped.
+    """
+    hosting = parts_of(manager).hosting
+    may_have_work = hosting.resumption.may_have_work(group_id)
+    if not may_have_work and group_id not in hosting.running:
+        return False
+    group = manager.get_group(group_id)
+    if not isinstance(group.machine, Replicated):
+        return False
+    calls, replica, pause = calls_of(group.machine), Replica(driver_of(group)), _PAUSE_MIN
+    if not may_have_work and calls.exchange is None:
+        return False
+    with trio.move_on_after(DRAIN_TIMEOUT):
+        while True:
+            try:
+                await replica.catch_up()
+                if calls.exchange is None or await replica.propose("drain", seconds=DRAIN_TIMEOUT):
+                    break
+            except GroupStoppedError:
+                return False
+            except RaftError:
+                pass  # there may be a leader at the next attempt
+            await trio.sleep(pause)
+            pause = min(2 * pause, _PAUSE_MAX)
+    return True
