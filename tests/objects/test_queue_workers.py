@@ -64,7 +64,7 @@ async def test_a_job_costs_the_same_with_many_idle_workers(how: str, runs: Count
             if how != "expired":
                 began = trio.current_time()
                 await queue.put("x", delay=3.0 * (how == "delayed"))
-            await trio.sleep(5)
+            await trio.sleep(3.5)  # ends before the first worker renews its wait, after 5 s
             assert times == [pytest.approx(began + 3 * (how != "due"), abs=0.2)]
             assert len(cluster.history.applied) - entries <= 7
             assert runs["queries"] <= 25
