@@ -17,6 +17,7 @@ from typing import (
     NamedTuple,
     Protocol,
     TypeVar,
+    overload,
 )
 
 import trio
@@ -154,13 +155,19 @@ class Calls:
 
     # --- on replicas ------------------------------------------------------------------------------
 
+    @overload
+    def run(self, body: Body, arguments: dict[str, Any], context: ApplyContext | None) -> bytes: ...
+    @overload
+    def run(
+        self, body: Body, arguments: dict[str, Any], context: ApplyContext | None, is_local: bool
+    ) -> Outcome: ...
     def run(
         self,
         body: Body,
         arguments: dict[str, Any],
         context: ApplyContext | None,
         is_local: bool = False,
-    ) -> Any:
+    ) -> Outcome:
         """Run a body and return its encoded result. `context` is None for a query.
 
         Args:

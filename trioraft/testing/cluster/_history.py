@@ -171,7 +171,8 @@ class History:
         ) -> Any:
             answer = run(body, arguments, context, is_local)
             if context is not None:
-                self._note(node_id, Call(*bodies[body], arguments), comparable(answer), context)
+                call = Call(*bodies[body], arguments)
+                self._note(node_id, call, comparable(encoded(answer)), context)
             return answer
 
         calls.run = run_and_note  # type: ignore[method-assign]  # only for this object
