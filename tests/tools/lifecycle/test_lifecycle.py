@@ -53,10 +53,10 @@ def apply_retries_again(monkeypatch):
 def restore_without_a_token_floor(monkeypatch):
     run = virtual.Virtual.trioraft
 
-    def with_low_floor(site, *words, **options):
-        return run(site, *words, *["--token-floor", 1] * (words[0] == "restore"), **options)
+    def without_floor(site, *words, **options):
+        return run(site, *words, *["--token-floor", 0] * (words[0] == "restore"), **options)
 
-    monkeypatch.setattr(virtual.Virtual, "trioraft", with_low_floor)
+    monkeypatch.setattr(virtual.Virtual, "trioraft", without_floor)
 
 
 @pytest.mark.slow
