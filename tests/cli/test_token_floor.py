@@ -191,6 +191,9 @@ def test_readers_of_the_old_history_are_told(
         await reopen(manager, [Map])
         store = machine(manager)
         assert await store.find("key") == (4, last)
+        assert await store.version() == last if is_committed else await store.version() > 1000
+        with pytest.raises(ChangesLostError):
+            await anext(store.watch(after=last + 1))
         fresh = store.watch(after=await store.version())
         version = await store.put("new", 1)
         assert await anext(fresh) == trioraft.objects.Change(version, "new", 1)

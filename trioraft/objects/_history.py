@@ -53,6 +53,10 @@ Summary = tuple[int, tuple[Range, ...], dict[str, int]]
 def record(store: Map[Any], key: str, value: Any, index: int) -> int:
     """Add a change by the log entry at `index`, and return its version. Call `trim` afterwards."""
     calls = store._trioraft
+    if store._trioraft_floor:
+        last, store._version = store._version, store._trioraft_floor - 1
+        store._trioraft_floor = 0
+        record(store, _GAP, last, index)
     version = store._version = store._version + 1
     if calls.level >= LEVEL:
         store._changes[version] = key, value, index
@@ -123,14 +127,11 @@ def _merge(ranges: tuple[Range, ...], loose: dict[str, int]) -> tuple[Range, ...
 
 def end_history(store: Map[Any], index: int, is_committed: bool) -> None:
     """See `Map._trioraft_end_history`."""
-    last = store._version
-    store._version = max(last, index - 1)
+    floor = max(store._version + 1, store._trioraft_floor, index)
     store._trioraft.notify(index, GAP_TOPIC)
-    if is_committed:
-        record(store, _GAP, last, index)
-        trim(store)
-    else:
-        store._version += 1
+    store._trioraft_floor = floor if is_committed else 0
+    if not is_committed:
+        store._version = floor
         store._changes, store._changes_bytes = SortedDict(), 0
         if store._trioraft_evicted is not None:
             store._trioraft_evicted = None
@@ -172,6 +173,11 @@ def version_at(store: Map[Any], version: int, index: int) -> int:
 
 def _check_position(store: Map[Any], version: int, prefix: str) -> None:
     """Raise `ChangesLostError` unless all changes after `version` under a prefix are retained."""
+    if store._version < version < store._trioraft_floor:
+        raise ChangesLostError(
+            f"the changes after version {store._version} were undone by a restore or a recovery."
+            " Read the map again, and watch it from the version that it had before"
+        )
     if version >= store._version:
         return
     following = next(store._changes.items_from(version + 1), None)

@@ -76,6 +76,8 @@ class Map(WithQuota, Generic[V]):
     _trioraft_counted = ("_items",)
     _trioraft_added = ("put_many", "write_if", "get_many", "find_many")
     _trioraft_evicted: Summary | None = None
+    _trioraft_floor = 0
+    """After a restore, and until the next change, the version that this change must exceed."""
 
     if not TYPE_CHECKING:
 

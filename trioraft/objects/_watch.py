@@ -162,6 +162,7 @@ class Watch(Generic[V]):
             raise ConfigError(f"`after` must be a version of the map or None, not {repr_of(after)}")
         newest, calls = await self._map.version(), self._map._trioraft
         if self._after is not None and self._after > newest:
+            await self._map._changes_after(self._after, prefix)  # a restore may be the reason
             text = f"the last change of the map has version {newest}"
             raise ConfigError(f"{text}: cannot watch from version {self._after}")
         if self._origin is not None and isinstance(calls.group, LocalGroup):
