@@ -363,6 +363,21 @@ class Nats(Servers):
         path.write_text(json.dumps(settings))
         return ["--config", str(path)]
 
+    def start(self) -> None:
+        """Start the servers, twice if necessary: a new cluster sometimes finds no peers for a
+        stream.
+        """
+        try:
+            super().start()
+        except SystemExit as error:
+            if "no suitable peers" not in str(error):
+                raise
+            self.end()
+            self._processes.clear()
+            for server in SERVERS:
+                shutil.rmtree(self._data_dir / str(server))
+            super().start()
+
     def wait_ready(self) -> None:
         end = time.monotonic() + READY_SECONDS
         self._connections: dict[str, NatsConnection] = {}
