@@ -5,6 +5,9 @@ set order (`PYTHONHASHSEED`), clock readings, memory addresses, and whether thei
 the log or from a snapshot. Results and attributes are compared after each command. Which replica
 diverges indicates the cause.
 
+Messages are delivered and timers fire between the commands. One replica runs each command twice
+from one state, as a transaction does.
+
 A second pass uses results of the first as arguments, to cover ids and tokens that commands
 generate.
 
@@ -16,6 +19,7 @@ conversion hooks that read the clock, randomness or the environment.
 from __future__ import annotations
 
 import contextlib
+import heapq
 import inspect
 import os
 import random
@@ -24,10 +28,10 @@ import sys
 import tempfile
 import warnings
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import NoneType
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from .._errors import CommandFailedError, ConfigError, WireError, repr_of
 from ..replicated import Body, Method, Query, Record, Replicated, commands_of, open_answer
@@ -37,6 +41,7 @@ from ..replicated._typed import is_typed
 from ..wire import decode_value, encode_value
 from ._arguments import converter_of, pack_argument, pack_arguments, show_arguments
 from ._examples import NoExampleError, draw
+from ._post import MESSAGES, TIMERS, show_part
 from ._tracebacks import show_own_frames
 from ._violation import PropertyViolation
 
@@ -49,8 +54,16 @@ _RECENT_RESULTS: Final = 5
 _SNAPSHOT_EVERY: Final = 3
 """One replica is restored from a snapshot at this interval, in commands."""
 
-_HASH_SEEDS: Final = ("1", "2")
-"""The `PYTHONHASHSEED` of each child process."""
+_PROCESSES: Final = {
+    "1": [[0, False], [0, False], [_SNAPSHOT_EVERY, False]],
+    "2": [[0, False], [0, True]],
+}
+"""The replicas of each child process, by its `PYTHONHASHSEED`: the interval at which a replica is
+restored from a snapshot, and whether it runs trials.
+"""
+
+Groups: TypeAlias = list[tuple[Any, type[Replicated], list[Any]]]
+"""The address and class of each object, and the queries to run on it."""
 
 _LAYOUT: Final = (
     "__init__ must set the state of version 1, and a command or query that uses a migrated"
@@ -70,6 +83,8 @@ _CAUSES: Final = {
     3: "the order of a set, of rows without ORDER BY, or `hash`: sort first, or use a dict",
     2: "state that is not in the snapshot, or is restored differently: make `save` and `load`"
     " preserve all attributes",
+    4: "state that survives `load`. A transaction runs a command, undoes it with `load`, and runs"
+    " it again: make `load` replace all state",
 }
 """The likely cause if a replica diverges from replica 0. Replicas 0 to 2 share a process.
 
@@ -79,22 +94,26 @@ comes next, because restoring a snapshot can change it too.
 
 
 def check(
-    kind: type[Replicated],
-    commands: Sequence[tuple[str, dict[str, Any]]] | None = None,
+    kind: type[Replicated] | Mapping[Any, type[Replicated]],
+    commands: Sequence[tuple[str, dict[str, Any]] | tuple[Any, str, dict[str, Any]]] | None = None,
     *,
     examples: int = 200,
     seed: int = 0,
 ) -> None:
     """Check a `Replicated` class for nondeterminism that would make its replicas diverge.
 
+    Its timers and messages are compared like attributes, and their commands run too.
+
     Args:
         kind: the class. It must be defined at the top level of an importable module, and take no
-            constructor arguments.
+            constructor arguments. To deliver messages between objects, pass a dict by group name or
+            id: ``{"shop": Shop, "stock": Stock}``. Every second message to any other group fails.
         commands: the commands to run, as pairs like ``("add", {"job": "a"})``. The pair
             ``("upgrade", {})`` upgrades from version 1 to the newest version; without it, the
             upgrade happens first. By default, commands are generated from parameter annotations.
-            They cover every version, oldest first, with migrations in between.
-        examples: how many commands to generate if `commands` is None.
+            They cover every version, oldest first, with migrations in between. If `kind` is a dict,
+            each command starts with its group: ``("shop", "order", {"id": 1})``.
+        examples: how many commands to generate for each class if `commands` is None.
         seed: the seed for generated commands and queries.
 
     Raises:
@@ -109,8 +128,43 @@ def check(
     not rolled back, which may be intended.
     """
     __tracebackhide__ = True  # makes pytest hide this frame
-    given: Any = kind
-    if not (inspect.isclass(given) and issubclass(given, Replicated)):
+    program = dict(kind) if isinstance(kind, Mapping) else {None: kind}
+    if not program:
+        raise ConfigError('pass at least one group, as in {"shop": Shop}')
+    kinds, rng = [*program.values()], random.Random(seed)
+    for each in kinds:
+        _check_class(each)
+    if commands is None:
+        plans = [_draw(each, examples, rng) for each in kinds]
+    else:
+        plans = _given_to_each(program, commands)
+    groups = [(address, each, _draw_queries(each, rng)) for address, each in program.items()]
+    try:
+        rows = _run_and_compare(groups, plans)
+        if commands is None:
+            again = [
+                _with_results(each, plan, [row for row in own if row[6][5]], rng)
+                for each, plan, own in zip(kinds, plans, rows, strict=True)
+            ]
+            if again != plans:
+                for own, more in zip(rows, _run_and_compare(groups, again), strict=True):
+                    own.extend(more)
+    except PropertyViolation as violation:
+        raise show_own_frames(violation) from None
+    for each, own in zip(kinds, rows, strict=True):
+        _report_unchanged(each, [row[1] for row in own])
+        partial_changes = {row[6][0]: (row[6][2], row[4]) for row in own if row[4]}
+        for name, (arguments, text) in partial_changes.items():
+            warnings.warn(
+                f"{_show(each, name, arguments)} {text}. The change is not rolled back: validate"
+                " before changing state",
+                stacklevel=2,
+            )
+
+
+def _check_class(kind: Any) -> None:
+    """Raise unless `kind` is a `Replicated` class that a child process can run."""
+    if not (inspect.isclass(kind) and issubclass(kind, Replicated)):
         raise ConfigError(f"check() takes a Replicated class, not {repr_of(kind)}")
     if "<locals>" in kind.__qualname__:
         raise ConfigError(
@@ -123,47 +177,36 @@ def check(
             " call check() from another file, such as a test"
         )
     _check_pydantic_clocks(kind)
-    rng = random.Random(seed)
-    steps = _draw(kind, examples, rng) if commands is None else _given(kind, commands)
-    queries = _draw_queries(kind, rng)
-    try:
-        rows = _run_and_compare(kind, steps, queries)
-        if commands is None and (again := _with_results(kind, steps, rows, rng)) != steps:
-            steps += again
-            rows += _run_and_compare(kind, again, queries)
-    except PropertyViolation as violation:
-        raise show_own_frames(violation) from None
-    _report_unchanged(kind, [row[1] for row in rows])
-    partial_changes = {
-        step[0]: (step[2], row[4]) for step, row in zip(steps, rows, strict=True) if row[4]
-    }
-    for name, (arguments, text) in partial_changes.items():
-        warnings.warn(
-            f"{_show(kind, name, arguments)} {text}. The change is not rolled back: validate"
-            " before changing state",
-            stacklevel=2,
-        )
 
 
-def _run_and_compare(kind: type[Replicated], steps: list[Any], queries: list[Any]) -> list[Any]:
-    """Run the commands on all replicas, and return the first replica's `_replica.Row` for each.
+def _run_and_compare(groups: Groups, plans: list[list[Any]]) -> list[list[Any]]:
+    """Run each object's commands on all replicas, in the order of their times. Return the first
+    replica's `_replica.Row` for each command that ran, by object.
 
     Raises:
         PropertyViolation: a check failed.
     """
-    replicas = _run_all(kind, steps, queries)
+    placed = ([[*step, target] for step in plan] for target, plan in enumerate(plans))
+    with tempfile.TemporaryDirectory() as directory:
+        replicas = _run_in(directory, groups, [*heapq.merge(*placed, key=lambda step: step[3])])
+
+    def command_of(row: list[Any]) -> tuple[type[Replicated], list[Any]]:
+        return groups[row[6][4]][1], row[6][:4]
+
     first: list[Any] = replicas[0]
-    for step, row in zip(steps, first, strict=True):
+    for row in first:
+        kind, step = command_of(row)
         if kind._trioraft_migrations.steps:
             _check_layout(kind, step, row[0])
         _check_side_effects(kind, step, row[3])
     for rows in replicas:  # only one of them takes snapshots
-        for step, row in zip(steps, rows, strict=True):
-            _check_conversions(kind, step, row[5])
+        for row in rows:
+            _check_conversions(*command_of(row), row[5])
     for number, cause in _CAUSES.items():
-        for step, row, theirs in zip(steps, first, replicas[number], strict=True):
-            _compare(kind, step, row, theirs, cause)
-    return first
+        # Replicas run the same messages and timers until they have diverged.
+        for row, theirs in zip(first, replicas[number], strict=True):
+            _compare(*command_of(row), row, theirs, cause)
+    return [[row for row in first if row[6][4] == target] for target in range(len(groups))]
 
 
 def _with_results(
@@ -199,10 +242,11 @@ def _with_results(
 
 def _report_unchanged(kind: type[Replicated], states: list[dict[str, bytes]]) -> None:
     """Report attributes that no command changed, because the check did not cover them."""
-    same = [name for name in states[0] if len({state.get(name) for state in states}) == 1]
+    names = {*states[0]} - {MESSAGES, TIMERS} if states else set()
+    same = [name for name in names if len({state.get(name) for state in states}) == 1]
     if same:
-        names = ", ".join(map(repr, sorted(same)))
-        text = f"check({kind.__name__}): no command changed {names}: pass `commands` that do"
+        shown = ", ".join(map(repr, sorted(same)))
+        text = f"check({kind.__name__}): no command changed {shown}: pass `commands` that do"
         print(text, file=sys.stderr)
 
 
@@ -294,7 +338,7 @@ def _compare(
     if one[0] == other[0] and not names:
         return
     name, version, arguments, _ = step
-    what = [f"attribute {each!r}" for each in names] or ["its result"]
+    what = [show_part(each, "attribute ") for each in names] or ["its result"]
     called = [f"{each}()" for each in {**dict.fromkeys(one[2]), **dict.fromkeys(other[2])}]
     text = (
         f"after {_show(kind, name, arguments)} in version {version}, {' and '.join(what)} would"
@@ -307,28 +351,20 @@ def _compare(
     raise PropertyViolation("replicas equal", text)
 
 
-def _run_all(kind: type[Replicated], steps: list[Any], queries: list[Any]) -> list[Any]:
+def _run_in(directory: str, groups: Groups, steps: list[Any]) -> list[Any]:
     """Run the commands on all replicas, and return each replica's rows."""
-    with tempfile.TemporaryDirectory() as directory:
-        return _run_in(directory, kind, steps, queries)
-
-
-def _run_in(
-    directory: str, kind: type[Replicated], steps: list[Any], queries: list[Any]
-) -> list[Any]:
-    file = getattr(sys.modules[kind.__module__], "__file__", None) or ""
+    described = [[address, _locate(kind), queries] for address, kind, queries in groups]
     path = os.pathsep.join([str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")])
     children: list[subprocess.Popen[bytes]] = []
     rows: list[Any] = []
     try:
-        for hash_seed in _HASH_SEEDS:
+        for hash_seed, replicas in _PROCESSES.items():
             given = {
                 "path": [each or str(Path.cwd()) for each in sys.path],
-                "class": [kind.__module__, file, kind.__qualname__],
+                "groups": described,
                 "commands": steps,
-                "queries": queries,
-                "restore_every": [0, 0, _SNAPSHOT_EVERY] if hash_seed == _HASH_SEEDS[0] else [0],
-                "reverse": hash_seed != _HASH_SEEDS[0],
+                "replicas": replicas,
+                "reverse": bool(children),
                 "directory": directory,
             }
             variables = {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": path.rstrip(os.pathsep)}
@@ -347,7 +383,8 @@ def _run_in(
             output, errors = child.communicate(timeout=_TIMEOUT)
             if child.returncode:
                 last = errors.decode(errors="replace").strip().rpartition("\n")[2]
-                raise ConfigError(f"{kind.__name__} failed in a child process: {last}")
+                names = " or ".join(dict.fromkeys(kind.__name__ for _, kind, _ in groups))
+                raise ConfigError(f"{names} failed in a child process: {last}")
             rows += decode_value(output)
     finally:
         for child in children:
@@ -356,18 +393,39 @@ def _run_in(
     return rows
 
 
+def _locate(kind: type[Replicated]) -> list[str]:
+    """Return the arguments of `_replica.load_class`."""
+    file = getattr(sys.modules[kind.__module__], "__file__", None) or ""
+    return [kind.__module__, file, kind.__qualname__]
+
+
 # --- generating commands --------------------------------------------------------------------------
 
 
-def _given(
-    kind: type[Replicated], commands: Sequence[tuple[str, dict[str, Any]]]
-) -> list[list[Any]]:
+def _given_to_each(program: dict[Any, type[Replicated]], commands: Sequence[Any]) -> list[Any]:
+    """Return the steps of each object. A command's position in the list is its time."""
+    if None in program:
+        return [_given(program[None], dict(enumerate(commands)))]
+    split: dict[Any, dict[int, Any]] = {address: {} for address in program}
+    for number, command in enumerate(commands):
+        match command:
+            case [str() | int() as address, name, arguments] if address in split:
+                split[address][number] = name, arguments
+            case _:
+                raise ConfigError(
+                    f"a command is one of the groups {[*program]}, a name and its arguments, not"
+                    f" {repr_of(command)}"
+                )
+    return [_given(program[address], own) for address, own in split.items()]
+
+
+def _given(kind: type[Replicated], commands: dict[int, Any]) -> list[list[Any]]:
     steps: list[list[Any]] = []
     newest = kind._trioraft_newest
-    in_use = 1 if ("upgrade", {}) in commands else newest
+    in_use = 1 if ("upgrade", {}) in commands.values() else newest
     if in_use == newest and kind._trioraft_migrations.steps:
         steps.append([UPGRADE, newest, {}, 0.0])
-    for number, command in enumerate(commands):
+    for number, command in commands.items():
         match command:
             case [str(name), dict(arguments)]:
                 pass

@@ -12,6 +12,7 @@ import importlib
 import importlib.util
 import inspect
 import itertools
+import math
 import sys
 import tempfile
 from collections import deque
@@ -22,12 +23,13 @@ from types import CodeType, FunctionType, NoneType
 from typing import Any, Final, TypeAlias
 
 from .._errors import ResultError, WireError
-from .._machine import ApplyContext
+from .._machine import ApplyContext, StateMachine
 from ..objects import ReplicatedDatabase
 from ..replicated import (
     Call,
     Method,
     Replicated,
+    calls_of,
     digest_attributes,
     freeze_attributes,
     logged_bodies,
@@ -36,17 +38,24 @@ from ..replicated import (
 )
 from ..replicated._methods import UPGRADE
 from ..wire import decode_value, encode_value
+from ._post import MESSAGES, TIMERS, TRIAL, Due, Post, digest_deferred, run_trial, show_part
 from ._watcher import CallWatcher
 
-Row: TypeAlias = tuple[bytes, dict[str, bytes], list[str], list[str], str, list[str]]
+Row: TypeAlias = tuple[bytes, dict[str, bytes], list[str], list[str], str, list[str], list[Any]]
 """The record of one command: its encoded result, a digest per attribute, the nondeterministic
-functions it called, its side effects, a description of what it changed before it raised, and the
-nondeterministic calls of validators and conversion hooks.
+functions it called, its side effects, a description of what it changed before it raised, the
+nondeterministic calls of validators and conversion hooks, and the command itself: its name,
+version, packed arguments and time, the position of its object, and whether it was given.
 """
 
 _QUERY_EVERY: Final = 20
 """All queries run at this interval, in commands."""
 
+_CAUSED_MAX: Final = 5
+_CAUSED_LAST_MAX: Final = 30
+"""The most messages and timers that run between two given commands, and after the last one. They
+may cause each other without end.
+"""
 
 _SIDE_EFFECT_EVENTS: Final = (
     "os.", "shutil.", "smtplib.", "socket.connect", "socket.sendto", "sqlite3.connect",
@@ -220,54 +229,103 @@ def run_queries(machine: Replicated, queries: list[Any], index: int) -> list[str
     return effects
 
 
-def run_commands(
-    kind: type[Replicated],
-    commands: list[Any],
-    restore_every: int,
-    *,
-    queries: list[Any],
-    node_id: int,
-    reverse: bool = False,
-) -> list[Row]:
-    """Run commands on a fresh object.
+class Replica:
+    """One replica of each object of the program."""
 
-    Args:
-        commands: tuples of name, version, packed arguments and time.
-        restore_every: restore the object from a snapshot at this interval, in commands. 0 means
-            never.
-        queries: queries to run periodically, as pairs of name and packed arguments.
-        reverse: see `make_object`.
-    """
-    machine, shared = make_object(kind, reverse=reverse), find_shared(kind)
-    rows: list[Row] = []
-    bodies = {body.function.__code__ for body in logged_bodies(kind).values()}
-    for number, (name, version, arguments, time) in enumerate(commands):
-        context, watch = ApplyContext(1, number + 1, 1, node_id, time), CallWatcher(bodies)
-        if restore_every and number % restore_every == restore_every - 1:
-            old, machine = machine, make_object(kind, reverse=reverse)
-            # Without custom `save` and `load`, only conversion hooks run application code here.
-            is_default = (kind.save, kind.load) == (Replicated.save, Replicated.load)
-            with watch.watching() if is_default else contextlib.nullcontext():
-                records = [decode_value(encode_value(record)) for record in old.snapshot()]
-                machine.restore(iter(records))
-            if isinstance(machine, ReplicatedDatabase):
-                machine.store_state(number, (), replace=True)
-        with _side_effects().watching(shared) as effects, watch.watching():
-            answer = machine.apply(Call(name, version, arguments), context)
-        if (number % _QUERY_EVERY == 0 or name == UPGRADE) and not isinstance(
+    def __init__(
+        self,
+        groups: list[tuple[Any, type[Replicated], list[Any]]],
+        *,
+        node_id: int,
+        restore_every: int,
+        has_trials: bool,
+        reverse: bool,
+    ) -> None:
+        """
+        Args:
+            groups: the address and class of each object, and the queries to run on it periodically,
+                as pairs of name and packed arguments.
+            restore_every: restore an object from a snapshot at this interval, in commands. 0 means
+                never.
+            has_trials: run each command twice from one state, as a transaction does.
+            reverse: see `make_object`.
+        """
+        addresses, self._kinds, self._queries = zip(*groups, strict=True)
+        self._node_id, self._restore_every = node_id, restore_every
+        self._has_trials, self._reverse = has_trials, reverse
+        self._machines = [make_object(kind, reverse=reverse) for kind in self._kinds]
+        self._shared = [*map(find_shared, self._kinds)]
+        self._bodies = {
+            body.function.__code__ for kind in self._kinds for body in logged_bodies(kind).values()
+        }
+        self._post = Post(addresses, self._machines)
+        self._counts = [0] * len(groups)
+        self._states: dict[int, dict[str, bytes]] = {}
+
+    def run(self, commands: list[Any]) -> Iterator[Row]:
+        """Run commands, and the messages and timers that they cause.
+
+        Args:
+            commands: lists of name, version, packed arguments, time, and position of the object.
+        """
+        now = 0.0
+        for name, version, arguments, time, target in commands:
+            yield from self._run_caused(now, time, _CAUSED_MAX)
+            yield self._apply(Due(target, Call(name, version, arguments), time), is_given=True)
+            now = time
+        yield from self._run_caused(now, math.inf, _CAUSED_LAST_MAX)
+
+    def _run_caused(self, now: float, until: float, limit: int) -> Iterator[Row]:
+        for due in itertools.islice(self._post.take(now, until), limit):
+            row = self._apply(due, is_given=False)
+            self._post.report(due, row[0])
+            yield row
+
+    def _apply(self, due: Due, *, is_given: bool) -> Row:
+        target, call = due.target, due.call
+        number, watch = self._counts[target], CallWatcher(self._bodies)
+        self._counts[target] = index = number + 1
+        context = ApplyContext(target + 1, index, 1, self._node_id, due.time)
+        if self._restore_every and index % self._restore_every == 0:
+            self._restore(target, number, watch)
+        machine, trial = self._machines[target], None
+        if (exchange := calls_of(machine).exchange) is not None:
+            exchange._failure = due.failure
+        pending = digest_deferred(machine)
+        can_undo = type(machine).store_state is StateMachine.store_state
+        if self._has_trials and can_undo and call.name != UPGRADE:
+            trial = run_trial(machine, call, context)
+        with _side_effects().watching(self._shared[target]) as effects, watch.watching():
+            answer = machine.apply(call, context)
+        if (number % _QUERY_EVERY == 0 or call.name == UPGRADE) and not isinstance(
             machine, ReplicatedDatabase
         ):
-            effects += run_queries(machine, queries, number + 1)
-        state, partial_change = digest_state(machine, number + 1), ""
-        if rows and state != rows[-1][1] and (error := _error_of(machine, name, answer)):
+            effects += run_queries(machine, self._queries[target], index)
+        state, partial_change = digest_state(machine, index) | digest_deferred(machine), ""
+        has_changed = target in self._states and state != self._states[target] | pending
+        if has_changed and (error := _error_of(machine, call.name, answer)):
             # A command may legitimately expire items before it raises. That happens only once, so
             # repeat the command and report only what changes again.
-            machine.apply(Call(name, version, arguments), context)
-            before, state = state, digest_state(machine, number + 1)
-            if changed := [repr(each) for each in state if state[each] != before.get(each)]:
+            machine.apply(call, context)
+            before, state = state, digest_state(machine, index) | digest_deferred(machine)
+            if changed := [show_part(each) for each in state if state[each] != before.get(each)]:
                 partial_change = f"raises {error} after changing {', '.join(changed)}"
-        rows.append((answer, state, [*watch.seen], effects, partial_change, [*watch.in_conversion]))
-    return rows
+        self._states[target] = {key: state[key] for key in state if key not in (MESSAGES, TIMERS)}
+        if trial not in (None, answer):
+            state[TRIAL] = b""
+        step = [*call, due.time, target, is_given]
+        return answer, state, [*watch.seen], effects, partial_change, [*watch.in_conversion], step
+
+    def _restore(self, target: int, index: int, watch: CallWatcher) -> None:
+        kind, old = self._kinds[target], self._machines[target]
+        machine = self._machines[target] = make_object(kind, reverse=self._reverse)
+        # Without custom `save` and `load`, only conversion hooks run application code here.
+        is_default = (kind.save, kind.load) == (Replicated.save, Replicated.load)
+        with watch.watching() if is_default else contextlib.nullcontext():
+            records = [decode_value(encode_value(record)) for record in old.snapshot()]
+            machine.restore(iter(records))
+        if isinstance(machine, ReplicatedDatabase):
+            machine.store_state(index, (), replace=True)
 
 
 def _error_of(machine: Replicated, name: str, answer: bytes) -> str:
@@ -286,18 +344,17 @@ def main() -> None:
     given = decode_value(sys.stdin.buffer.read())
     tempfile.tempdir = given["directory"]
     sys.path[:] = given["path"]
-    kind = load_class(*given["class"])
+    groups = [(address, load_class(*kind), queries) for address, kind, queries in given["groups"]]
     replicas, kept = [], []
-    for node_id, restore_every in enumerate(given["restore_every"], 1):
-        rows = run_commands(
-            kind,
-            given["commands"],
-            restore_every,
-            queries=given["queries"],
+    for node_id, (restore_every, has_trials) in enumerate(given["replicas"], 1):
+        replica = Replica(
+            groups,
             node_id=node_id,
+            restore_every=restore_every,
+            has_trials=has_trials,
             reverse=given["reverse"],
         )
-        replicas.append([list(row) for row in rows])
+        replicas.append([list(row) for row in replica.run(given["commands"])])
         kept.append([object() for _ in range(9973)])  # shifts later memory addresses
     sys.stdout.buffer.write(encode_value(replicas))
 

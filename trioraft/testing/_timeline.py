@@ -225,7 +225,12 @@ def _record_of(cluster: RaftCluster[Any], error: BaseException | None) -> Record
         kind = _KINDS.get(fault.kind)
         row = "network" if kind is None else f"node {fault.node_id}"
         record.spans.append(Span(row, str(fault), kind or "fault", fault.began, fault.ended))
-    record.calls = [_Call(asked) for asked in cluster.history.asked]
+    calls = [
+        asked
+        for history in cluster.histories.values()
+        for asked in (*history.asked, *history.transactions.values())
+    ]
+    record.calls = [_Call(asked) for asked in sorted(calls, key=lambda asked: asked.began)]
     if error is not None:
         record.complaint = str(error)
         wrong = [] if not isinstance(error, PropertyViolation) else cluster.history.wrong

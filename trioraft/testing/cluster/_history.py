@@ -1,4 +1,4 @@
-"""Records client calls and applied commands, which `_verdict` then checks.
+"""The calls and applied entries of a group. `_recording` adds them, and `_verdict` checks them.
 
 Many events share one instant of virtual time, so each `Moment` also has a sequence number that
 orders them.
@@ -6,24 +6,20 @@ orders them.
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Awaitable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple, NoReturn
-from unittest.mock import patch
 
 import attrs
 import trio
 
-from ..._errors import OutcomeUnknownError, RaftError, ResultError
 from ..._machine import ApplyContext
-from ..._types import GroupId, Index, NodeId
-from ...client._group import RemoteGroup
-from ...group import ReadLevel
-from ...replicated import Body, Call, Replicated, calls_of, logged_bodies
-from ...replicated._results import Outcome, encoded, is_unknown, version_of
+from ..._types import Index
+from ...replicated import Call
+from ...replicated._results import version_of
 from ...replicated._typed import RECORD
-from ...transport import MemoryNetwork
+from ...replicated.exchange import PREFIX
 from ...wire import decode_value, encode_value
 from .._arguments import show_arguments
 from .._violation import PropertyViolation
@@ -44,9 +40,16 @@ ALWAYS: Final = Moment(-math.inf, -math.inf)
 NEVER: Final = Moment(math.inf, math.inf)
 
 
+def moments() -> Callable[[], Moment]:
+    """Return a function that gives each event its moment. Groups must share it to be compared."""
+    numbers, clock = itertools.count(1), trio.lowlevel.current_clock()
+    # With `blocking = True`, commands run in a thread, where `trio.current_time` fails.
+    return lambda: Moment(next(numbers), clock.current_time())
+
+
 @attrs.frozen(eq=False)
 class Applied:
-    """A command that at least one replica applied."""
+    """A command, or an entry of the exchange, that at least one replica applied."""
 
     call: Call
     answer: bytes
@@ -54,6 +57,8 @@ class Applied:
     """The context on the first replica that applied it."""
     moment: Moment
     """When the first replica applied it."""
+    level: int
+    """The group's feature level at the time."""
 
     def __str__(self) -> str:
         return (
@@ -87,7 +92,8 @@ class RecordedCall:
 
 def describe(name: str, arguments: dict[str, Any]) -> str:
     """Format a call as source code, truncating long arguments."""
-    return f"{name}({show_arguments(arguments)[:200]})"
+    shown = repr(arguments) if name.startswith(PREFIX) else show_arguments(arguments)
+    return f"{name}({shown[:200]})"
 
 
 def comparable(answer: bytes) -> bytes:
@@ -97,26 +103,34 @@ def comparable(answer: bytes) -> bytes:
     if not version_of(answer):  # it has no typed parts
         return answer
     kind, packed, version = decode_value(answer)
-    return encode_value([kind, _without_defaults(packed), version])
+    return encode_value([kind, without_defaults(packed), version])
 
 
-def _without_defaults(packed: Any) -> Any:
+def comparable_entry(call: Call, answer: bytes) -> bytes:
+    """Return the result of an entry of the exchange, but not the outcome of a transaction. The
+    results of its steps are compared one by one.
+    """
+    return b"" if call.name == f"{PREFIX}begin" else answer
+
+
+def without_defaults(packed: Any) -> Any:
     """Return a packed value without the record fields that have their defaults."""
     if type(packed) is dict:
-        return {key: _without_defaults(item) for key, item in packed.items()}
+        return {key: without_defaults(item) for key, item in packed.items()}
     if type(packed) is not list:
         return packed
     if packed[0] != RECORD:
-        return [*map(_without_defaults, packed)]
+        return [*map(without_defaults, packed)]
     _, label, fields, *rest = packed
     kept = {name: item for name, item in fields.items() if not rest or name not in rest[0]}
-    return [RECORD, label, _without_defaults(kept)]
+    return [RECORD, label, without_defaults(kept)]
 
 
 def advise(name: str) -> str:
     """Return advice for a command whose result is not deterministic."""
+    body = "a timer, message or step" if name.startswith(PREFIX) else f"the body of {name}()"
     return (
-        f"the body of {name}() depends on more than its arguments and the replicated state."
+        f"{body} depends on more than its arguments and the replicated state."
         " Run trioraft.testing.check to find the cause"
     )
 
@@ -124,20 +138,24 @@ def advise(name: str) -> str:
 class History:
     """The calls and applied commands of one group."""
 
-    def __init__(self) -> None:
+    def __init__(self, now: Callable[[], Moment]) -> None:
         self.applied: Final[dict[Index, Applied]] = {}
+        """The commands that ran in an entry of their own."""
+        self.exchanged: Final[dict[Index, Applied]] = {}
+        """The entries that carry timers, messages and transactions."""
         self.asked: Final[list[RecordedCall]] = []
+        self.transactions: Final[dict[int, RecordedCall]] = {}
+        """The calls of `atomically` that this group coordinates, by key."""
         self.last_index: list[tuple[float, Index]] = [(-math.inf, 0)]
         """Each increase of the highest applied index, as (event number, new index)."""
         self.wrong: Final[list[RecordedCall]] = []
         """The calls that demonstrate the violation."""
         self._violation: PropertyViolation | None = None
-        self._events = 0
-        self._time = trio.current_time
+        self._now = now
 
-    def _now(self) -> Moment:
-        self._events += 1
-        return Moment(self._events, self._time())
+    def entries(self) -> list[Applied]:
+        """Return everything that was applied, in log order."""
+        return [entry for _, entry in sorted((self.applied | self.exchanged).items())]
 
     def violate(
         self, name: str, detail: str, *wrong: RecordedCall, cause: BaseException | None = None
@@ -155,34 +173,14 @@ class History:
         if self._violation is not None:
             raise self._violation
 
-    def watch(self, node_id: NodeId, machine: Replicated) -> None:
-        """Record the commands that a replica applies, and the calls made on it."""
-        bodies = {body: key for key, body in logged_bodies(type(machine)).items()}
-        calls = calls_of(machine)
-        run = calls.run
-        # With `blocking = True`, commands run in a thread, where `trio.current_time` fails.
-        self._time = trio.lowlevel.current_clock().current_time
-
-        def run_and_note(
-            body: Body,
-            arguments: dict[str, Any],
-            context: ApplyContext | None,
-            is_local: bool = False,
-        ) -> Any:
-            answer = run(body, arguments, context, is_local)
-            if context is not None:
-                call = Call(*bodies[body], arguments)
-                self._note(node_id, call, comparable(encoded(answer)), context)
-            return answer
-
-        calls.run = run_and_note  # type: ignore[method-assign]  # only for this object
-        self.listen(machine)
-
-    def _note(self, node_id: NodeId, call: Call, answer: bytes, context: ApplyContext) -> None:
-        before = self.applied.get(context.index)
+    def note(self, call: Call, answer: bytes, context: ApplyContext, level: int) -> None:
+        """Record that a replica has applied an entry."""
+        before = self.applied.get(context.index) or self.exchanged.get(context.index)
+        node_id = context.node_id
         if before is None:
             now = self._now()
-            self.applied[context.index] = Applied(call, answer, context, now)
+            book = self.exchanged if call.name.startswith(PREFIX) else self.applied
+            book[context.index] = Applied(call, answer, context, now, level)
             if context.index > self.last_index[-1][1]:
                 self.last_index.append((now.number, context.index))
         elif self._violation is None and (before.call != call or before.answer != answer):
@@ -191,56 +189,3 @@ class History:
                 again = " on replay" if node_id == before.context.node_id else ""
                 text = f". The result differs on node {node_id}{again}: {advise(call.name)}"
             self._violation = PropertyViolation("replicas equal", f"{before}{text}")
-
-    def listen(self, machine: Replicated) -> None:
-        """Record the calls made on an object, and their results."""
-        calls = calls_of(machine)
-        carry_out, read = calls.carry_out, calls.read
-
-        async def command(group: Any, call: Call) -> bytes:
-            if not call.name:  # an upgrade
-                return await carry_out(group, call)
-            asked = RecordedCall(call.name, call.arguments, self._now(), call.version)
-            return await self._note_answer(asked, carry_out(group, call))
-
-        async def query(group: Any, question: list[Any], level: ReadLevel) -> Outcome:
-            name, arguments = question
-            if name in getattr(type(machine), "_trioraft_timed", ()):
-                return await read(group, question, level)
-            asked = RecordedCall(name, arguments, self._now(), level=level)
-            return await self._note_answer(asked, read(group, question, level))
-
-        calls.carry_out, calls.read = command, query  # type: ignore[method-assign]  # as above
-
-    async def _note_answer(self, asked: RecordedCall, pending: Awaitable[Outcome]) -> bytes:
-        self.asked.append(asked)
-        try:
-            answer = encoded(await pending)
-        except RaftError as error:
-            is_open = isinstance(error, OutcomeUnknownError | ResultError)
-            asked.was_refused = bool(asked.version) and not is_open
-            raise
-        if asked.version or not is_unknown(answer):  # otherwise the query has not run
-            asked.ended, asked.answer = self._now(), comparable(answer)
-        return answer
-
-
-@contextmanager
-def recording_clients(
-    network: MemoryNetwork, histories: Mapping[GroupId, History]
-) -> Iterator[None]:
-    """Record the calls on every proxy that a client of `network` opens during the block. A command
-    from an unrecorded client would look like one that was applied without being called.
-    """
-    init = RemoteGroup.__init__
-
-    def init_and_listen(group: RemoteGroup, *arguments: Any, **options: Any) -> None:
-        init(group, *arguments, **options)
-        dial: Any = group._pool._dial
-        # A node dials through its transport, without these options.
-        is_ours = getattr(dial, "keywords", {}).get("network") is network and group.id in histories
-        if is_ours and group._stub is not None:
-            histories[group.id].listen(group._stub)
-
-    with patch.object(RemoteGroup, "__init__", init_and_listen):
-        yield

@@ -14,10 +14,10 @@ import shlex
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar, overload
 from unittest.mock import patch
 
 import attrs
@@ -32,6 +32,7 @@ from .._tracebacks import show_own_frames
 from .._violation import PropertyViolation
 from ._cluster import RaftCluster, raft_cluster
 from ._faults import FaultKind
+from ._groups import Program, program_of
 
 T = TypeVar("T", bound=Replicated)
 
@@ -76,6 +77,7 @@ class _Failure:
         return type(mine) is type(others)
 
 
+@overload
 def simulate(
     make: Callable[[], T],
     workload: Callable[[T, random.Random], Awaitable[None]],
@@ -88,6 +90,39 @@ def simulate(
     faults: Sequence[FaultKind] = (),
     config: GroupConfig | None = None,
     record: str | Path | None = None,
+    verify: Callable[[RaftCluster[T]], Awaitable[None]] | None = None,
+) -> SimulationReport: ...
+
+
+@overload
+def simulate(
+    make: Program,
+    workload: Callable[[RaftCluster[Any], random.Random], Awaitable[None]],
+    *,
+    seeds: int = 100,
+    clients: int = 5,
+    nodes: int = 3,
+    first_seed: int = 0,
+    faults: Sequence[FaultKind] = (),
+    config: GroupConfig | None = None,
+    record: str | Path | None = None,
+    verify: Callable[[RaftCluster[Any]], Awaitable[None]] | None = None,
+) -> SimulationReport: ...
+
+
+def simulate(
+    make: Callable[[], Replicated] | Program,
+    workload: Callable[[Any, random.Random], Awaitable[None]],
+    *,
+    seeds: int = 100,
+    clients: int = 5,
+    nodes: int = 3,
+    groups: int = 1,
+    first_seed: int = 0,
+    faults: Sequence[FaultKind] = (),
+    config: GroupConfig | None = None,
+    record: str | Path | None = None,
+    verify: Callable[[RaftCluster[Any]], Awaitable[None]] | None = None,
 ) -> SimulationReport:
     """Run a workload under faults once per seed, with all the checks of `raft_cluster`.
 
@@ -95,17 +130,20 @@ def simulate(
 
     Args:
         make: see `raft_cluster`.
-        workload: the code of one client. It receives the object and a random generator.
+        workload: the code of one client. It receives the object and a random generator. If `make`
+            is a dict, it receives the `RaftCluster` in place of an object.
         seeds: the number of runs. Their seeds count up from `first_seed`.
         clients: how many clients run `workload` concurrently.
         groups: the number of groups. Clients are distributed evenly over them.
         faults: the kinds of fault to inject. Defaults to all.
         record: a file for an HTML timeline of the failing run, or else of the last run. Equivalent
             to setting ``TRIORAFT_RECORD``.
+        verify: checks your own invariants. It receives the cluster at the end of each run, after
+            `RaftCluster.settle`.
 
     Raises:
         PropertyViolation: a result was wrong, or replicas diverged.
-        Exception: whatever `workload` raised.
+        Exception: whatever `workload` or `verify` raised.
 
     Notes on the exception list the faults needed for the failure, and a command that replays it
     regardless of `PYTHONHASHSEED`. Library frames and the nodes' logs are hidden, except in a
@@ -117,7 +155,8 @@ def simulate(
     given_faults: object = faults
     if isinstance(given_faults, str):
         raise ConfigError(f"`faults` must be a list, such as [{faults!r}], not a string")
-    runs = _Runs(make, workload, clients, nodes, groups, tuple(faults), config)
+    program_of(make, groups)  # a mistake here is not a failure of the first seed
+    runs = _Runs(make, workload, clients, nodes, groups, tuple(faults), config, verify)
     with patch.dict(os.environ, {} if record is None else {RECORD: str(page_path(record))}):
         error = _run_all(runs, range(first_seed, first_seed + seeds))
     if error is not None:
@@ -125,7 +164,7 @@ def simulate(
     return runs.report
 
 
-def _run_all(runs: _Runs[Any], seeds: range) -> BaseException | None:
+def _run_all(runs: _Runs, seeds: range) -> BaseException | None:
     """Run all seeds, or only the one to replay. Return the first error, or None."""
     replay = os.environ.get(REPLAY)
     if replay:
@@ -163,11 +202,12 @@ def _quiet() -> Iterator[None]:
         logger.setLevel(level)
 
 
-def _explained(failure: _Failure, seed: int, runs: _Runs[Any]) -> BaseException:
+def _explained(failure: _Failure, seed: int, runs: _Runs) -> BaseException:
     """Return the error, with notes on how to reproduce it."""
     numbers = ",".join(map(str, failure.numbers))
     happened = [str(each) for each in runs.cluster.incidents] if runs.cluster else []
-    expected = runs.cluster.object.declared_errors if runs.cluster else ()
+    objects = runs.cluster.objects if runs.cluster else ()
+    expected = tuple(error for each in objects for error in each.declared_errors)
     error = show_own_frames(failure.error, expected)
     error.add_note("\n  ".join(["Faults needed to reproduce:", *(happened or ["none"])]))
     error.add_note(f"To replay: {REPLAY}={seed}:{numbers} python {_this_program()}")
@@ -183,24 +223,25 @@ def _this_program() -> str:
     return shlex.join(sys.argv if module is None else ["-m", module.name, *sys.argv[1:]])
 
 
-class _Runs(Generic[T]):
+class _Runs:
     """Runs one workload repeatedly, and accumulates statistics."""
 
     def __init__(
         self,
-        make: Callable[[], T],
-        workload: Callable[[T, random.Random], Awaitable[None]],
+        make: Any,
+        workload: Callable[[Any, random.Random], Awaitable[None]],
         clients: int,
         nodes: int,
         groups: int,
         faults: tuple[FaultKind, ...],
         config: GroupConfig | None,
+        verify: Callable[[RaftCluster[Any]], Awaitable[None]] | None = None,
     ) -> None:
         self._make, self._workload, self._clients = make, workload, clients
         self._nodes, self._groups = nodes, groups
-        self._faults, self._config = faults, config
+        self._faults, self._config, self._verify = faults, config, verify
         self.report: Final = SimulationReport()
-        self.cluster: RaftCluster[T] | None = None
+        self.cluster: RaftCluster[Any] | None = None
         """The cluster of the last run."""
         self._error: BaseException | None = None
 
@@ -226,22 +267,18 @@ class _Runs(Generic[T]):
         return _Failure(self._error, tuple(numbers))
 
     async def _main(self, seed: int, only: frozenset[int] | None) -> None:
-        async with (
-            raft_cluster(
-                self._make,
-                nodes=self._nodes,
-                groups=self._groups,
-                seed=seed,
-                config=self._config,
-            ) as cluster,
-            cluster.faults(*self._faults, only=only),
-            trio.open_nursery() as nursery,
-        ):
-            self.cluster = cluster
-            for number in range(self._clients):
-                rng = random.Random(f"{seed}/client {number}")
-                used = cluster.objects[number * self._groups // self._clients]
-                nursery.start_soon(self._workload, used, rng)
+        async with raft_cluster(
+            self._make, nodes=self._nodes, groups=self._groups, seed=seed, config=self._config
+        ) as cluster:
+            async with cluster.faults(*self._faults, only=only), trio.open_nursery() as nursery:
+                self.cluster = cluster
+                for number in range(self._clients):
+                    rng = random.Random(f"{seed}/client {number}")
+                    used = cluster.objects[number * self._groups // self._clients]
+                    is_program = isinstance(self._make, Mapping)
+                    nursery.start_soon(self._workload, cluster if is_program else used, rng)
+            if self._verify is not None:
+                await self._verify(cluster)
 
     def _note(self, real_seconds: float) -> None:
         self.report.runs += 1

@@ -13,57 +13,114 @@ The log gives the order of the commands, so no search for a linearization is nee
 
 Commands are identified by name, arguments and result. Commands that are equal in all three are
 interchangeable.
+
+Timers, messages and transactions change an object without a call of its own. The replay includes
+their entries, and `_exchanges` checks them across groups.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 import sys
-from bisect import bisect_right
-from collections import defaultdict
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from itertools import accumulate
+from typing import Any, Final
 
 from ..._errors import explain
 from ..._machine import Digest
-from ..._types import Index, NodeId
-from ...replicated import Call, Replicated, calls_of, logged_bodies, open_answer
+from ..._types import GroupId, Index, NodeId
+from ...replicated import Call, Replicated, calls_of, open_answer
 from ...wire import encode_value
 from .._histories import Placeable, find_misplaced
-from ._history import ALWAYS, NEVER, Applied, History, Moment, RecordedCall, advise, comparable
-
-T = TypeVar("T", bound=Replicated)
+from ._exchanges import check_messages, check_transactions
+from ._groups import Groups
+from ._history import ALWAYS, NEVER, Applied, History, Moment, RecordedCall, comparable
+from ._trace import Trace, replay_entry, trace_group
 
 _SHOWN: Final = 12
 """The maximum number of concurrent calls listed in an error."""
 
 
-def check_history(history: History, make: Callable[[], T], replicas: Mapping[NodeId, T]) -> None:
-    """Run all checks. All replicas must have applied the same entries.
+def check_groups(groups: Groups, histories: Mapping[GroupId, History]) -> Counter[str]:
+    """Run all checks on all groups. Return how many timers, messages and transactions there were.
 
     Raises:
         PropertyViolation: a check failed. The message lists the calls involved.
     """
-    history.check()
-    for replica in replicas.values():
+    for history in histories.values():
+        history.check()
+    replicas: dict[GroupId, dict[NodeId, tuple[Any, Index]]] = defaultdict(dict)
+    for group_id in groups.hosts:
+        for node_id, group in groups.replicas(group_id).items():
+            replicas[group_id][node_id] = group.machine, group.status().applied_index
+    traces = {}
+    if any(history.exchanged for history in histories.values()):
+        traces = {id: trace_group(history, groups.makers[id]) for id, history in histories.items()}
+        is_complete = groups.hosts.keys() == histories.keys() and not groups.pending()
+        check_messages(histories, traces, groups.names, is_complete=is_complete)
+    commits = check_transactions(histories, traces, {*groups.hosts})
+    for id, history in histories.items():
+        trace = traces.get(id, Trace())
+        _check_history(history, groups.makers[id], replicas[id], trace, commits[id])
+    counts = Counter[str]()
+    for group_id, trace in traces.items():
+        counts["timers fired"] += trace.timers
+        counts["messages applied"] += len(trace.received)
+        counts["messages that failed"] += trace.failed
+        counts["transactions"] += len(histories[group_id].transactions)
+    return counts
+
+
+def _check_history(
+    history: History,
+    make: Callable[[], Replicated],
+    replicas: Mapping[NodeId, tuple[Replicated, Index]],
+    trace: Trace,
+    commits: Sequence[tuple[Moment, Index]],
+) -> None:
+    """Run all checks of one group.
+
+    Args:
+        replicas: each with its applied index.
+        commits: for each committed transaction, when its coordinator decided, and the entry that
+            ran its steps in this group.
+
+    Raises:
+        PropertyViolation: a check failed. The message lists the calls involved.
+    """
+    for replica, _ in replicas.values():
         if (parking := calls_of(replica).parking) is not None:
             for warning in parking.overdue.values():
                 history.violate("waiting queries are notified", warning)
-    entries = [history.applied[index] for index in sorted(history.applied)]
-    indexes = _match(history, [entry for entry in entries if entry.call.name])  # skip upgrades
-    replay = _Replay(history, make(), indexes)
-    for entry in entries:
+    commands = [*history.applied.values(), *trace.waited]
+    places = _match(history, [entry for entry in commands if entry.call.name])  # skip upgrades
+    done = [(one.ended, places[id(one)]) for one in history.asked if id(one) in places]
+    replay, ahead = _Replay(history, make(), [*done, *commits]), dict(replicas)
+
+    def compare_before(end: float) -> None:
+        for node_id in [node_id for node_id, (_, index) in ahead.items() if index < end]:
+            _compare(history, replay.machine, node_id, ahead.pop(node_id)[0])
+
+    for entry in history.entries():
+        compare_before(entry.context.index)
         replay.apply(entry)
     replay.finish()
-    own = _digest(replay.machine)
-    for node_id, replica in replicas.items():
-        if (digest := _digest(replica)) != own:
-            names = sorted(name for name in {*own, *digest} if own.get(name) != digest.get(name))
-            history.violate(
-                "replicas equal",
-                f"{', '.join(map(repr, names))} of the object on node {node_id} differs from a"
-                " replay on a fresh object. Run trioraft.testing.check to find the command",
-            )
+    compare_before(math.inf)
+
+
+def _compare(history: History, replayed: Replicated, node_id: NodeId, replica: Replicated) -> None:
+    own, digest = _digest(replayed), _digest(replica)
+    if digest != own:
+        names = sorted(name for name in {*own, *digest} if own.get(name) != digest.get(name))
+        parts = [repr(name) for name in names if not name.startswith("trioraft.")]
+        history.violate(
+            "replicas equal",
+            f"{', '.join(parts) or 'a timer or message'} of the object on node {node_id} differs"
+            " from a replay on a fresh object. Run trioraft.testing.check to find the command",
+        )
 
 
 def _digest(machine: Replicated) -> Mapping[str, bytes]:
@@ -164,9 +221,14 @@ def _show(history: History, call: RecordedCall) -> str:
 class _Replay:
     """Replays the commands on a fresh object, and repeats the clients' queries on it."""
 
-    def __init__(self, history: History, machine: Replicated, places: dict[int, Index]) -> None:
+    def __init__(
+        self, history: History, machine: Replicated, done: list[tuple[Moment, Index]]
+    ) -> None:
+        """
+        Args:
+            done: entries, each with the moment from which all new queries must reflect it.
+        """
         self.machine: Final = machine
-        self._bodies = logged_bodies(type(machine))
         self._history = history
         self._possible: dict[int, list[Index]] = defaultdict(list)
         """The indexes at which each query returns its observed result, keyed by the query's `id`.
@@ -176,7 +238,8 @@ class _Replay:
             (one for one in history.asked if not one.version and one.ended < NEVER),
             key=lambda query: query.began,
         )
-        self._places = places
+        self._done = sorted(done)
+        self._floors = [0, *accumulate((index for _, index in self._done), max)]
         self._windows = {id(query): self._window(query) for query in self._queries}
         self._opening = sorted(self._queries, key=lambda one: self._windows[id(one)][0])[::-1]
         self._open: list[RecordedCall] = []
@@ -186,27 +249,13 @@ class _Replay:
         """Return the lowest and highest index that a query may reflect, given the commands."""
         first = 0
         if query.level != "stale":
-            first = max(
-                (
-                    self._places[id(one)]
-                    for one in self._history.asked
-                    if one.version and one.ended < query.began
-                ),
-                default=0,
-            )
+            first = self._floors[bisect_left(self._done, (query.began, 0))]
         rises = self._history.last_index
         return first, rises[bisect_right(rises, (query.ended.number, sys.maxsize)) - 1][1]
 
     def apply(self, entry: Applied) -> None:
-        """Apply the next command."""
-        machine, call = self.machine, entry.call
-        body = self._bodies[call.name, call.version]
-        answer = calls_of(machine).run(body, call.arguments, entry.context)
-        if comparable(answer) != entry.answer:
-            self._history.violate(
-                "replicas equal",
-                f"{entry}. A fresh object returns a different result: {advise(call.name)}",
-            )
+        """Apply the next entry."""
+        replay_entry(self._history, self.machine, entry)
         self._evaluate_queries(entry.context.index)
 
     def _evaluate_queries(self, index: Index) -> None:
@@ -223,11 +272,18 @@ class _Replay:
         question = encode_value([query.name, query.arguments])
         if question not in self._answers:
             try:
-                answer = comparable(self.machine.query([query.name, query.arguments]))
+                answer = comparable(self._run_query(query))
             except Exception:  # noqa: BLE001  # an undeclared error, which matches no result
                 answer = None
             self._answers[question] = answer
         return self._answers[question]
+
+    def _run_query(self, query: RecordedCall) -> Any:
+        exchange = calls_of(self.machine).exchange
+        if exchange is not None and query.name in self.machine._trioraft_methods:
+            # Ignore a lock: a query may precede a transaction that is not decided yet.
+            return self.machine._trioraft_query(query.name, query.arguments)
+        return self.machine.query([query.name, query.arguments])
 
     def _show_result(self, query: RecordedCall) -> str:
         try:

@@ -1,0 +1,167 @@
+"""The nodes and groups of a test cluster, and what its replicas have yet to do."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, TypeAlias
+
+import attrs
+import trio
+
+from ..._errors import ConfigError, GroupNotFoundError, repr_of
+from ..._types import PLACED_IDS, GroupId, NodeId
+from ...client import PlacedGroup, check_name
+from ...group import RaftGroup
+from ...manager import MultiRaftManager
+from ...replicated import Replicated, calls_of
+from ...replicated.exchange._deferred import name_of
+from ...storage import SimulatedDisk, WalStorage
+from ._history import History
+from ._world import wall_clock_skew
+
+Program: TypeAlias = Mapping[Any, Callable[[], Replicated]]
+"""The class of each group, by name or id."""
+
+
+def program_of(given: Callable[[], Replicated] | Program, groups: int) -> Program:
+    """Return the groups that the arguments of `raft_cluster` describe, or raise `ConfigError`."""
+    if not isinstance(given, Mapping):
+        return dict.fromkeys(range(1, groups + 1), given)
+    program = dict(given)
+    if groups != 1:
+        raise ConfigError("`groups` is for a single class: add the other groups to the dict")
+    if not program:
+        raise ConfigError('pass at least one group, as in {"shop": Shop}')
+    for address, make in program.items():
+        if isinstance(address, str):
+            check_name(address)
+            if not (isinstance(make, type) and issubclass(make, Replicated)):
+                raise ConfigError(
+                    f"the named group {address!r} needs a Replicated class, not {repr_of(make)}"
+                )
+        elif type(address) is not int or not 0 <= address < PLACED_IDS.start:
+            raise ConfigError(
+                f"a group is given by its name, or by an id below {PLACED_IDS.start}, not"
+                f" {repr_of(address)}"
+            )
+        elif not callable(make):
+            raise ConfigError(f"group {address} needs a class or a factory, not {repr_of(make)}")
+    return program
+
+
+@attrs.define(eq=False)
+class Node:
+    """A simulated host, and its node's process while that is running."""
+
+    node_id: NodeId
+    disk: SimulatedDisk
+    skew: float = 0.0
+    """How far the wall clock is ahead, in seconds. Takes effect at the next start."""
+    manager: MultiRaftManager | None = None
+    storage: WalStorage | None = None
+    scope: trio.CancelScope | None = None
+    task: trio.lowlevel.Task | None = None
+
+    def replica(self, group_id: GroupId) -> RaftGroup | None:
+        """Return this node's running replica of a group, which is opened if necessary."""
+        try:
+            return None if self.manager is None else self.manager.get_group(group_id)
+        except GroupNotFoundError:
+            return None
+
+    def wall_time(self) -> float:
+        """Return the time of day on this node, in seconds."""
+        skew = 0.0 if self.task is None else self.task.context.get(wall_clock_skew, 0.0)
+        return time.time() - wall_clock_skew.get() + skew
+
+
+class Groups:
+    """What is known about the groups. Named ones may come, move and go during a run."""
+
+    def __init__(
+        self, program: Program, nodes: Mapping[NodeId, Node], histories: Mapping[GroupId, History]
+    ) -> None:
+        self._nodes, self._histories = nodes, histories
+        self.makers: Final = {id: make for id, make in program.items() if type(id) is int}
+        """Creates an object of each group that has existed."""
+        self.numbered: Final[tuple[GroupId, ...]] = (*self.makers,)
+        self.hosts: dict[GroupId, tuple[NodeId, ...]] = dict.fromkeys(self.numbered, (*nodes,))
+        """The nodes of each group that exists."""
+        self.names: Final[dict[GroupId, str]] = {}
+
+    def update(self, placed: list[PlacedGroup]) -> None:
+        """Take the current list of named groups."""
+        self.names.update((group.id, group.name) for group in placed)
+        numbered = {group_id: self.hosts[group_id] for group_id in self.numbered}
+        self.hosts = numbered | {group.id: group.nodes for group in placed}
+
+    def replicas(self, group_id: GroupId) -> dict[NodeId, RaftGroup]:
+        """Return the running replicas of a group.
+
+        Raises:
+            PropertyViolation: one of them has failed.
+        """
+        found = {node: self._nodes[node].replica(group_id) for node in self.hosts[group_id]}
+        running = {node_id: group for node_id, group in found.items() if group is not None}
+        for group in running.values():
+            if group.failure is not None:
+                text = f"a replica failed: {group.failure}"
+                self._histories[group_id].violate("failure", text, cause=group.failure)
+        return running
+
+    def agree(self, group_id: GroupId, goal: int | None = None) -> bool:
+        """Whether all replicas run, have one leader, and have applied the same entries.
+
+        Args:
+            goal: it is enough that they have applied this index.
+        """
+        states = [group.status() for group in self.replicas(group_id).values()]
+        if len(states) < len(self.hosts[group_id]) or len({state.leader for state in states}) != 1:
+            return False
+        goal = max(state.last_index for state in states) if goal is None else goal
+        return all(state.leader and state.applied_index >= goal for state in states)
+
+    def last_applied(self, group_id: GroupId) -> int:
+        """Return the index of the last recorded entry that any replica has applied."""
+        history = self._histories.get(group_id)
+        return 0 if history is None else history.last_index[-1][1]
+
+    def up_to_date(self, group_id: GroupId) -> list[RaftGroup]:
+        """Return the running replicas that have applied every recorded entry."""
+        # If all replicas have lost an entry, that is for the verdict to report.
+        last = 0 if self.agree(group_id) else self.last_applied(group_id)
+        replicas = self.replicas(group_id).values()
+        return [group for group in replicas if group.status().applied_index >= last]
+
+    def pending(self) -> set[str]:
+        """Describe the oldest item of each backlog of messages, due timers and transactions. A text
+        stays the same until its item is finished.
+        """
+        return {
+            f"group {self.names.get(group_id, group_id)!r}: {text}"
+            for group_id in self.hosts
+            for text in self._pending_in(group_id)
+        }
+
+    def _pending_in(self, group_id: GroupId) -> Iterator[str]:
+        group = next((each for each in self.up_to_date(group_id) if each.leader), None)
+        if group is None or group.leader is None:
+            yield "a leader"
+            return
+        machine: Any = group.machine
+        if (exchange := calls_of(machine).exchange) is None:
+            return
+        for key in exchange.channels.busy():
+            if (channel := exchange.channels.channel(key)) is not None:
+                yield f"message {channel.confirmed[0] + 1} to group {channel.target!r}"
+        history, last = self._histories[group_id], self.last_applied(group_id)
+        entry = history.applied.get(last) or history.exchanged[last]
+        now = max(entry.context.time, self._nodes[group.leader].wall_time())
+        id, timer = next(exchange.timers.earliest(), ("", None))
+        if timer is not None and timer.due <= now:
+            yield f"timer {id.split()[-1].lstrip('0')}, {name_of(timer.call)}()"
+        if (lock := exchange.transactions.locked()) is not None:
+            yield f"the transaction of entry {lock.first}, which waits for group {lock.awaited}"
+        elif (first := exchange.line.first()) is not None:
+            yield f"the call of entry {first[0]}"
