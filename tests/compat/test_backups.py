@@ -14,6 +14,7 @@ import trio
 import trioraft as tr
 from tests.cli.kit import run
 from trioraft.objects import Counter
+from trioraft.wire import BackupGaps, BackupHead, BackupWriter
 
 from .releases import command, environment
 
@@ -70,3 +71,23 @@ def test_old_nodes_and_old_files(release: Callable[[str], Path], tmp_path: Path)
         assert run("restore", *files, "--cluster=new", f"--into=7={tmp_path / name}").code == 0
         assert trio.run(values_in, tmp_path / name) == {f"tenant-{n}": n + 1 for n in range(4)}
     assert old("restore", whole, "--into", f"1={tmp_path / 'by-old'}") == 0
+
+
+def test_earlier_releases_reject_a_backup_with_a_cut(
+    release: Callable[[str], Path], tmp_path: Path
+) -> None:
+    checkout, path, writer = release("3693013f"), tmp_path / "backup", BackupWriter()
+    gaps, start = BackupGaps(is_cut=False), writer.begin(BackupHead("old", 1, 0, "cluster"))
+    prefix = writer.prefix(gaps)
+    path.write_bytes(prefix + start[len(prefix) :] + writer.finish(gaps))
+    assert run("backup", "--verify", path).code == 0
+    done = subprocess.run(
+        [sys.executable, "-m", "trioraft", "restore", path, "--into", f"1={tmp_path / 'new'}"],
+        cwd=checkout,
+        env=environment(checkout),
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert (done.returncode, "format version 4" in done.stderr) == (2, True), done.stderr
