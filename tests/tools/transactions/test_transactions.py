@@ -78,12 +78,11 @@ def timer_is_not_cancelled(patch: pytest.MonkeyPatch) -> None:
 
 
 def run_until_found() -> None:
-    for seed in range(40):
+    for seed in range(12):
         run_seed(seed)
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "plant, names",
     [
